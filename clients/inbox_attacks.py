@@ -69,7 +69,9 @@ def attack_inboxes(components: Components, inputs: MergeInputs, peers: Receivers
 
     all_models = torch.cat(crafted_models)
     seen = observe(components, all_models)
-    mail = mail.with_replies(np.concatenate(attacked_edges), all_models, np.concatenate(crafted_weights), seen)
+    mail = mail.with_replaced_messages(
+        np.concatenate(attacked_edges), all_models, np.concatenate(crafted_weights), seen
+    )
     memories = {receiver: memory for receiver, memory in memories.items() if memory}
     return replace(peers, mail=mail, memories=replace(peers.memories, attack=memories))
 

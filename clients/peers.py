@@ -21,11 +21,12 @@ from fedgen.clients.client_failures import train_survivors
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, build_block
 from fedgen.clients.compressing import publish
 from fedgen.clients.sharded import concat_rows, partly_known, select_rows
+from fedgen.contracts import Block, Update
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host, rows_at
 from fedgen.machine.libraries import sparse
-from fedgen.parameters import Array, Tensors, canonical
+from fedgen.parameters import Array, Layout, Tensors, canonical
 from fedgen.topology.graph import Matrix
 
 NORM = "length"
@@ -92,7 +93,7 @@ class Mail:
         )
         return Mail(self.messages.select(received_indices.astype(np.int64)), received)
 
-    def with_replies(self, edges: Array, models: Tensor, weights: Array, seen: Tensors) -> Mail:
+    def with_replaced_messages(self, edges: Array, models: Tensor, weights: Array, seen: Tensors) -> Mail:
         """Deliver other messages on the edges[j], which are entries of `received`.
 
         The new messages models[j, d] are appended, so that other receivers still get the original ones.
@@ -163,22 +164,17 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
     block = build_block(federation, block_clients, start, inputs.round)
     update, block, failed, noisy_steps = train_survivors(federation, broadcast, block)
 
-    # A message is the trained model. For some rules, the update of the parameters follows it.
     layout = federation.sent_layout(broadcast.reply_layout)
-    sends_update_too = layout.size > update.rows.shape[1]
-    if sends_update_too:
-        parameter_updates = update.rows[:, federation.method.layout.parameters]
-        own_models = torch.cat([update.rows + block.start, parameter_updates], dim=1)
-    else:
-        own_models = update.rows.add_(block.start)
-    # Attacks and compression also need the message before training: the start model, with zeros for the update.
-    padding = block.start.new_zeros(len(own_models), own_models.shape[1] - block.start.shape[1])
-    start_messages = torch.cat([block.start, padding], dim=1) if padding.numel() else block.start
-
-    # Attacks and noise see whole models, that is, differences from zero.
-    zeros = block.start.new_zeros(layout.size)
-    update = replace(update, rows=own_models)
-    sent, weights = attack_block_rows(federation, inputs.broadcast.phase, layout, block, update, zeros, start_messages)
+    own_models, start_messages = _build_messages(federation, layout, block, update)
+    sent, weights = attack_block_rows(
+        federation,
+        phase=inputs.broadcast.phase,
+        layout=layout,
+        block=block,
+        update=replace(update, rows=own_models),
+        reference=block.start.new_zeros(layout.size),  # attacks see whole models, which are differences from zero
+        start=start_messages,
+    )
 
     # The receivers get what is left after encoding and decoding, with compression if there is a channel.
     client_state = update.client_state
@@ -208,3 +204,18 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
     if sent is not own_models:
         models = replace(models, sent=sent, sent_seen=observe(federation, sent))
     return TrainedPeers(report, RemoteRef(models))
+
+
+def _build_messages(federation: Federation, layout: Layout, block: Block, update: Update) -> tuple[Tensor, Tensor]:
+    """Return the peers' honest messages [n, d] after training, and before it, as attacks and compression need both.
+
+    A message is the model. For a rule such as Delta-Sum, `layout` is wider, and the parameters' update follows it.
+    """
+    if layout.size > update.rows.shape[1]:
+        parameter_updates = update.rows[:, federation.method.layout.parameters]
+        messages = torch.cat([update.rows + block.start, parameter_updates], dim=1)
+    else:
+        messages = update.rows.add_(block.start)
+    no_update = block.start.new_zeros(len(messages), messages.shape[1] - block.start.shape[1])
+    start_messages = torch.cat([block.start, no_update], dim=1) if no_update.numel() else block.start
+    return messages, start_messages

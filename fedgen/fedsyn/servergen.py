@@ -152,11 +152,12 @@ class ServerGen(Generative):
         )
 
     def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+        """Train the generator against the received discriminators, and store these if samples will be filtered."""
         assert inbox.updates is not None
         train = partial(self._train_generator, state, inbox, round)
         if inbox.once is None:
             changed, rows_to_store = train(inbox.updates.collect)
-        else:  # every worker runs this function, but only one has to train
+        else:  # with the collective transport, one worker collects the updates and trains, and all get the result
             changed, rows_to_store = inbox.once(train)
         if rows_to_store is not None:
             senders = inbox.clients.to(rows_to_store.device)
@@ -189,10 +190,11 @@ class ServerGen(Generative):
             client_updates = Derived(
                 rows=-gradients[:sender_count], layout=self.layout, reference=new_state["model"], root=root_update
             )
-            update = inbox.derive(client_updates).aggregate
+            update = inbox.derive(client_updates).aggregate  # applies admission and the rule to these rows
             previous_steps = round * self.generator_steps + step
             new_state = self._step_generator(new_state, update, round, previous_steps)
 
+        # Only new tensors are returned, as the result may be sent to other workers.
         changed = {name: value for name, value in new_state.items() if value is not state.get(name)}
         if STORED_DISCRIMINATORS not in state:
             return changed, None
@@ -233,7 +235,7 @@ class ServerGen(Generative):
         optimizer = for_objective(trainer.optimizer_of(round), GENERATOR)
         if self.generator_lr is not None:
             optimizer = optimizer.scaled(self.generator_lr / trainer.optimizer.lr)
-        # The optimiser works in place, so it gets copies.
+        # The optimiser works in place, so it gets copies. `moments` has the tensors of `optimizer_state`, renamed.
         generator = state["model"].clone()
         optimizer_state = {name: value.clone() for name, value in state.items() if name.startswith(OPTIMIZER_PREFIX)}
         moments = {name.removeprefix(OPTIMIZER_PREFIX): value for name, value in optimizer_state.items()}

@@ -1,4 +1,8 @@
-"""The parameters of GGEUR, and their validation."""
+"""The parameters of GGEUR (global geometry-guided embedding uncertainty representation), and their validation.
+
+Clients pool the means and covariances of their classes' embeddings. Each then fills up its classes with samples from
+Gaussians that have the pooled covariances. `method.py` has the algorithm.
+"""
 
 from __future__ import annotations
 
@@ -40,19 +44,20 @@ class GgeurParameters(MethodWrapper):
     """The parameters of GGEUR, checked against the model, the classes and the privacy settings."""
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        # Each entry has a parameter, one of its values, and the parameters that act only with that value.
         unless("upload", "low_rank", "rank"),
         unless("pooling", "bounded", "bound"),
         unless("start", "ridge", "penalty", "balanced", "sharpness"),
         unless("start", "lda", "shrinkage"),
-        without("epsilon", "delta", "clip"),
+        without("epsilon", "delta", "clip"),  # the last two act only with an epsilon
     )
     run_info: RunInfo
     learner: Learner | None = None
     mode: Annotated[
         Literal["centred", "code", "paper"],
         Field(
-            description="where samples are generated: around pooled means; around local samples; the same, scaled by "
-            "eigenvalues"
+            description="where samples are generated. centred: around the pooled means; code: around local samples, as "
+            "in the authors' code; paper: the same, scaled by the eigenvalues"
         ),
     ] = "centred"
     target: Annotated[
@@ -74,7 +79,9 @@ class GgeurParameters(MethodWrapper):
     ] = 8
     upload: Annotated[
         Literal["packed", "low_rank", "second_moment"],
-        Field(description="covariances that are sent: full, low-rank, or one for all classes"),
+        Field(
+            description="covariances that are sent. packed: full; low_rank: the first axes; second_moment: one for all"
+        ),
     ] = "packed"
     precision: Annotated[
         Literal["float64", "float32", "float16"], Field(description="numeric type of the uploaded statistics")
@@ -140,7 +147,8 @@ class GgeurParameters(MethodWrapper):
 
     def check_new_run(self) -> None:
         super().check_new_run()
-        if self.start != "none" and self._has_frozen_layers and not self._is_linear():
+        # `_is_linear` returns None if it cannot tell, and such a model is refused too.
+        if self.start != "none" and self._has_frozen_layers and self._is_linear() is not True:
             raise SettingError(
                 f"training.wrappers 'ggeur': start = {self.start!r} fits the head to the model's inputs, and frozen "
                 f"layers change them; {ENCODER_ADVICE}"

@@ -29,7 +29,9 @@ def compute_units(recipe: Recipe, grid: Grid, step: int, clients: Array, numbers
 
     units = -lr * (weight of the client / weight of all clients) / s * derivative / unit, rounded stochastically
     """
-    derivatives = recipe.code.decode(numbers, recipe.code.choose_first_level(recipe.typical))
+    # The code's scale never adapts here, as it would then depend on the messages that a peer has received so far.
+    fixed_scale = recipe.code.choose_first_level(recipe.typical)
+    derivatives = recipe.code.decode(numbers, fixed_scale)
     shares = recipe.counts[clients] / recipe.counts.sum() / recipe.samples
     exact_units = np.clip(-recipe.lr(step) * shares[:, None] * derivatives / grid.unit, -HALF_WIDTH, HALF_WIDTH)
     offsets = Streams(recipe.seed).uniform("spsa.rounding", step, torch.from_numpy(clients), recipe.samples)
@@ -41,6 +43,8 @@ def add_units(recipe: Recipe, grid: Grid, weights: Tensor, steps: Array, directi
     """Add m directions, named by steps[m] and directions[m], to weights[k, d] in place, by units int64[k, m]."""
     moving_indices = np.flatnonzero(units.any(0))
     directions_per_pass = DIRECTIONS_PER_PASS if recipe.distribution == "signs" else 1
+    # float32 holds grid values exactly up to twice the limit, and one pass adds at most the limit. The weights are
+    # therefore wrapped whenever this bound on their magnitude has reached the limit.
     magnitude_bound = _wrap_around(weights, grid)
     for step in np.unique(steps[moving_indices]).tolist():
         indices_of_step = moving_indices[steps[moving_indices] == step]
@@ -58,8 +62,10 @@ def _build_tables(recipe: Recipe, units: Array) -> Array:
     """Return [k, 2^m] or [k, 256]: the change of a weight for each value of its random bits, from units[k, m]."""
     if recipe.distribution == "signs":
         direction_count = units.shape[1]
-        bits = (np.arange(1 << direction_count) >> np.arange(direction_count)[:, None]) & 1
-        changes = units @ (2 * bits - 1)
+        patterns = np.arange(1 << direction_count)
+        bits = (patterns >> np.arange(direction_count)[:, None]) & 1  # [m, 2^m]: bit j of each pattern
+        signs = 2 * bits - 1
+        changes = units @ signs
     else:
         changes = np.rint(NORMAL_VALUES * units).astype(np.int64)
     wrapped: Array = (changes + HALF_WIDTH) % (2 * HALF_WIDTH) - HALF_WIDTH
@@ -78,7 +84,8 @@ def _add_tables(recipe: Recipe, weights: Tensor, step: int, directions: list[int
     if len(weights) == 1:
         add(weights[0], tables[0])
         return
-    table_indices = torch.zeros_like(weights[0])  # drawn once for all replicas
+    # All replicas select the same entries. Adding the table 0, 1, 2, ... to zeros gives each weight's index once.
+    table_indices = torch.zeros_like(weights[0])
     add(table_indices, torch.arange(float(tables.shape[1])))
     tables = tables.to(weights.device)
     for columns in columns_of(len(table_indices), max(1, CHUNK_SIZE // len(weights))):

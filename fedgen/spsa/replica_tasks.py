@@ -2,6 +2,9 @@
 
 A call names the version of the state that it needs, with the last steps that lead there. A worker that is further
 behind says so, and is called again with a snapshot and all steps since.
+
+To hold a large model only once, a replica keeps its weights in the memory of SPSA's *probe*, the module with which
+losses are measured. Other work, such as an evaluation, can overwrite that memory, and the replica is then rebuilt.
 """
 
 from __future__ import annotations
@@ -73,7 +76,8 @@ class ReplicaCall:
     snapshot: StateSnapshot | None = None
 
 
-ON_DEVICE[ReplicaCall] = ()  # a replica copies its snapshot itself
+# A worker moves no field of a call to its GPU, as the replica copies the snapshot there itself.
+ON_DEVICE[ReplicaCall] = ()
 
 
 @dataclass
@@ -112,22 +116,30 @@ class OnReplica:
 def _catch_up(federation: Federation, call: ReplicaCall) -> WorkerReplica | None:
     """Advance the replica to the call's version, or return None if the steps and snapshot do not suffice."""
     step_from_version = {step.before: step for step in call.steps}
-    replica = _REPLICAS.get(federation)
-    if replica is not None and replica.overwrite_count not in (None, _count_overwrites(federation)):
-        replica = None  # its model was in the probe's memory, which other work has overwritten since
+    replica = _find_intact_replica(federation)
     if replica is not None and replica.version == call.version:
         return replica
     if replica is None or replica.version not in step_from_version:
         if call.snapshot is None:
             return None
+        # The old replica is freed before the next one needs memory.
         del replica
-        _REPLICAS.pop(federation, None)  # before the next one needs memory
+        _REPLICAS.pop(federation, None)
         replica = _restore_replica(federation, call.snapshot)
-    _REPLICAS.pop(federation, None)  # a step that raises leaves no half-stepped replica
+    # The replica is unregistered while it changes, so that an exception leaves no half-updated one.
+    _REPLICAS.pop(federation, None)
     while replica.version != call.version:
         replica = _step_replica(federation, replica, step_from_version[replica.version])
     _REPLICAS[federation] = replica
     return replica
+
+
+def _find_intact_replica(federation: Federation) -> WorkerReplica | None:
+    """Return this worker's replica, unless it has none or other work has overwritten its weights."""
+    replica = _REPLICAS.get(federation)
+    if replica is None or replica.overwrite_count is None:
+        return replica
+    return replica if replica.overwrite_count == _count_overwrites(federation) else None
 
 
 def _count_overwrites(federation: Federation) -> int:
@@ -146,7 +158,7 @@ def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerR
 
 def borrow_initial_state(federation: Federation) -> Tensors:
     """Return the initial state for use within one task, if possible in the module's parameters."""
-    if federation.run_info.gossip:  # whose initial state is rounded to the grid
+    if federation.run_info.gossip:  # a peer's initial weights must be rounded to the grid, so it builds its own
         return federation.method.initial_state(0)
     return _restore_replica(federation, StateSnapshot(0, None)).state
 
@@ -177,7 +189,8 @@ def _step_replica(federation: Federation, replica: WorkerReplica, step: ReplicaS
     rows = LocalRows(torch.tensor(step.rows), federation.slice_width)
     inbox = Inbox(clients=torch.tensor(step.clients), weights=torch.tensor(step.weights), updates=rows, combine=combine)
     log = federation.method.log()
-    update = log.stepped if log is not None and log.stepped is not None else federation.method.server_update
+    update_in_place = None if log is None else log.stepped
+    update = update_in_place or federation.method.server_update
     state = update(replica.state, inbox, step.round)
     changed = frozenset(name for name in state if state[name] is not replica.state.get(name))
     return WorkerReplica(version=step.after, state=state, changed=changed, overwrite_count=replica.overwrite_count)

@@ -11,6 +11,7 @@ from math import inf, sqrt
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
@@ -90,22 +91,31 @@ def describe_rounding_noise(federation: Federation, shared: None, item: None) ->
 def estimate_noise(federation: Federation, method: Spsa) -> NoiseEstimate:
     """Measure directions at the initial weights, on batches of the first client, until the result is clear."""
     start = borrow_initial_state(federation)["model"]
-    weights = method.probe.load(start)[method.layout.parameters]
-    eps = float(method.eps)
-    recipe = replace(method.recipe, code=CODES["float32"], eps=lambda step: eps, samples=DIRECTIONS_PER_BATCH, pool=0)
-    replica = Replica.from_initial(recipe, weights)
+    replica = _build_trial_replica(method, start)
     shift = replica.grid.round_size(SHIFT_SHARE * choose_eps(federation.learner.trainer))
     pairs = np.empty((0, 2))
     for step in range(MOST_BATCHES):
         block = federation.block(torch.tensor([0]), start, {}, step)
         batches = method.draw_batches(block)
-        derivatives = []
-        for signed_shift in (shift, -shift):  # away from the initial weights, and back
-            # No step of the trial or the run has the directions of step -1.
-            add_signs(weights, recipe.seed, -1, [0], torch.tensor([-signed_shift, signed_shift]))
-            numbers, _ = method.probe.measure(replica, block, batches, lambda client: None)
-            derivatives.append(numbers[0])
+        _shift_weights(replica, shift)
+        at_shifted_weights, _ = method.probe.measure(replica, block, batches, check_client=lambda client: None)
+        _shift_weights(replica, -shift)
+        at_initial_weights, _ = method.probe.measure(replica, block, batches, check_client=lambda client: None)
+        derivatives = [at_shifted_weights[0], at_initial_weights[0]]
         pairs = np.concatenate([pairs, np.stack(derivatives, axis=1)])
         if NoiseEstimate.from_pairs(pairs).ratio < CLEARLY_SMALL_NOISE:
             break
     return NoiseEstimate.from_pairs(pairs)
+
+
+def _build_trial_replica(method: Spsa, start: Tensor) -> Replica:
+    """Return a replica that measures new directions in every step, with a constant eps and without quantisation."""
+    weights = method.probe.load(start)[method.layout.parameters]
+    eps = float(method.eps)
+    recipe = replace(method.recipe, code=CODES["float32"], eps=lambda step: eps, samples=DIRECTIONS_PER_BATCH, pool=0)
+    return Replica.from_initial(recipe, weights)
+
+
+def _shift_weights(replica: Replica, size: float) -> None:
+    """Move the replica's weights in place along one fixed direction, which no step of the trial or the run measures."""
+    add_signs(replica.weights, replica.recipe.seed, step=-1, numbers=[0], table=torch.tensor([-size, size]))

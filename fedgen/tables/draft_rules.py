@@ -2,12 +2,17 @@
 
 A derived column follows from others, by a lookup or a formula. Rules constrain the remaining columns. A column's
 settings (`Keys`) are the entries that the draft has for it, such as its type and range.
+
+Examples are the lookup from postcode to town, the formula `quantity * price`, the ordering `start <= end`, and the
+implication `when ward = "kidney" then age >= 18`. Lookups and implications compare the *levels* of columns: their
+categories or few distinct numbers, or whether a number is zero.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import cast
 
 import numpy as np
 
@@ -52,7 +57,7 @@ def find_relations(facts: Mapping[str, ColumnFacts], settings: Mapping[str, Keys
         derived[name] = {"from": dependency.source, "cells": _convert_integer_cells(dependency.lookup)}
 
     # 2. Numeric columns that a formula gives.
-    numeric_names = [name for name in facts if name not in derived and "range" in settings[name]]
+    numeric_names = [name for name in facts if name not in derived and _is_numeric(settings[name])]
     numeric = {name: FormulaColumn.of(facts[name], settings[name]) for name in numeric_names}
     exact_formulas, approximate_formulas = find_formulas(list(numeric.values()))
     for name, formula in exact_formulas.items():
@@ -76,6 +81,11 @@ def find_relations(facts: Mapping[str, ColumnFacts], settings: Mapping[str, Keys
         approximate=_drop_redundant_formulas(approximate_formulas, numeric, ordered_pairs),
         rules=[*sign_rules, *orderings, *implications],
     )
+
+
+def _is_numeric(column_settings: Keys) -> bool:
+    """Return whether a column has numbers, dates or times, which are the columns with a range."""
+    return "range" in column_settings
 
 
 def _find_sign_rules(
@@ -114,27 +124,38 @@ def _build_formula_settings(
 ) -> Keys:
     """Return the settings of a formula column, with its type and decimals unless the formula implies them."""
     own_settings = settings[name]
-    source_settings = [settings[source] for source in formula.columns]
-    columns = {}
-    for source, column in numeric.items():
-        # `type_of` takes a date with decimals for a date and time. For other columns, the decimals do not matter.
-        decimals = 0 if settings[source]["type"] == "date" else 1
-        columns[source] = Column(source, "feature", column.kind, unit=column.unit, decimals=decimals)
     base_type = "number" if own_settings["type"] == "whole number" else own_settings["type"]
-
     result: dict[str, object] = {}
-    if type_of(formula, columns) != base_type:
+    if _infer_type(formula, settings, numeric) != base_type:
         result["type"] = own_settings["type"]
     result["from"] = str(formula)
-    if base_type == "number":
-        # Times have decimals of their own.
-        uses_times = any(each["type"] in ("time", "time span") for each in source_settings)
-        implied_decimals = max(int(str(each.get("decimals", 0))) for each in source_settings)
-        if uses_times or own_settings.get("decimals", 0) != implied_decimals:
-            result["decimals"] = own_settings.get("decimals", 0)
+    decimals = own_settings.get("decimals", 0)
+    if base_type == "number" and decimals != _infer_decimals(formula, settings):
+        result["decimals"] = decimals
     if "unit" in own_settings:
         result["unit"] = own_settings["unit"]
     return result
+
+
+def _infer_type(formula: Formula, settings: Mapping[str, Keys], numeric: Mapping[str, FormulaColumn]) -> str:
+    """Return the type that a schema gives to the result of this formula."""
+    columns = {}
+    for name, column in numeric.items():
+        # `type_of` looks at the decimals only to tell a date, which has none, from a date and time.
+        decimals = 0 if settings[name]["type"] == "date" else 1
+        columns[name] = Column(name, "feature", column.kind, unit=column.unit, decimals=decimals)
+    return type_of(formula, columns)
+
+
+def _infer_decimals(formula: Formula, settings: Mapping[str, Keys]) -> int | None:
+    """Return the most decimals of the formula's columns, or None if it uses times, whose decimals are not declared."""
+    most_decimals = 0
+    for source in formula.columns:
+        if settings[source]["type"] in ("time", "time span"):
+            return None
+        decimals = settings[source].get("decimals", 0)
+        most_decimals = max(most_decimals, cast(int, decimals))
+    return most_decimals
 
 
 def _convert_integer_cells(lookup: Mapping[str, str]) -> dict[str, str | int]:

@@ -202,11 +202,16 @@ class Usage:
         self.record_compute(computing_s, ranks)
         self.record_worker(name, computing_s, size_bytes)
 
+    def reset_worker_times(self) -> None:
+        """Forget the time that workers have spent since the last call of `split`."""
+        self._computing_s = 0.0
+        self._busy_s = 0.0
+
     def split(self, seconds: float) -> dict[str, float]:
         """Split the `seconds` since the last call by activity. The result is empty if no worker had an item."""
         busy_s = min(self._busy_s, seconds)
         computing_s = min(self._computing_s, busy_s)
-        self._computing_s = self._busy_s = 0.0
+        self.reset_worker_times()
         parts = {"computing": computing_s, "transfer": busy_s - computing_s, "waiting": seconds - busy_s}
         return {name: round(part, 6) for name, part in parts.items()} if busy_s else {}
 

@@ -1,11 +1,9 @@
 """Trains the blocks of an exchange on the pool, and collects their reports and their updates or sums.
 
-A pool with workers gets the blocks in plans: lists of blocks that one worker computes in one call. If the updates are
+A worker gets several blocks in one call, which is a *plan*; `block_planner.py` makes the plans. If the updates are
 summed, the blocks are the leaves of a fixed binary tree, and each plan is a subtree. The sum is therefore the same for
-any number of workers.
-
-If the updates are kept, their columns are cut into *stripes*, and a *chunk* is the part of a plan's updates that lies
-in one stripe. On a cluster, chunks and the *pages* into which client state is cut can stay on the nodes.
+any number of workers. If the updates are kept, their columns are cut into *stripes*, and a *chunk* is the part of a
+plan's updates that lies in one stripe. On a cluster, sums and chunks can stay on the nodes.
 """
 
 from __future__ import annotations
@@ -13,10 +11,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -24,41 +20,26 @@ from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, train_block
 from fedgen.clients.groups import (
-    Group,
-    GroupTraining,
     StripeSums,
     Summation,
     TrainedGroup,
     summand,
-    train_group,
 )
 from fedgen.clients.reduction import Sum
-from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging, join_pages
+from fedgen.clients.sharded import join_pages
 from fedgen.contracts import Rows
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.parameters import Array
-from fedgen.rows import LocalRows, columns_of
-from fedgen.server.pools.placement import (
-    PLAN_BYTES,
-    groups_of,
-    in_ranges,
-    most_common,
-    plans_of,
-    round_robin,
-)
+from fedgen.rows import LocalRows
 from fedgen.server.pools.pool import BlockFailure, Placed, Result, Shared
 from fedgen.server.pools.sliced_rows import Reorder
+from fedgen.server.rounds.block_planner import BlockPlanner
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.plans import Plan, run_plans
-from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
+from fedgen.server.rounds.plans import Plan
 from fedgen.server.words import round_name
 
 NO_CLIENTS = torch.empty(0, dtype=torch.int64)
 """The clients of a round in which all are away."""
-
-TINY_ROW_BYTES = 256
-"""Rows up to this size, such as those of SPSA, are smaller than a handle and return to the coordinator."""
 
 
 @dataclass(frozen=True)
@@ -86,9 +67,9 @@ class ExchangeResults:
 def collect_results(session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> ExchangeResults:
     """Train the clients of `blocks`. Raises FedgenError if every client failed."""
     row_size = inputs.broadcast.reply_layout.size
-    chunk_width = session.transport.chunk_width(row_size, session.federation.slice_width)
+    stripe_width = session.transport.chunk_width(row_size, session.federation.slice_width)
     if session.pool.nodes:
-        collector = ResultCollector(session, replace(inputs, stripe=chunk_width), blocks)
+        collector = ResultCollector(session, replace(inputs, stripe=stripe_width), blocks)
         collector.train_in_plans()
     else:
         collector = ResultCollector(session, replace(inputs, stripe=0), blocks)
@@ -103,7 +84,7 @@ def collect_results(session: Session, inputs: ExchangeInputs, blocks: list[Tenso
         weights=weights,
         rejected={client: reason for report in reports for client, reason in report.rejected.items()},
         failed=failed_count,
-        updates=collector.join_rows(chunk_width),
+        updates=collector.join_rows(stripe_width),
         sums=collector.complete_sum(weights),
     )
 
@@ -121,12 +102,9 @@ class ResultCollector:
         self._inputs = inputs
         self._blocks = blocks
         self._layout = inputs.broadcast.reply_layout
-        self._block_sizes = [block.numel() for block in blocks]  # len() of a tensor is slow for hundreds of blocks
         self._local_sum = TreeSum(len(blocks))
         self._remote_sums_by_node: dict[str, dict[Subtree, RemoteRef[Tensor] | None]] = defaultdict(dict)
         self._chunks_by_plan: list[tuple[Plan, Sequence[Any]]] = []
-        self._has_tiny_rows = self._layout.size * self._layout.dtype.itemsize <= TINY_ROW_BYTES
-        self._has_small_results = inputs.summed or self._has_tiny_rows  # a plan then returns no more than a block
 
     def train_block_by_block(self) -> None:
         """Train on a pool without workers, adding each sum as it arrives."""
@@ -143,112 +121,14 @@ class ResultCollector:
             del result  # frees its sum before the next block is computed
 
     def train_in_plans(self) -> None:
-        """Give each worker a few plans of about equal cost."""
-        session = self._session
-        block_count = len(self._blocks)
-        workers = session.pool.nodes
-        self.results |= find_earlier_failures(session, self._blocks)
-        costs = self._estimate_costs()
-        # A block should run on the node that holds its clients' state; "" stands for any node.
-        preferred_nodes = [""] * block_count
-        if session.pool.remote:
-            preferred_nodes = [session.node_of(block) for block in self._blocks]
-        max_plan_size = self._limit_plan_size(is_state_on_nodes=all(preferred_nodes))
-        subtree_by_block: dict[int, Subtree] = {}
-        if self._inputs.summed:
-            plans = []
-            for subtree in groups_of(costs, len(workers), max_plan_size):
-                numbers = subtree.leaves(block_count)
-                subtree_by_block |= dict.fromkeys(numbers, subtree)
-                plans.append([number for number in numbers if number not in self.results])
-        else:
-            peers_stay_on_nodes = session.federation.run_info.gossip and session.pool.remote
-            if not peers_stay_on_nodes:
-                preferred_nodes = in_ranges(costs, workers, preferred_nodes)
-            node_by_block = {number: node for number, node in enumerate(preferred_nodes) if number not in self.results}
-            plans = plans_of(node_by_block, costs, workers, max_plan_size)
-        plans = [plan for plan in plans if plan]
-        for plan, result in run_plans(plans, partial(self._send_plans, costs, preferred_nodes)):
-            if isinstance(result, BlockFailure):  # the blocks of a failed plan are retried singly
+        """Train on a pool with workers."""
+        self.results |= find_earlier_failures(self._session, self._blocks)
+        planner = BlockPlanner(self._session, self._inputs, self._blocks)
+        for plan, result in planner.train(skipped_blocks=set(self.results)):
+            if isinstance(result, BlockFailure):  # of a single block, as those of a failed plan are retried singly
                 self.results[plan[0]] = result
-            elif len(plan) == 1:
-                self._store_result(plan, Subtree(level=0, position=plan[0]), result)
             else:
-                self._store_result(plan, subtree_by_block.get(plan[0]), result)
-
-    def _estimate_costs(self) -> Array:
-        """Return the relative cost of each block: its clients, plus their samples if they train for whole epochs."""
-        federation = self._session.federation
-        costs = np.array(self._block_sizes)
-        trains_by_epochs = federation.learner.trainer.steps is None and federation.declared.traits.gradients
-        if trains_by_epochs:
-            costs = costs + np.array([float(federation.counts[block].sum()) for block in self._blocks])
-        return costs
-
-    def _limit_plan_size(self, is_state_on_nodes: bool) -> int:
-        """Return the most blocks of a plan. Client state that is not on the nodes takes the coordinator's memory."""
-        if not (self._has_small_results or self._session.pool.remote):
-            return 1
-        block_size = max(self._block_sizes, default=1)
-        state_bytes = block_size * self._session.run_state.clients.row_bytes
-        update_bytes = 0
-        if not self._has_small_results:
-            update_bytes = block_size * self._layout.size * self._layout.dtype.itemsize
-        max_blocks = PLAN_BYTES // max(1, state_bytes + update_bytes)
-        if is_state_on_nodes:
-            return max_blocks
-        return min(max_blocks, PIECE_BYTES // max(1, state_bytes))
-
-    def _choose_paging(self) -> Paging | None:
-        """Return how client state is cut into pages that stay on the nodes, or None if it returns to this process."""
-        federation = self._session.federation
-        row_bytes = federation.method.layout.size * federation.method.layout.dtype.itemsize
-        has_large_state = not self._has_tiny_rows or federation.method.kept_rows > 0
-        # Small rows share a page, which is of no use if the next round draws other blocks.
-        has_same_blocks_every_round = sum(self._block_sizes) == federation.experiment.data.clients
-        if has_large_state and (has_same_blocks_every_round or row_bytes >= OWN_PAGE_BYTES):
-            return Paging.of(self._blocks, row_bytes)
-        if self._session.transport.resident and federation.run_info.clients * row_bytes > IN_MEMORY_BYTES:
-            # Each client gets its own page, as every worker would otherwise keep the state of all clients.
-            return Paging(rows=1, pages=max(self._block_sizes, default=1))
-        return None
-
-    def _send_plans(
-        self, costs: Array, preferred_nodes: list[str], plans: list[Plan]
-    ) -> Iterator[TrainedGroup | BlockFailure]:
-        """Send each plan to a node, and yield the results in the order of the plans."""
-        session = self._session
-        plan_nodes = [most_common(preferred_nodes[number] for number in plan) for plan in plans]
-        if self._inputs.summed:
-            block_costs = costs.tolist()
-            plan_costs = np.array([sum(block_costs[number] for number in plan) for plan in plans])
-            plan_nodes = in_ranges(plan_costs, session.pool.nodes, plan_nodes)
-
-        def build_group(plan_index: int) -> Group:
-            return Group({number: session.members_of(self._blocks[number]) for number in plans[plan_index]})
-
-        plan_sizes = [sum(self._block_sizes[number] for number in plan) for plan in plans]
-        groups = Placed(len(plans), build_group, plan_nodes, plan_sizes)
-        training = GroupTraining(
-            inputs=self._inputs,
-            blocks=len(self._blocks),
-            paging=self._choose_paging(),
-            holds_sum=self._inputs.summed and session.transport.holds_sum(self._layout.size),
-            holds_rows=not self._has_small_results,
-            resident=session.transport.resident,
-        )
-        # The pool must know how many values of a result stay on the node: the sum, the chunks and the pages.
-        remote_value_count = int(training.holds_sum)
-        if training.holds_rows:
-            stripe_count = len(columns_of(self._layout.size, self._inputs.stripe))
-            remote_value_count += stripe_count
-            chunk_bytes = plan_sizes[0] * self._inputs.stripe * torch.float32.itemsize
-            if chunk_bytes >= OWN_PAGE_BYTES:  # a large chunk goes to its stripe's node while other plans still train
-                stripe_nodes = round_robin(stripe_count, session.pool.nodes)
-                groups.readers = lambda result: zip(result.chunks, stripe_nodes, strict=True)
-        if training.paging:
-            remote_value_count += training.paging.pages * max(map(len, plans))
-        return session.transport.broadcast(train_group, groups, training, remote_value_count)
+                self._store_result(plan, planner.find_subtree(plan), result)
 
     def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedGroup) -> None:
         """Keep a plan's reports and chunks, and its sum if the plan is a subtree of the summation."""
@@ -263,7 +143,7 @@ class ResultCollector:
         else:
             self._local_sum.add(subtree, result.total)
 
-    def join_rows(self, chunk_width: int) -> Rows:
+    def join_rows(self, stripe_width: int) -> Rows:
         """Return the admitted updates in the order of their blocks. They stay on the nodes if they are there."""
         slice_width = self._session.federation.slice_width
         chunks_by_plan = sorted((plan, chunks) for plan, chunks in self._chunks_by_plan if chunks)
@@ -281,7 +161,7 @@ class ResultCollector:
         if not are_on_nodes:
             stripes = [torch.cat(chunks) for chunks in chunks_by_stripe]
             return LocalRows(torch.cat(stripes, dim=1)[order], slice_width)
-        rows = self._session.transport.transpose(chunks_by_stripe, self._layout.size, slice_width, chunk_width)
+        rows = self._session.transport.transpose(chunks_by_stripe, self._layout.size, slice_width, stripe_width)
         if block_of_each_row == sorted(block_of_each_row):
             return rows
         return rows.map(Reorder(order))

@@ -1,7 +1,7 @@
 """The commands that the coordinator sends to the workers, or ranks, with the collective transport.
 
-Every rank runs each round on its own copy of the server's state, and rank 0 reports the result. Tables, which have one
-row per gossip peer or client, are not copied: their rows are spread over the ranks.
+Every rank runs each round on its own copy of the server's state, and rank 0 reports the result. Sharded tensors, which
+have one row per gossip peer or client, are not copied: their rows are spread over the ranks.
 
 The coordinator calls `begin`, sends the state with the `load_` commands, and then calls `run_round` for each round. It
 fetches large tensors with the `read_` commands only when it needs them, as for a checkpoint. `RunState.tables` is the
@@ -71,6 +71,7 @@ class RankJournal:
         self.calls.append(("exhibit", (record,), {}))
 
     def table(self, name: str, text: str) -> None:
+        """Record a CSV file of the run folder."""
         self.calls.append(("table", (name, text), {}))
 
     def update(self, header: bytes, entry: bytes) -> None:
@@ -190,16 +191,18 @@ def _deal_out(rank: Rank, rows: Tensor) -> Tensor:
     pool = rank.pool
     resident = rank.resident
     rows_per_page = max(1, OWN_PAGE_BYTES * len(rows) // max(1, rows.nbytes))
+    only_key = ""  # a rank holds dictionaries of tensors, and each of these pages has just one
     pages: list[Tensor] = []
     for page in rows.split(rows_per_page):
         resident.dealt_pages += 1
-        ref = pool.hold({"": page.clone()}, resident.dealt_pages % len(pool.nodes))
-        pages.append(NodeTensor.of(ref, "", form_of(page), pool.fetch))
+        owner = resident.dealt_pages % len(pool.nodes)
+        ref = pool.hold({only_key: page.clone()}, owner)
+        pages.append(NodeTensor.of(ref, only_key, form_of(page), pool.fetch))
     return concat_rows(pages)
 
 
 def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) -> None:
-    """Receive the state tree, with placeholders for the tables that came in pieces. None means the initial state.
+    """Receive the state tree, with placeholders for the tensors that came in pieces. None means the initial state.
 
     `host_names` are the names of the state's tensors that stay on the host in a GPU run.
     """
@@ -215,6 +218,7 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
     else:
         state_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
         run_state.tables = with_leaves(state_tree, TensorPlaceholder, join_pieces)
+    # The state may still have handles instead of values. All but its sharded tensors get their values now.
     run_state.state = resident.loop.resident_state(session)
     run_state.on_host = host_names
     session.run_state = run_state.on(session.federation.learner.device)
@@ -303,7 +307,8 @@ def _gather_on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
     """Return the tensor's values on rank 0, and None on the others, which only contribute their parts."""
     handle = portable(tensor)  # on all ranks, so that each renews the snapshot of an SPSA replica
     wanted = handle if pool.link.rank == 0 else None
-    values = resolve_remote(pool.localise(wanted), pool.federation)
+    parts = pool.localise(wanted)  # a collective call: a rank that passes None receives nothing, but sends its parts
+    values = resolve_remote(parts, pool.federation)
     return None if values is None else on_host(values)
 
 

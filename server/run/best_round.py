@@ -96,7 +96,7 @@ class BestModel:
             for record in earlier:
                 self._lead = self._lead.after(record.round, record.metrics)
 
-    def see(self, record: RoundRecord, session: Session) -> None:
+    def update(self, record: RoundRecord, session: Session) -> None:
         """Keep the model if this round is the best so far."""
         if self._lead is None:
             return

@@ -217,7 +217,7 @@ class Recorded:
             )
         return experiment
 
-    def describe_stretching(self, federation: Federation, round: int) -> str:
+    def describe_schedule_change(self, federation: Federation, round: int) -> str:
         """Explain how more rounds change a learning-rate schedule that spans all of them; "" if they do not."""
         planned = self._tables()["federation"]["rounds"]
         rounds = federation.experiment.federation.rounds
@@ -249,7 +249,7 @@ class Recorded:
             now[ADJUSTMENTS] = [*self.environment.get(ADJUSTMENTS, []), latest]
         return {**now, "run_id": uuid4().hex, **self.environment, **now}
 
-    def accept_code(self, experiment: Experiment, accept: bool) -> tuple[Table, CodeChanges]:
+    def compare_code(self, experiment: Experiment, accept: bool) -> tuple[Table, CodeChanges]:
         """Return the present `code_record`, and the changed files or variables, which are an error unless `accept`."""
         present, sources = CurrentVariables(), own_sources.sources(experiment)
         files = self._changed_files(sources)

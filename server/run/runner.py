@@ -87,7 +87,8 @@ class Runner:
 
     Attributes:
         startup_events: The events and notes that are announced before the first round.
-        recovery: Saves and restores checkpoints, and holds the state of early stopping.
+        recovery: Saves and restores checkpoints. It therefore holds all that they restore: the loop, the state of early
+            stopping, the best round, and the workers' usage.
         loop: The loop of the experiment's mode, such as `StarLoop`.
     """
 
@@ -261,7 +262,7 @@ class Runner:
             pool = self.loop.wrap_pool(Counted(self._start_pool(journal, backend), self.observers.backlog))
         if backend.name == "ray":
             self._ray_worker_count = len(pool.nodes)
-        self.observers.doing("")
+        self.observers.doing("")  # clears the status line
         try:
             self._log_memory_plan(run_state, journal)
             session = Session(
@@ -270,7 +271,7 @@ class Runner:
                 run_state=run_state,
                 journal=journal,
                 given_up=self.recovery.given_up,
-                spare=Spare(common=backend.name == "processes"),
+                spare=Spare(common=backend.name == "processes"),  # reusable buffers, which local workers share
                 stopping=self.recovery.stopping,
             )
             self._log_initial_metrics(session)
@@ -375,7 +376,7 @@ class Runner:
         """Compute and commit one round."""
         evaluate = self._is_evaluation_due(session)
         earlier_ledger = session.run_state.ledger
-        self._usage.split(0.0)  # discards what the workers did between the rounds
+        self._usage.reset_worker_times()  # what the workers did between the rounds does not count
         record = deterministic_if_possible(lambda: self._attempt_round(session, evaluate))
         # A result with secret noise may be released only once, so it is saved before it is reported.
         has_spent_privacy = session.run_state.ledger is not earlier_ledger
@@ -407,34 +408,50 @@ class Runner:
 
     def _commit_round(self, session: Session, record: RoundRecord, must_save: bool = False) -> None:
         """Log a round, write a checkpoint if one is due or `must_save`, and report the round to the observers."""
-        run_state = session.run_state
-        journal = session.journal
-        self._log_notes(journal, take_gpu_notes())
-        if worker_seconds := self._usage.split(sum(record.seconds.values())):
-            record = replace(record, worker_seconds=worker_seconds)
-        record = with_rejections(self.federation, record, journal.pending)
+        self._log_notes(session.journal, take_gpu_notes())
+        record = self._complete_record(record, session.journal)
         with self.interrupt.postpone():
-            run_state.clients.settle(self._pool_factory.free_bytes)
-            has_report = self.federation.experiment.tracking.report
-            if record.evaluated and has_report and not self.loop.end_to_end_encrypted:
-                note_exhibits(session, record, self.observers.note)
-            self.recovery.stopping = self.recovery.stopping.after_record(record)
-            session.stopping = self.recovery.stopping
-            note_end(journal, self.federation, record, self.recovery.stopping)
-            is_last = not self._count_rounds_left(run_state)
-            self._log_notes(journal, self._unused_settings.notes_after(record, is_last))
-            self._log_notes(journal, self._reading_notes.after(session.reading, is_last))
-            journal.commit(record)
-            self.recovery.best.see(record, session)
-            must_save = must_save or self.loop.saves_every_round(session) or is_last
-            if must_save or self.recovery.schedule.due(run_state.round, run_state.size_bytes):
-                if run_state.clients.has_pages:
-                    session.spare.clear()
-                self.recovery.save(run_state, journal)
+            session.run_state.clients.settle(self._pool_factory.free_bytes)  # moves large client state to files
+            self._log_report_items(session, record)
+            self._update_early_stopping(session, record)
+            self._log_round(session, record)
+            self.recovery.best.update(record, session)
+            self._save_if_due(session, must_save)
         # After a return to a checkpoint, the observers have seen some rounds already.
         if self._last_reported_round is None or record.round > self._last_reported_round:
             self._last_reported_round = record.round
             self.observers.round(record)
+
+    def _complete_record(self, record: RoundRecord, journal: Journal) -> RoundRecord:
+        """Add how the workers have spent the round, and the number of honest updates that were rejected."""
+        if worker_seconds := self._usage.split(sum(record.seconds.values())):
+            record = replace(record, worker_seconds=worker_seconds)
+        return with_rejections(self.federation, record, journal.pending)
+
+    def _log_report_items(self, session: Session, record: RoundRecord) -> None:
+        has_report = self.federation.experiment.tracking.report
+        if record.evaluated and has_report and not self.loop.end_to_end_encrypted:
+            note_exhibits(session, record, self.observers.note)
+
+    def _update_early_stopping(self, session: Session, record: RoundRecord) -> None:
+        stopping = self.recovery.stopping.after_record(record)
+        self.recovery.stopping = stopping
+        session.stopping = stopping
+        note_end(session.journal, self.federation, record, stopping)  # logs the reason if the run ends here
+
+    def _log_round(self, session: Session, record: RoundRecord) -> None:
+        is_last = not self._count_rounds_left(session.run_state)
+        self._log_notes(session.journal, self._unused_settings.notes_after(record, is_last))
+        self._log_notes(session.journal, self._reading_notes.after(session.reading, is_last))
+        session.journal.commit(record)
+
+    def _save_if_due(self, session: Session, must_save: bool) -> None:
+        run_state = session.run_state
+        must_save = must_save or self.loop.saves_every_round(session) or not self._count_rounds_left(run_state)
+        if must_save or self.recovery.schedule.due(run_state.round, run_state.size_bytes):
+            if run_state.clients.has_pages:
+                session.spare.clear()  # frees the reusable buffers, as the checkpoint fetches the client state
+            self.recovery.save(run_state, session.journal)
 
     # The final model of a cross-silo run.
 

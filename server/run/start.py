@@ -151,7 +151,7 @@ def _run_in_new_folder(
     variables.hashes(given_experiment, folder)
     with show_progress(observers):
         deployment = deployment_of(given_experiment, begins=True)
-        # A simulation keeps its experiment. Sites complete it, after a check of a federation without their data.
+        # Only a cross-silo run calls `check` here: it validates the experiment before it contacts the sites.
         experiment, build_federation = deployment.begin(given_experiment, check=_check_new_federation)
         federation = _check_new_federation(experiment, build_federation)
     folder = run_folder.make(folder, named=is_folder_named)
@@ -215,42 +215,59 @@ def resume(
     folder = Path(folder)
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
-    new_settings = {} if experiment is None else changes_in(experiment, recorded)
-    new_settings.update(overrides or {})
-    if rounds is not None:
-        new_settings["federation.rounds"] = rounds
-    experiment = recorded.experiment(new_settings)
-    register_objects(experiment, resumed=folder)
-    keep_fork_server(experiment.objects)
-    check_situation(experiment, resumes=True)
+
+    # 1. The experiment with which the run continues.
+    new_settings = _collect_new_settings(recorded, experiment, rounds, overrides)
+    resumed_experiment = recorded.experiment(new_settings)
+    register_objects(resumed_experiment, resumed=folder)
+    keep_fork_server(resumed_experiment.objects)
+    check_situation(resumed_experiment, resumes=True)
     observers = with_view(observers)
-    all_observers = build_observers(experiment, observers)
-    code, code_changes = recorded.accept_code(experiment, accept_code)
-    project = project_of_run(experiment, recorded.search_path, uses_cluster(experiment))
+    all_observers = build_observers(resumed_experiment, observers)
+    code, code_changes = recorded.compare_code(resumed_experiment, accept=accept_code)
+    project = project_of_run(resumed_experiment, recorded.search_path, uses_cluster(resumed_experiment))
     with run_folder.lock_folder(folder), project as project_notes:
+        # 2. The federation, the checkpoint, and notes on what has changed.
         with show_progress(observers):
-            runner = _rebuild_runner(recorded, experiment, all_observers, interrupt, start_time)
+            runner = _rebuild_runner(recorded, resumed_experiment, all_observers, interrupt, start_time)
         run_state = runner.restore()
         for note in project_notes:
             runner.startup_events.add("note", note)
         _check_planned_rounds(runner, recorded, run_state.round)
-        _note_changed_code(runner, recorded, experiment, code_changes, accept_code)
+        _note_changed_code(runner, recorded, resumed_experiment, code_changes, accept_code)
         adjustment = None
-        if any(key in ADJUSTABLE for key in new_settings):
-            experiment = with_settings_of(experiment, runner.federation.experiment)
-            adjustment = _note_adjustment(runner, recorded, experiment, new_settings, run_state.round)
-        environment = recorded.upgrade(experiment, code, adjustment)
+        if any(key in ADJUSTABLE for key in new_settings):  # the device, or a setting that saves memory
+            resumed_experiment = with_settings_of(resumed_experiment, runner.federation.experiment)
+            adjustment = _note_adjustment(runner, recorded, resumed_experiment, new_settings, run_state.round)
+
+        # 3. The run folder, in the current format.
+        environment = recorded.upgrade(resumed_experiment, code, adjustment)
         if environment != recorded.environment:
             write_json(folder / file_names.ENVIRONMENT, environment)
         _restore_missing_files(runner)
-        write_text(folder / file_names.RESOLVED, experiment_file.dump(experiment))
+        write_text(folder / file_names.RESOLVED, experiment_file.dump(resumed_experiment))
+
+        # 4. The remaining rounds.
         with (
             guard.stop_on_signal(interrupt, all_observers.interrupted),
             runner.tracebacks.storing(),
-            noting_unstable_variables(folder, experiment, environment),
+            noting_unstable_variables(folder, resumed_experiment, environment),
         ):
             result = runner.run(run_state)
-    return replace(result, objects=experiment.objects)
+    return replace(result, objects=resumed_experiment.objects)
+
+
+def _collect_new_settings(
+    recorded: Recorded, experiment: Experiment | None, rounds: int | None, overrides: Mapping[str, object] | None
+) -> dict[str, object]:
+    """Return {dotted key: value} of the settings that the arguments of `resume` change."""
+    new_settings: dict[str, object] = {}
+    if experiment is not None:
+        new_settings.update(changes_in(experiment, recorded))
+    new_settings.update(overrides or {})
+    if rounds is not None:
+        new_settings["federation.rounds"] = rounds
+    return new_settings
 
 
 @process_kept()
@@ -290,7 +307,7 @@ def _check_planned_rounds(runner: Runner, recorded: Recorded, completed_rounds: 
             f"{runner.folder / file_names.RESOLVED} plans {planned_rounds} rounds, but {completed_rounds} have been "
             "run; restore the larger number"
         )
-    if note := recorded.describe_stretching(runner.federation, completed_rounds):
+    if note := recorded.describe_schedule_change(runner.federation, completed_rounds):
         runner.startup_events.add("note", note)
 
 

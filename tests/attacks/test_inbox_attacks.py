@@ -113,7 +113,7 @@ def test_mail_keeps_received_messages_and_their_senders() -> None:
         torch.from_numpy(only.received @ only.messages.models.numpy()), torch.from_numpy(in_weights @ own.numpy())
     )
     reply = torch.ones(1, own.shape[1])
-    answered = only.with_replies(np.array([6]), reply, np.array([5.0]), {"sum": reply.sum(1)})
+    answered = only.with_replaced_messages(np.array([6]), reply, np.array([5.0]), {"sum": reply.sum(1)})
     message = int(answered.received.indices[6])
     assert answered.messages.senders[message] == only.messages.senders[only.received.indices[6]]
     assert (answered.messages.models[message] == 1).all()
