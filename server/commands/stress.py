@@ -45,7 +45,7 @@ def add_stress(add: Add) -> None:
     stress.add_argument(
         "--runs-at-once", default="auto", metavar="N", help="number of concurrent runs (auto: one per CPU core or GPU)"
     )
-    stress.add_argument("--address", metavar="ADDRESS", help="a Ray cluster, which executes one run at a time")
+    stress.add_argument("--address", metavar="ADDRESS", help="an existing Ray cluster, whose workers the runs share")
     stress.add_argument(
         "--accept-code", action="store_true", help="keep existing runs although one of your modules has changed"
     )

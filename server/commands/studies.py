@@ -43,7 +43,7 @@ def add_study_commands(add: Add) -> None:
     sweep.add_argument(
         "--runs-at-once", default="auto", metavar="N", help="number of concurrent runs (auto: one per CPU core or GPU)"
     )
-    sweep.add_argument("--address", metavar="ADDRESS", help="an existing Ray cluster, which executes one run at a time")
+    sweep.add_argument("--address", metavar="ADDRESS", help="an existing Ray cluster, whose workers the runs share")
     sweep.add_argument("--sites", metavar="FILE", help="sites file of a cross-silo deployment (runtime.sites)")
     sweep.add_argument(
         "--part", metavar="K/N", help="run only the K-th of N shards of the runs, as one job of a job array"
