@@ -82,7 +82,7 @@ class VarianceCorrection(RuleWrapper):
         float, Field(ge=0, lt=1, description="auto: relative change of scale that is left uncorrected")
     ] = 0.02
     limit: Annotated[
-        float, Field(gt=1, description="auto: maximum ratio of the target variance to the merged variance")
+        float, Field(gt=1, description="auto: largest factor between the target variance and the peer's own")
     ] = 4.0
     norms_by_name: Annotated[
         bool, Field(description="auto: also find normalised layers by their names, such as conv1 before bn1")
@@ -96,23 +96,25 @@ class VarianceCorrection(RuleWrapper):
         return self.policy == "auto" or self.inner.uses_model
 
     def batched(self) -> BatchedMerge | None:
-        inner = self.inner.batched()
-        if inner is None:
+        inner_merge = self.inner.batched()
+        if inner_merge is None:
             return None
 
         def observe(models: Tensor, layout: Layout) -> Tensors:
-            return {**inner.observe(models, layout), VARIANCE: torch.from_numpy(measure_variances(models, layout))}
+            """Measure each model once, before it is sent. The inboxes have the results as `seen` and `own_seen`."""
+            variances = torch.from_numpy(measure_variances(models, layout))
+            return {**inner_merge.observe(models, layout), VARIANCE: variances}
 
-        return BatchedMerge(observe=observe, merge=partial(self._merge_batch, inner))
+        return BatchedMerge(observe=observe, merge=partial(self._merge_batch, inner_merge))
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         """Merge one peer's inbox. The updates are differences from its own model, `context.reference`."""
-        inner = apply_rule(self.inner, updates, weights, context)
+        inner_result = apply_rule(self.inner, updates, weights, context)
         if context.share == 0:
-            return inner
+            return inner_result
         layout = context.layout
         own_model = context.reference[None]  # a batch of k = 1
-        merged = own_model.add(inner.aggregate, alpha=context.share)
+        merged = own_model.add(inner_result.aggregate, alpha=context.share)
 
         received_variances = measure_variances_of_updates(updates, context.reference, layout)
         if self.policy == "paper" and context.robust and not self.inner.linear:
@@ -123,19 +125,23 @@ class VarianceCorrection(RuleWrapper):
         if self.policy == "auto" and layout.running:
             own_statistics = context.reference[layout.statistics_slice]
             merged_statistics = merged[0, layout.statistics_slice]
-            changes, shares = statistics_to_merge(self.inner, updates, inner, context)
-            received_statistics = changes + own_statistics
-            total_variances(
-                merged_statistics, own_statistics, received_statistics, shares, context.share, layout.of_statistics
+            changes, coefficients = statistics_to_merge(self.inner, updates, inner_result, context)
+            total_variances(  # corrects the running variances of `merged` in place
+                mixed=merged_statistics,
+                own_row=own_statistics,
+                sent=changes + own_statistics,
+                coefficients=coefficients,
+                share=context.share,
+                layout=layout.of_statistics,
             )
         return replace(
-            inner.with_aggregate((merged - own_model)[0] / context.share),
-            memory={**inner.memory, DRIFT: drift[0]},
-            diagnostics=inner.diagnostics | Diagnostics(by_weight={FACTOR: factors[0]}),
+            inner_result.with_aggregate((merged - own_model)[0] / context.share),
+            memory={**inner_result.memory, DRIFT: drift[0]},
+            diagnostics=inner_result.diagnostics | Diagnostics(by_weight={FACTOR: factors[0]}),
         )
 
-    def _merge_batch(self, inner: BatchedMerge, inboxes: Inboxes) -> MergeResult:
-        merged = inner.merge(inboxes)
+    def _merge_batch(self, inner_merge: BatchedMerge, inboxes: Inboxes) -> MergeResult:
+        merged = inner_merge.merge(inboxes)
         layout = inboxes.layout
 
         own_variances = inboxes.own_seen[VARIANCE].numpy()

@@ -123,8 +123,8 @@ class Components:
         if self.declared.traits.one_shot:  # it is not trained, and so not measured
             model = model.replace(metrics={})
         self.alternates = model.alternates
-        if self.alternates != self.declared.traits.alternating:  # nothing further can be built
-            check_combinations(experiment, self)
+        if self.alternates != self.declared.traits.alternating:
+            check_combinations(experiment, self)  # raises, as a GAN and a classifier need different methods
         self.probe = probe or ProbeResult.of(model, *engine_of(experiment, model, example_data))
         self.engine = self.probe.engine
         self.engine_reason = self.probe.engine_reason

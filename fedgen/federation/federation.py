@@ -30,7 +30,7 @@ from fedgen.federation.components import Components
 from fedgen.federation.custom_training import personalise_of
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.federation.probing import ProbeResult
-from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, on_device
+from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, resolve_device
 from fedgen.federation.samples import Evaluation, Loaded, held_out, load_dataset
 from fedgen.federation.scheduling import local_steps
 from fedgen.federation.synthetic import SyntheticPool
@@ -65,7 +65,8 @@ class Federation(Components):
         shards: For each client, the indices of its training samples.
         client_tests: For each client, the indices of its local test samples (see `ClientSplit`).
         validation: The indices of the server's validation samples.
-        root: The indices of the trusted samples on which the server trains as client N, if the rule needs that.
+        root: The indices of the server's samples on which it trains as client N, if the rule needs that.
+        trusted: The indices of the server's samples with which it unlearns backdoors.
         training: The indices of all clients' training samples.
         owners: The names of the clients, if the data has any.
         counts: int64[N], the number of samples of each client; with `root`, one more entry for the server.
@@ -85,7 +86,9 @@ class Federation(Components):
         on_host: bool | None = None,
     ) -> None:
         self.unresolved = experiment
-        experiment = apply_suggestions(on_device(pin_revisions(experiment)))
+        experiment = pin_revisions(experiment)  # of models and data sets from the Hugging Face Hub
+        experiment = resolve_device(experiment)
+        experiment = apply_suggestions(experiment)  # the defaults of the method, and of the rule "auto"
         training = experiment.training
         prepare_process(training.threads, training.device, training.precision, training.deterministic)
         # 1. The samples, and their division among the clients. Errors of both are reported together.
@@ -98,7 +101,7 @@ class Federation(Components):
         with reporting_conflicts(experiment):
             if client_split is None:
                 divide = partial(divide_dataset, experiment, data.dataset, self.feature_skew)
-                divided_dataset, client_split = errors.also(divide)
+                divided_dataset, client_split = errors.also(divide)  # raises if there is any error so far
                 if divided_dataset is not data.dataset:  # feature skew, for example, changes the samples
                     data = Loaded.of(divided_dataset)
             errors.check()
@@ -115,7 +118,7 @@ class Federation(Components):
         self.training = client_split.training
         self.owners = client_split.owners
         # 3. The server's samples.
-        root_size = self.rule.root_samples if client_split.serves else 0
+        root_size = self.rule.root_samples if client_split.serves else 0  # a site has none of the server's samples
         split_streams = Streams(experiment.split_seed)
         self.root, other_held_out = root_of(experiment, root_size, client_split.held_out, split_streams)
         self.trusted, self.validation = trusted_of(self, other_held_out)
@@ -277,7 +280,7 @@ class Federation(Components):
 
     @lazy_property
     def client_validation(self) -> list[Tensor]:
-        """The numbers of each client's validation samples."""
+        """The indices of each client's validation samples."""
         sample_owners = find_owners(self.experiment, self.dataset)
         return validation_by_client(self.dataset, self.shards, self.validation, sample_owners)
 
@@ -305,7 +308,7 @@ class Federation(Components):
         return shuffled[:MAX_CROSS_EVALUATED_CLIENTS].sort().values
 
     def samples_at(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the samples x[s, ...], y[s] with these numbers, on the device."""
+        """Return the samples x[s, ...], y[s] with these indices, on the device."""
         numbers = numbers.to(self.learner.device)
         return self._x[numbers], self._y[numbers]
 
@@ -376,7 +379,7 @@ class Federation(Components):
 
     @lazy_property
     def real_numbers(self) -> Tensor:
-        """The positions of the `real` samples in the training set."""
+        """The indices of the `real` samples in the training set."""
         return self.training[torch.isin(self.training, torch.cat(self.shards))]
 
     @property

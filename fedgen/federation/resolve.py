@@ -33,7 +33,7 @@ from fedgen.settings.privacy_gaps import asks_for_epsilon
 from fedgen.training.learner import Learner
 
 
-def on_device(experiment: Experiment, gpus: int | None = None) -> Experiment:
+def resolve_device(experiment: Experiment, gpus: int | None = None) -> Experiment:
     """Resolve `training.device` to "cpu" or "cuda", given the `gpus` of the cluster or else of this machine."""
     if experiment.training.device != "auto":
         return experiment

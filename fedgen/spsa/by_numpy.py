@@ -28,7 +28,7 @@ Bytes = NDArray[np.uint8]
 
 
 def add_signs(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
-    """Add to each weight the entry of the table whose index has the weight's random bit of direction j as bit j."""
+    """Compute weights[i] += table[sum_j bit_j(i) << j], where bit_j(i) is direction j's random bit for weight i."""
     changes = on_host(table).numpy()
     is_single_direction = len(streams.numbers) == 1
     if is_single_direction:
@@ -76,13 +76,14 @@ def _transpose_bits(words: Words32) -> Bytes:
     rows[: len(words)] = words
     # Each pass swaps the off-diagonal blocks of one size: 4 x 4, then 2 x 2, then single bits.
     for distance, mask in ((4, 0x0F0F0F0F), (2, 0x33333333), (1, 0x55555555)):
-        high, low = rows.reshape(-1, 2, distance, word_count).swapaxes(0, 1)
-        differing = high >> np.uint32(distance)
-        differing ^= low
+        # Both halves are views, so this swap by XOR changes `rows` in place.
+        first_rows, second_rows = rows.reshape(-1, 2, distance, word_count).swapaxes(0, 1)
+        differing = first_rows >> np.uint32(distance)
+        differing ^= second_rows
         differing &= np.uint32(mask)
-        low ^= differing
+        second_rows ^= differing
         differing <<= np.uint32(distance)
-        high ^= differing
+        first_rows ^= differing
     indices = np.empty((BYTES_PER_WORD * word_count, 8), np.uint8)
     for index, row in enumerate(_split_into_bytes(rows)):
         indices[:, index] = row

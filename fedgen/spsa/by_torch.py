@@ -31,7 +31,7 @@ _KEY_INCREMENTS = 0x9E3779B9, 0xBB67AE85
 
 
 def add_signs(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
-    """Add to each weight the entry of the table whose index has the weight's random bit of direction j as bit j."""
+    """Compute weights[i] += table[sum_j bit_j(i) << j], where bit_j(i) is direction j's random bit for weight i."""
     changes = to_without_waiting(table, weights.device)
     for start, chunk in _split_into_chunks(weights):
         words = _generate_words(streams, start // 32, ceil(len(chunk) / 32), weights.device)

@@ -2,6 +2,9 @@
 
 Each message becomes a whole number of grid units along its direction, from nothing but its own content. Weights are
 integers modulo 2^24 units, so every sum is exact, and no clamp makes the order matter.
+
+The weights [k, d] are those of k replicas. A *table* has a replica's change of a weight for each value of that weight's
+random bits. The grid's *limit* is `HALF_WIDTH` units.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ def add_units(recipe: Recipe, grid: Grid, weights: Tensor, steps: Array, directi
     directions_per_pass = DIRECTIONS_PER_PASS if recipe.distribution == "signs" else 1
     # float32 holds grid values exactly up to twice the limit, and one pass adds at most the limit. The weights are
     # therefore wrapped whenever this bound on their magnitude has reached the limit.
-    magnitude_bound = _wrap_around(weights, grid)
+    magnitude_bound = _wrap_in_place(weights, grid)
     for step in np.unique(steps[moving_indices]).tolist():
         indices_of_step = moving_indices[steps[moving_indices] == step]
         for start in range(0, len(indices_of_step), directions_per_pass):
@@ -55,7 +58,7 @@ def add_units(recipe: Recipe, grid: Grid, weights: Tensor, steps: Array, directi
             _add_tables(recipe, weights, stream_step, directions[indices].tolist(), torch.from_numpy(tables).float())
             magnitude_bound += float(np.abs(tables).max())
             if magnitude_bound >= grid.limit:
-                magnitude_bound = _wrap_around(weights, grid)
+                magnitude_bound = _wrap_in_place(weights, grid)
 
 
 def _build_tables(recipe: Recipe, units: Array) -> Array:
@@ -92,11 +95,13 @@ def _add_tables(recipe: Recipe, weights: Tensor, step: int, directions: list[int
         weights[:, columns] += tables.gather(1, table_indices[columns].long().expand(len(weights), -1))
 
 
-def _wrap_around(weights: Tensor, grid: Grid) -> float:
+def _wrap_in_place(weights: Tensor, grid: Grid) -> float:
     """Bring weights of up to twice the limit back into the grid, and return a bound on their magnitude."""
     lowest, highest = map(float, weights.aminmax())
     if -grid.limit <= lowest and highest < grid.limit:
         return max(-lowest, highest)
     for chunk in weights.split(max(1, CHUNK_SIZE // len(weights)), dim=1):
-        chunk -= 2 * grid.limit * ((chunk >= grid.limit).float() - (chunk < -grid.limit).float())
+        is_above = (chunk >= grid.limit).float()
+        is_below = (chunk < -grid.limit).float()
+        chunk -= 2 * grid.limit * (is_above - is_below)
     return grid.limit

@@ -20,6 +20,8 @@ HEADER_BYTES = 40
 PACKET_PAYLOAD_BYTES = 1460
 """The IPv4 and TCP header bytes and the maximum payload of a packet. Each gets an empty acknowledgement."""
 
+MAX_STEP_ROWS = 8
+
 LORA_RANK = 4
 """The LoRA rank of the federated averaging baseline."""
 
@@ -30,9 +32,9 @@ def count_network_bytes(payload: int) -> int:
 
 
 def tabulate_traffic(
-    log_format: LogFormat, layout: Layout, steps: int, last_record: bytes, shared: bool = False
+    log_format: LogFormat, layout: Layout, steps: int, last_record: bytes, shared_directions: bool = False
 ) -> Table:
-    """Tabulate a client's traffic against that of other methods."""
+    """Tabulate a client's traffic against that of other methods. With shared directions, it gets only the aggregate."""
     sent_bytes = log_format.count_payload_bytes(1)
     received_bytes = len(last_record) - len(log_format.decode(last_record).digest)
     hash_bytes = HASH_BYTES * (steps // log_format.hash_every) if log_format.hash_every else 0
@@ -59,9 +61,12 @@ def tabulate_traffic(
             for name, payload in payloads_of_other_methods.items()
         ),
     ]
-    applied = f"all received derivatives. For one of {log_format.clients} clients"
-    if shared:
-        applied = "their aggregate. For a client"
+    if shared_directions:
+        applied_numbers = "their aggregate"
+        client = "a client"
+    else:
+        applied_numbers = "all received derivatives"
+        client = f"one of {log_format.clients} clients"
     return Table(
         "traffic",
         "Bytes that a client sends and receives",
@@ -71,7 +76,8 @@ def tabulate_traffic(
             for name, up, down, carried in exchanges
         ),
         caption="In a step every client estimates the derivative of its loss along a random direction and sends it as "
-        f"one number; every client then applies {applied} that takes part in every step: {sent_bytes} sent and "
+        f"one number; every client then applies {applied_numbers}. "
+        f"For {client} that takes part in every step: {sent_bytes} sent and "
         f"{received_bytes} received are payload, as everywhere in this report. A real network adds headers and "
         f"acknowledgements, {2 * HEADER_BYTES} bytes for each packet. Other methods are counted for the same trained "
         "parameters.",
@@ -79,28 +85,30 @@ def tabulate_traffic(
     )
 
 
-def tabulate_last_step(log_format: LogFormat, last_record: bytes, shared: bool = False) -> Table:
+def tabulate_last_step(log_format: LogFormat, last_record: bytes, shared_directions: bool = False) -> Table:
     """Explain directions and directional derivatives with the numbers of the last step."""
     received = log_format.decode(last_record).received
     words_by_sign = {1: ("rises", "against it"), -1: ("falls", "along it"), 0: ("stays", "none")}
-    if shared:
-        heads = ("direction", "aggregate sent", "loss")
+    if shared_directions:
+        row_kind = "direction"
+        heads = ("direction", "aggregate sent", "loss along the direction", "step of all clients")
         names = np.arange(log_format.samples)
         numbers = received.numbers.reshape(-1)
     else:
-        heads = ("client", "number sent", "its loss")
+        row_kind = "client"
+        heads = ("client", "number sent", "its loss along the direction", "step of all clients")
         names = received.clients
         numbers = received.numbers[:, 0]
     return Table(
         "step",
         "Directional derivatives of the last step",
-        (*heads[:2], f"{heads[2]} along the direction", "step of all clients"),
+        heads,
         tuple(
             (int(name), round(float(number), 6), *words_by_sign[int(np.sign(number))])
-            for name, number in zip(names[:8], numbers, strict=False)
+            for name, number in zip(names[:MAX_STEP_ROWS], numbers, strict=False)
         ),
         caption="A direction is a random perturbation of all trained weights. Every client can generate it from the "
-        f"step and {heads[0]} numbers, so it is never sent. The directional derivative is estimated by a central "
+        f"step and {row_kind} numbers, so it is never sent. The directional derivative is estimated by a central "
         "finite difference of the client's loss along it.",
         section=SECTION,
     )

@@ -168,10 +168,7 @@ class Flood:
         sent, arrived = self._add_traffic(hop, message_counts, needs_repair)
 
         # 3. Each pair of a link and a message is a transfer. Receivers forward in the next hop what is new to them.
-        push_links, fresh_columns = np.nonzero(is_pushed)
-        repair_rows, requested_messages = np.nonzero(is_requested)
-        links = np.concatenate([push_links, np.flatnonzero(needs_repair)[repair_rows]])
-        messages = np.concatenate([fresh_messages[fresh_columns], requested_messages])
+        links, messages = _list_transfers(is_pushed, fresh_messages, is_requested, needs_repair)
         is_delivered = ~(hop.fails | hop.forged)
         is_new = is_delivered[links] & ~self.known[receivers[links], messages]
         new_links = links[is_new]
@@ -181,7 +178,8 @@ class Flood:
         known = self.known | (sources != NOBODY)
 
         # 4. A receiver has missed something if its sender had messages to forward, and no packet was delivered.
-        complete = self.complete & (self.sources[:, fresh_messages] == NOBODY).all(1)
+        had_nothing_to_forward = (self.sources[:, fresh_messages] == NOBODY).all(1)
+        complete = self.complete & had_nothing_to_forward[None, :]  # [receiver, sender]
         complete[receivers[is_delivered], senders[is_delivered]] = True
         return replace(self, known=known, sources=sources, complete=complete, sent=sent, arrived=np.asarray(arrived))
 
@@ -213,7 +211,8 @@ class Flood:
     def without_finished(self, is_served: Array, whole_steps: bool = False) -> Flood:
         """Drop the messages that all peers in is_served bool[N] have, and that none of these has still to forward.
 
-        With `whole_steps`, a message stays until all messages of its step are finished.
+        `is_served` marks the peers that must get every message. With `whole_steps`, a message stays until
+        all messages of its step are finished.
         """
         is_finished = self.known[is_served].all(0) & (self.sources[is_served] == NOBODY).all(0)
         if whole_steps:
@@ -222,3 +221,22 @@ class Flood:
         remaining = np.flatnonzero(~(is_finished & is_partner_finished))
         by_message = {name: getattr(self, name)[remaining] for name in ("steps", "origins", "partners", "contents")}
         return replace(self, **by_message, known=self.known[:, remaining], sources=self.sources[:, remaining])
+
+
+def _list_transfers(
+    is_pushed: Array, fresh_messages: Array, is_requested: Array, needs_repair: Array
+) -> tuple[Array, Array]:
+    """Return the link and the message of each transfer in a hop, as two arrays of equal length.
+
+    Args:
+        is_pushed: bool[e, k], which of the fresh messages each of the e links carries without a request.
+        fresh_messages: [k], the numbers of those messages.
+        is_requested: bool[r, m], which of all m messages are requested on each of the r links that need repair.
+        needs_repair: bool[e], which marks those r links.
+    """
+    push_links, fresh_columns = np.nonzero(is_pushed)
+    repair_rows, requested_messages = np.nonzero(is_requested)
+    repair_links = np.flatnonzero(needs_repair)[repair_rows]
+    links = np.concatenate([push_links, repair_links])
+    messages = np.concatenate([fresh_messages[fresh_columns], requested_messages])
+    return links, messages

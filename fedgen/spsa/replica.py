@@ -2,6 +2,7 @@
 
 In a step, each of n clients measures s directions z of the d weights w. All weights and their changes are whole
 multiples of the grid's *unit* (see `grid`). A *pool* is a fixed set of directions from which every step chooses.
+A direction is generated from its number and a *stream step*: the step itself, or always 0 with a pool.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Replica:
 
     Attributes:
         recipe: The settings that all clients share.
-        weights: float32[d], on the grid. They are changed in place.
+        weights: float32[d], on the grid. They are changed in place. To measure n gossip peers at once, they are [n, d].
         grid: The values that weights may have.
         level: The level of the code, which sets the scale of the numbers (see `codes`).
         trust: The results of the audits.
@@ -84,7 +85,14 @@ class Replica:
         """Build the replica of a late client from the initial weights and the sums of a pool, without a log."""
         replica = cls.from_initial(recipe, weights)
         if recipe.commutative:
-            add_units(recipe, replica.grid, weights[None], np.zeros_like(sums), np.arange(len(sums)), sums[None])
+            add_units(
+                recipe,
+                replica.grid,
+                weights[None],
+                steps=np.zeros_like(sums),
+                directions=np.arange(len(sums)),
+                units=sums[None],
+            )
         else:
             replica._add_directions(0, {direction: units for direction, units in enumerate(sums.tolist()) if units})
         return replica

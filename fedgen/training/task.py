@@ -261,11 +261,15 @@ class PrivateEngine(Protocol):
     """Local DP-SGD steps, which replace those of an engine (fedgen/privacy/dp_sgd.py)."""
 
     @property
-    def repeatable(self) -> bool: ...
+    def repeatable(self) -> bool:
+        """Whether the noise follows from the experiment's seed."""
 
     @property
-    def step_counts(self) -> Sequence[int]: ...
+    def step_counts(self) -> Sequence[int]:
+        """The number of steps of each task so far."""
 
-    def steps(self, epochs: int | None, steps: int | None) -> int: ...
+    def steps(self, epochs: int | None, steps: int | None) -> int:
+        """Return the number of steps per round for these settings of `[training]`."""
 
-    def train(self, task: Task, counts: Tensor, steps: int, most: int) -> Trained: ...
+    def train(self, task: Task, counts: Tensor, steps: int, most: int) -> Trained:
+        """Train clients with counts[n] samples for so many steps, `most` of them at once."""

@@ -26,9 +26,11 @@ class LocalLoop(StarLoop):
     def evaluate_state(
         self, session: Session, state: Tensors, kept: Sequence[PendingState], reported: Metrics
     ) -> Metrics:
+        """Evaluate the clients' models on the workers. `kept` is this round's client state, not yet committed."""
         federation = session.federation
         scored_clients = federation.cross_evaluated
-        blocks = [clients[torch.isin(clients, scored_clients)] for clients in federation.cohort(0, everyone=True)]
+        all_blocks = federation.cohort(round=0, everyone=True)  # the same in every round
+        blocks = [clients[torch.isin(clients, scored_clients)] for clients in all_blocks]
         blocks = [clients for clients in blocks if len(clients)]
 
         def with_client_state(clients: torch.Tensor) -> BlockClients:
@@ -37,9 +39,10 @@ class LocalLoop(StarLoop):
         nodes = [session.node_of(clients) for clients in blocks] if session.pool.remote else []
         items = Placed.of_blocks(blocks, with_client_state, nodes)
         measuring = Measuring(session.run_state.round + 1, session.shared_state(state))
+        results = session.evaluated(evaluate_own_models, items, measuring)  # one task for each block
         by_client: Tensors = {}
         session.tallies = {}
-        for clients, result in zip(blocks, session.evaluated(evaluate_own_models, items, measuring), strict=True):
+        for clients, result in zip(blocks, results, strict=True):
             for name, values in result.metrics.items():
                 if name not in by_client:
                     by_client[name] = torch.zeros(federation.run_info.clients, dtype=torch.float64)

@@ -6,6 +6,9 @@ have one row per gossip peer or client, are not copied: their rows are spread ov
 The coordinator calls `begin`, sends the state with the `load_` commands, and then calls `run_round` for each round. It
 fetches large tensors with the `read_` commands only when it needs them, as for a checkpoint. `RunState.tables` is the
 nested structure of all tensors of a run state but the clients' own; this file calls it the state tree.
+
+The coordinator sends a sharded tensor in *pieces* of consecutive rows. The ranks store it in smaller *pages*, each on
+one rank. A *handle* (`Remote`) is a tensor without values: a `NodeTensor` stands for one page, and `Sharded` for all.
 """
 
 from __future__ import annotations
@@ -116,7 +119,7 @@ class Resident:
         session: Its session, with this rank's copy of the state.
         journal: The session's journal.
         clients: The session's client state.
-        loaded_pieces: Number of a table in the state tree -> the rows that the coordinator has sent so far.
+        loaded_pieces: Number of a sharded tensor in the state tree -> the rows that the coordinator has sent so far.
         dealt_pages: The number of pages that have been dealt out, which decides the rank of the next one.
     """
 
@@ -176,7 +179,7 @@ def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tup
 
 
 def load_piece(rank: Rank, number: int, rows: Tensor) -> None:
-    """Receive the next rows of a table in the state tree."""
+    """Receive the next rows of a sharded tensor in the state tree."""
     rank.resident.loaded_pieces[number].append(_deal_out(rank, rows))
 
 

@@ -15,7 +15,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
 from fedgen.federation.probing import ProbeResult
-from fedgen.federation.resolve import coordinates_on_host, on_device
+from fedgen.federation.resolve import coordinates_on_host, resolve_device
 from fedgen.files.progress import say
 from fedgen.machine.device import chosen_gpu, gpus, has_gpu
 from fedgen.machine.linux import is_linux
@@ -145,16 +145,16 @@ def coordinator_of(experiment: Experiment) -> Federation:
     """Build the coordinator's federation. With Ray it stays on the host, and device "auto" follows the cluster."""
     runtime = experiment.runtime
     if task := _confining_task(experiment):
-        return Federation(experiment if task.gpus else on_device(experiment, gpus=0))
+        return Federation(experiment if task.gpus else resolve_device(experiment, gpus=0))
     may_use_ray = runtime.backend in ("auto", "ray")
     has_cluster = may_use_ray and bool(runtime.address or os.environ.get("RAY_ADDRESS") or _has_joined_ray())
     if has_cluster and experiment.training.device == "auto":
         from fedgen.server.pools.ray_cluster import cluster_gpus
 
-        experiment = on_device(experiment, cluster_gpus(runtime.address))
+        experiment = resolve_device(experiment, cluster_gpus(runtime.address))
     if has_cluster and custom_model_keys(experiment) and not has_gpu(experiment.training.device):
         return _tried_on_worker(experiment)
-    undecided = may_use_ray and not coordinates_on_host(experiment) and on_device(experiment).training.on_gpu
+    undecided = may_use_ray and not coordinates_on_host(experiment) and resolve_device(experiment).training.on_gpu
     if not (undecided and (has_cluster or gpus() > 1 or runtime.workers != "auto")):
         return Federation(experiment)
     federation = Federation(experiment, on_host=True)  # the backend depends on its blocks

@@ -9,7 +9,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
 from fedgen.federation.probing import ProbeResult
-from fedgen.federation.resolve import on_device
+from fedgen.federation.resolve import resolve_device
 from fedgen.machine.linux import available_bytes
 from fedgen.server.memory_plan.cluster_plan import needs_of
 from fedgen.server.memory_plan.round_memory import kept_rows
@@ -38,7 +38,7 @@ def count_fitting_runs(experiment: Experiment) -> int:
         connection = connect(experiment.runtime.address, 1)
         try:
             ray = connection.ray
-            experiment = on_device(experiment, int(ray.cluster_resources().get("GPU", 0)))
+            experiment = resolve_device(experiment, int(ray.cluster_resources().get("GPU", 0)))
             workers = WorkerPlaces.of(ray, experiment).places(0)
             nodes = [Node.of(entry, 1) for entry in ray.nodes() if entry["Alive"] and entry["Resources"].get("CPU")]
         finally:

@@ -17,7 +17,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, cross_entropy, token_cross_entropy
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
-from fedgen.federation.resolve import coordinates_on_host, on_device
+from fedgen.federation.resolve import coordinates_on_host, resolve_device
 from fedgen.machine.device import HOST, OutOfMemory
 from fedgen.models import find_frozen, in_parts
 from fedgen.models.model import Model
@@ -178,8 +178,8 @@ def test_a_coordinator_without_a_gpu_builds_a_run_for_gpu_workers(tiny: Tiny) ->
 
 def test_auto_follows_the_gpus_of_a_cluster(tiny: Tiny) -> None:
     auto = tiny(training={"device": "auto"})
-    assert [on_device(auto, gpus).training.device for gpus in (0, 4)] == ["cpu", "cuda"]
-    assert on_device(tiny(), 4).training.device == "cpu"
+    assert [resolve_device(auto, gpus).training.device for gpus in (0, 4)] == ["cpu", "cuda"]
+    assert resolve_device(tiny(), 4).training.device == "cpu"
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from fedgen.federation import Federation
 from fedgen.federation.client_split import ClientSplit, Holdings
 from fedgen.federation.components import Components
 from fedgen.federation.pretrained import pin_revisions
-from fedgen.federation.resolve import apply_suggestions, on_device
+from fedgen.federation.resolve import apply_suggestions, resolve_device
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.server import experiment_file
 from fedgen.settings.choice import Choice
@@ -118,7 +118,7 @@ def offer_of(experiment: Experiment, dataset: Dataset, is_new_run: bool = False)
     `is_new_run` is true for a new run, which the method may refuse.
     """
     ones = torch.ones(experiment.data.clients, dtype=torch.int64)
-    components = Components(apply_suggestions(on_device(experiment)), dataset, ones, None)
+    components = Components(apply_suggestions(resolve_device(experiment)), dataset, ones, None)
     if is_new_run:
         components.method.check_new_run()
     resolved = components.experiment
