@@ -63,6 +63,10 @@ class ForkedGroup:
         data = federation.data, federation.client_split
         self._worker.federation = Federation(federation.experiment, *data, probe=federation.probe, on_host=False)
 
+    def map(self, task, items, shared, keep=0):
+        """Run tasks outside the group, as for the scoring of the saved model."""
+        return iter([self._worker.run(task, shared, item) for item in items])
+
     def has_newcomers(self):
         return False
 
