@@ -16,7 +16,7 @@ from benchmarks.survival.lives import MODES, child, experiment, home, outcome, r
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import BlockFailure, Item, Result, SerialPool, Shared, WorkLost
-from fedgen.server.run import runner
+from fedgen.server.run import pool_factory
 from fedgen.server.store import file_names
 from fedgen.server.store.journal import Line, read_lines
 
@@ -73,7 +73,7 @@ def histories(seeds: list[int], tiny: bool) -> str:
                 with home() as folder:
                     lives.update(_lived(mode, random.Random(f"{mode} {seed} {number}"), folder / "run"))
                     blocks = _failed_blocks(folder / "run")
-                    with patch.object(runner, "SerialPool", Failing), patch.object(Failing, "blocks", blocks):
+                    with patch.object(pool_factory, "SerialPool", Failing), patch.object(Failing, "blocks", blocks):
                         expected = undisturbed(experiment(mode, ROUNDS), folder / "whole")
                     same += outcome(folder / "run") == expected
                     wrong += violations(folder / "run", mode)
@@ -90,7 +90,7 @@ def _lived(mode: str, draw: random.Random, folder: Path) -> Iterator[int]:
     code = 1
     while code:
         Faulty.draw = random.Random(draw.random())
-        with patch.object(runner, "SerialPool", Faulty):
+        with patch.object(pool_factory, "SerialPool", Faulty):
             code = child(lambda: resume_run(experiment(mode, ROUNDS), folder))
         yield code
 

@@ -477,9 +477,10 @@ def test_views_read_only_arrays_and_rows_with_gradients_are_taken() -> None:
 def test_rules_give_the_same_result_on_gpu_and_cpu(name: str) -> None:
     rows = torch.from_numpy(rows_of(11, 40, 0)).float()
     rule, root = registry.build("rule", name, {}), rows.mean(0)
-    there = rule(rows.cuda(), f=1, root=root.cuda()).aggregate
+    model = torch.ones(40)
+    there = rule(rows.cuda(), f=1, root=root.cuda(), model=model.cuda()).aggregate
     assert there.is_cuda
-    torch.testing.assert_close(there.cpu(), rule(rows, f=1, root=root).aggregate, rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(there.cpu(), rule(rows, f=1, root=root, model=model).aggregate, rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", REFERENCES)

@@ -42,7 +42,7 @@ def test_the_kernel_compiles_for_a100_and_h100(
 
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
     constants = {"DIRECTIONS": count, "BITS": bits, "TILE": TILE}
-    signature = {"weights": "*fp32", "size": size, "plan": "*i32", "limit": "fp32"}
+    signature = {"weights": "*fp32", "size": size, "arguments": "*i32", "limit": "fp32"}
     source = triton.compiler.ASTSource(add_directions, signature | dict.fromkeys(constants, "constexpr"), constants)
     kernel = triton.compile(source, target=GPUTarget("cuda", architecture, 32), options={"enable_fp_fusion": True})
     assert kernel.asm["cubin"].startswith(b"\x7fELF")

@@ -26,7 +26,7 @@ from fedgen.sites.client.offer import RunManifest
 
 ROW, KEPT = "row", "client_state/"
 
-PARTS = ("state", "client_state", "batched_memory", "memory")
+PARTS = ("state", "client_state", "stacked", "memory")
 
 
 @dataclass(frozen=True)

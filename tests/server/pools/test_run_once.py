@@ -94,10 +94,10 @@ def test_an_error_of_the_function_ends_the_run_with_its_message(tmp_path, monkey
 @pytest.mark.extra
 @pytest.mark.usefixtures("brief_features")
 def test_the_generator_of_servergen_is_trained_on_one_rank(tmp_path, monkeypatch):
-    def varying(*arguments, plain=servergen._generator_gradients):
+    def varying(*arguments, plain=servergen._compute_generator_gradients):
         return plain(*arguments) + jitter()
 
-    monkeypatch.setattr(servergen, "_generator_gradients", varying)
+    monkeypatch.setattr(servergen, "_compute_generator_gradients", varying)
     CALLS.clear()
     changes = [GAN, method("servergen", generator_steps=2, judged=50, classifiers=["knn"]), rule("centred_clipping")]
     assert run_on_ranks(changes, tmp_path, monkeypatch)[0] == [2, 0, 0]
