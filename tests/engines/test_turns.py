@@ -37,7 +37,7 @@ def gan() -> Model:
     return Model(lambda: network.module(SHAPE, CLASSES), cross_entropy, {}, seed=3)
 
 
-class Duel(nn.Module):
+class OpposingLinearMaps(nn.Module):
     """Two linear maps that pull in opposite directions; the smallest module that plays in turns."""
 
     turns: ClassVar[Mapping[str, tuple[str, ...]]] = {"right": ("right.",), "left": ("left.",)}
@@ -56,13 +56,13 @@ class Duel(nn.Module):
         return loss
 
 
-class Apart(Duel):
+class NonContiguousObjective(OpposingLinearMaps):
     """Its turn "right" trains parameters that do not lie side by side."""
 
     turns: ClassVar[Mapping[str, tuple[str, ...]]] = {"right": ("left.weight", "right.bias")}
 
 
-MODELS = {"gan": gan, "duel": lambda: Model(Duel, cross_entropy, {}, seed=3)}
+MODELS = {"gan": gan, "duel": lambda: Model(OpposingLinearMaps, cross_entropy, {}, seed=3)}
 ENGINES = [("gan", "stacked"), *((name, engine) for name in MODELS for engine in ("sequential", "vmap"))]
 
 DCGAN = {"name": "dcgan28", "generator_channels": (3, 2), "discriminator_channels": (4, 2)}
@@ -94,7 +94,7 @@ def block_of(counts: list[int], model: Model, seed: int = 0) -> Block:
 def task_of(model: Model, counts: list[int], optimizer: Optimizer, seed: int, adjusted: bool = False) -> Task:
     block = block_of(counts, model, seed)
     turns = optimizer_steps_of(model, optimizer)
-    state = {name: value for turn in turns for name, value in turn.state(block.start).items()}
+    state = {name: value for turn in turns for name, value in turn.create_state(block.start).items()}
     control = 0.1 * torch.randn(block.start.shape, generator=torch.Generator().manual_seed(seed))
     adjustment = Adjustment(proximal=0.1, clip_norm=1.0, control=control) if adjusted else Adjustment()
     batches = draw_batches(block, 4, 2, None)
@@ -299,11 +299,11 @@ def test_stacked_trains_an_objective_on_features() -> None:
 
 
 def test_parameters_of_an_objective_must_be_contiguous() -> None:
-    model = Model(Apart, cross_entropy, {})
+    model = Model(NonContiguousObjective, cross_entropy, {})
     with pytest.raises(SettingError, match=r"'right'.*side by side"):
-        objectives_of(Apart(), model.parameters)
+        objectives_of(NonContiguousObjective(), model.parameters)
     with pytest.raises(SettingError, match="turn 'right' trains no parameter"):
-        objectives_of(Apart(), Model(lambda: nn.Linear(2, 2), cross_entropy, {}).parameters)
+        objectives_of(NonContiguousObjective(), Model(lambda: nn.Linear(2, 2), cross_entropy, {}).parameters)
 
 
 def test_numbers_are_drawn_client_by_client() -> None:

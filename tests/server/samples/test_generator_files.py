@@ -218,7 +218,7 @@ def test_generators_of_clients_are_asked_for_labels_that_they_know(
     assert source.generators.label_counts.tolist() == [[40, 0], [0, 40], [20, 20]]
     assert len(source.federation.real[1]) == 120, "samples that no client holds are not judged"
     sampler = source.generators.sampler(source.federation.learner.model)
-    asked = sampler._draw_sources(torch.arange(3000) % 2, torch.Generator().manual_seed(0))
+    asked = sampler._choose_generators(torch.arange(3000) % 2, torch.Generator().manual_seed(0))
     shares = [np.bincount(asked[label::2].numpy(), minlength=3) / 1500 for label in (0, 1)]
     np.testing.assert_allclose(shares, [[2 / 3, 0, 1 / 3], [0, 2 / 3, 1 / 3]], atol=0.05)
 
