@@ -61,7 +61,7 @@ class Site:
             if "format" in details and (other := version_mismatch(details, "the server", self.file.name)):
                 raise Refused(other)
             kind, head, tensors = parse_request(common)
-            client = require_int(details["client"], "client")
+            client = require_int(details.get("client"), "client")
             if kind in ("offer", "charter"):  # the operator may have corrected the site file meanwhile
                 self.file = SiteFile.read(self.file.path)
             if kind == "offer":
