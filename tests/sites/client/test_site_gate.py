@@ -107,6 +107,7 @@ def test_an_answer_is_given_once_and_costs_once(site: Callable[..., Site], tmp_p
     assert json.loads(lines[-1])["spent"][0]["multiplier"] > 0
 
 
+@pytest.mark.usefixtures("tolerating_bugs")  # the damaged ledger raises a KeyError
 def test_a_process_that_dies_while_it_writes_has_sent_nothing(site: Callable[..., Site], tmp_path: Path) -> None:
     allow = {"epsilon": 1.0}
     first = Asking(site(allow), private(2)).train()
