@@ -54,7 +54,10 @@ def _alone_s(federation: Federation, rounds: int, blocks: int) -> float:
     """Estimate the seconds of a round in a single process."""
     experiment = federation.experiment
     trainer = federation.learner.trainer
-    clients = federation.cohort(0, everyone=False)[0]
+    cohort = federation.cohort(0, everyone=False)
+    if not cohort:  # Poisson sampling may choose nobody
+        return 0.0
+    clients = cohort[0]
     if experiment.training.engine in ALONE:
         clients = clients[len(clients) // 2 :][:1]
     samples = float(federation.counts[: experiment.data.clients].double().mean())

@@ -37,7 +37,13 @@ MODES: tuple[dict[str, dict[str, Any]], ...] = (
 )
 """In one of them, every key may have any of its values."""
 
-CORRECTED = {("schedule", "cosine", "rounds"), ("attack", "uniform", "low"), ("attack", "uniform", "high")}
+CORRECTED = {
+    ("schedule", "cosine", "rounds"),
+    ("attack", "uniform", "low"),
+    ("attack", "uniform", "high"),
+    ("method", "spsa", "eps"),
+    ("wrapper", "ggeur", "penalty"),
+}
 """Parameters with whose defaults results were wrong."""
 
 
