@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from fedgen.basics.json_types import Json, Table
@@ -17,6 +18,9 @@ from fedgen.settings.experiment import Experiment, parse_experiment
 
 MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")
 READING = "data.dataset.reading"
+
+EARLIER_DEFAULTS = (("eps", 0.001), ("penalty", 0.03))
+"""The parameters of SPSA and GGEUR whose default is "auto", with the default that stored runs may have."""
 
 
 def register_objects(experiment: Experiment, resumed: Path | None = None) -> None:
@@ -51,7 +55,7 @@ def changes_in(given: Experiment, recorded: Recorded) -> Table:
     for key, value in list(changes.items()):
         if key in ("federation.rounds", *ADJUSTABLE) or key.startswith(MAY_CHANGE):
             continue
-        if _differs_only_in_auto(value, begun.get(key)):  # a default may have become "auto"; the run keeps its value
+        if _differs_only_in_defaults(key.rpartition(".")[2], value, begun.get(key)):  # the run keeps its own
             del changes[key]
             continue
         why = ""
@@ -67,13 +71,14 @@ def changes_in(given: Experiment, recorded: Recorded) -> Table:
     return changes
 
 
-def _differs_only_in_auto(given: Json, stored: Json) -> bool:
-    """Return whether a value equals the stored one, except where it is "auto"."""
+def _differs_only_in_defaults(name: str, given: Json, stored: Json) -> bool:
+    """Return whether a setting equals the stored one, except where one of `EARLIER_DEFAULTS` has become "auto"."""
     if isinstance(given, list) and isinstance(stored, list):
-        return len(given) == len(stored) and all(map(_differs_only_in_auto, given, stored))
+        return len(given) == len(stored) and all(map(partial(_differs_only_in_defaults, name), given, stored))
     if isinstance(given, dict) and isinstance(stored, dict):
-        return given.keys() == stored.keys() and all(_differs_only_in_auto(given[key], stored[key]) for key in given)
-    return given in ("auto", stored)
+        same_keys = given.keys() == stored.keys()
+        return same_keys and all(_differs_only_in_defaults(key, given[key], stored[key]) for key in given)
+    return given == stored or (given == "auto" and (name, stored) in EARLIER_DEFAULTS)
 
 
 def _flat(experiment: Experiment) -> Table:

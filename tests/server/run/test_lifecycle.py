@@ -423,3 +423,12 @@ def test_a_run_keeps_its_value_if_the_default_has_become_auto(method, earlier_de
     resumed = resume(tmp_path / "run", experiment=experiment_with({}), rounds=2)
     uninterrupted = run(experiment_with(earlier_default).replace(federation={"rounds": 2}), tmp_path / "whole")
     assert resumed.sha256 == uninterrupted.sha256
+
+
+def test_auto_does_not_stand_for_another_choice_of_a_stored_run(tiny, tmp_path):
+    def experiment_with(policy):
+        return tiny(aggregation={"wrappers": [{"name": "variance_correction", "policy": policy}]})
+
+    run(experiment_with("paper"), tmp_path / "run")
+    with pytest.raises(SettingError, match=r"began with aggregation\.wrappers"):
+        resume(tmp_path / "run", experiment=experiment_with("auto"))
