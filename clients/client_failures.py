@@ -36,7 +36,8 @@ def train_survivors(
     the experiment or the machine are not attributed to a client: they end or repeat the block.
 
     Returns:
-        The update and the block of the surviving clients, {failed client: reason}, and the number of DP-SGD steps.
+        The update and the block of the surviving clients, {failed client: reason}, and the number of DP-SGD steps that
+        a client has taken. Those of a discarded attempt do not count.
     """
     earlier_steps = federation.noisy_steps
     try:
@@ -49,18 +50,19 @@ def train_survivors(
     except Exception as error:
         raise_if_bug()
         raise_if_debugging(error)
-    update, block, failed = _train_one_by_one(federation, broadcast, block)
-    return update, block, failed, federation.noisy_steps - earlier_steps
+    return _train_one_by_one(federation, broadcast, block)
 
 
 def _train_one_by_one(
     federation: Federation, broadcast: Broadcast, block: Block
-) -> tuple[Update, Block, dict[int, str]]:
+) -> tuple[Update, Block, dict[int, str], int]:
     updates = []
     surviving_positions = []
     failed = {}
+    steps_per_client = 0
     for position, client in enumerate(block.clients.tolist()):
         client_block = _select_clients(block, torch.tensor([position]))
+        earlier_steps = federation.noisy_steps
         try:
             with gpu_errors():
                 updates.append(_compute_private_update(federation, broadcast, client_block))
@@ -71,12 +73,13 @@ def _train_one_by_one(
             raise_if_bug()
             check_machine(error)
             failed[client] = format_exception(error)
+        steps_per_client = max(steps_per_client, federation.noisy_steps - earlier_steps)
     survivors = _select_clients(block, torch.tensor(surviving_positions, dtype=torch.int64))
     if updates:
-        return _join_updates(updates), survivors, failed
+        return _join_updates(updates), survivors, failed, steps_per_client
     layout = broadcast.reply_layout
     no_rows = torch.empty(0, layout.size, dtype=layout.dtype, device=block.start.device)
-    return Update(rows=no_rows, weights=torch.empty(0, dtype=torch.float64)), survivors, failed
+    return Update(rows=no_rows, weights=torch.empty(0, dtype=torch.float64)), survivors, failed, steps_per_client
 
 
 def _compute_private_update(federation: Federation, broadcast: Broadcast, block: Block) -> Update:

@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 import torch
 
+from fedgen.clients.client_failures import train_survivors
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.ggeur.method import Ggeur
+from fedgen.methods.sgd import LocalSgd
 from fedgen.privacy.dp_sgd import PrivateSteps
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.result import Result
@@ -72,6 +74,23 @@ def test_each_client_is_charged_for_its_own_steps(
     assert release["times"] % 4 == 0
     assert release["times"] <= 4 * 4
     assert result.privacy["epsilon"]["sample"] == pytest.approx(8.0, rel=0.01)
+
+
+def test_a_client_that_fails_does_not_multiply_the_steps_of_its_block(tiny, monkeypatch):
+    client_update = LocalSgd.client_update
+
+    def fail_for_client_1(method, broadcast, block):
+        update = client_update(method, broadcast, block)
+        if 1 in block.clients:
+            raise ValueError("this client fails")
+        return update
+
+    monkeypatch.setattr(LocalSgd, "client_update", fail_for_client_1)
+    federation = Federation(tiny(training={"steps": 3}, privacy=PRIVATE))
+    broadcast = federation.method.broadcast(federation.method.initial_state(0), 0)
+    block = federation.block(torch.arange(4), broadcast.start, {}, 0)
+    _, _, failed, steps = train_survivors(federation, broadcast, block)
+    assert (list(failed), steps) == ([1], 3)
 
 
 def test_statistics_and_steps_share_one_epsilon(tiny: Callable[..., Experiment], run_in: Callable[..., Result]) -> None:
