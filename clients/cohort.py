@@ -47,13 +47,13 @@ class ExchangeInputs:
         round: The round number.
         broadcast: What every client receives.
         reduction: What a block does with its admitted updates.
-        stripe: The columns of each chunk in which updates are kept; 0 for a single chunk.
+        stripe_width: Updates that are kept are cut into ranges of so many columns; 0 leaves them whole.
     """
 
     round: int
     broadcast: Broadcast
     reduction: Reduction = field(default_factory=KeepRows)
-    stripe: int = 0
+    stripe_width: int = 0
 
     @property
     def summed(self) -> bool:
@@ -68,8 +68,9 @@ class BlockClients:
     Attributes:
         clients: [n], the numbers of its clients.
         client_state: {name: [n, ...]}, what these clients have kept from earlier rounds.
-        state: {name: [n, ...]}, the models and other state of gossip peers, unless all blocks share that of all peers.
-        sent: Returns the clients' updates, if they have trained already.
+        state: {name: [n, ...]}, their own models. Only gossip peers get these, on a cluster or with SPSA. All other
+            clients find their models in the broadcast.
+        sent: Only in buffered asynchronous rounds: returns the updates that the clients have computed earlier.
         following: The clients that the worker will probably train next, so that their samples can be read ahead.
     """
 
@@ -118,7 +119,7 @@ class SentUpdates(ClientResults):
 
 @dataclass(frozen=True, kw_only=True)
 class BlockReport(ClientResults):
-    """The results of a block's admitted clients.
+    """The results of a block's admitted clients. `used` and `reading` are taken from the process that creates this.
 
     Attributes:
         rejected: Client -> the reason why its update was rejected.
@@ -133,7 +134,7 @@ class BlockReport(ClientResults):
 
 @dataclass(frozen=True)
 class RootUpdate:
-    """The server's own training result: its client number [1], its update row[d], and its state if rows are derived."""
+    """The result of the server's training on its own samples: its client number [1], update [d] and client state."""
 
     client: Tensor
     row: Tensor
@@ -157,30 +158,11 @@ class TrainedBlock:
     honest: Tensor | None = None
 
 
-def link_following_blocks(blocks: Iterable[BlockClients]) -> Iterator[BlockClients]:
-    """Yield blocks that one worker trains in this order, each with the clients of the next as its `following`."""
-    for block, next_block in pairwise(chain(blocks, [None])):
-        assert block is not None
-        if next_block is None:
-            yield block
-        else:
-            yield replace(block, following=tuple(next_block.clients.tolist()))
-
-
-def build_block(federation: Federation, block_clients: BlockClients, start: Tensor, round: int) -> Block:
-    """Build the block that these clients train from the model `start`, with a function that builds the next block."""
-    block = federation.block(block_clients.clients, start, block_clients.client_state, round)
-    if not block_clients.following:
-        return block
-    next_clients = torch.tensor(block_clients.following)
-    return replace(block, following=partial(federation.block, next_clients, block.start[0], {}, round))
-
-
 def train_block(federation: Federation, inputs: ExchangeInputs, block_clients: BlockClients) -> TrainedBlock:
     """Train one block, apply the attacks that need only the attacker's own update, and admit the updates."""
     if block_clients.sent is not None:
         return admit_block(federation, inputs, block_clients.sent(federation, inputs))
-    if inputs.reduction.direct:
+    if inputs.reduction.sums_during_training:
         summed_block = _sum_block(federation, inputs, block_clients)
         if summed_block is not None:
             return summed_block
@@ -254,17 +236,23 @@ def admit_block(components: Components, inputs: ExchangeInputs, sent: SentUpdate
     broadcast = inputs.broadcast
     reduction = inputs.reduction
     is_byzantine = partial(components.byzantine_among, round=inputs.round)
+
+    # 1. The server rejects updates that are not finite or too large, and messages that it could not decode.
     rows = reduction.rows_of(sent.rows, sent.weights, components.slice_width)
     limits = components.limits(broadcast.changes)
     admission = admission_of(rows, sent.weights, broadcast.reference, broadcast.reply_layout, limits)
-    admission = reduction.enforce(admission, sent.clients, sent.weights, is_byzantine).without(sent.malformed)
+    # Under secure aggregation, it cannot inspect an attacker's update, and has to admit it.
+    admission = reduction.enforce(admission, sent.clients, sent.weights, is_byzantine)
+    admission = admission.also_rejecting(sent.malformed)
     report = _build_report(sent, admission)
-    if admission.reasons:
-        rows = reduction.rows_of(admission.select(sent.rows), report.weights, rows.slice)
+    if admission.reasons:  # the rejected rows are dropped
+        rows = reduction.rows_of(admission.select(sent.rows), report.weights, components.slice_width)
+
+    # 2. The admitted updates are summed, or else kept for the rule.
     if isinstance(reduction, Sum):
         honest_sum = reduction.add_honest(rows, report.clients, report.weights, is_byzantine)
         return TrainedBlock(report, total=reduction.add(rows, report.weights), honest=honest_sum)
-    stripe_width = inputs.stripe or max(1, rows.size)
+    stripe_width = inputs.stripe_width or max(1, rows.size)
     stripes = columns_of(rows.size, stripe_width)
     return TrainedBlock(report, chunks=tuple(RemoteRef(rows.data[:, stripe]) for stripe in stripes))
 
@@ -273,7 +261,7 @@ def _build_report(sent: SentUpdates, admission: Admission) -> BlockReport:
     return BlockReport(
         clients=admission.select(sent.clients),
         weights=admission.select(sent.weights),
-        rejected=admission.of(sent.clients),
+        rejected=admission.reasons_by_client(sent.clients),
         failed=sent.failed,
         client_state={name: admission.select(value) for name, value in sent.client_state.items()},
         metrics={name: admission.select(value) for name, value in sent.metrics.items()},
@@ -281,6 +269,27 @@ def _build_report(sent: SentUpdates, admission: Admission) -> BlockReport:
         sizes=sent.sizes,
         extras=sent.extras,
     )
+
+
+def build_block(federation: Federation, block_clients: BlockClients, start: Tensor, round: int) -> Block:
+    """Build the block that these clients train from the model `start`, with a function that builds the next block."""
+    block = federation.block(block_clients.clients, start, block_clients.client_state, round)
+    if not block_clients.following:
+        return block
+    # Only the samples of the next block are read, so any model will do, and it needs no client state.
+    next_clients = torch.tensor(block_clients.following)
+    build_next_block = partial(federation.block, next_clients, start=block.start[0], client_state={}, round=round)
+    return replace(block, following=build_next_block)
+
+
+def link_following_blocks(blocks: Iterable[BlockClients]) -> Iterator[BlockClients]:
+    """Yield blocks that one worker trains in this order, each with the clients of the next as its `following`."""
+    for block, next_block in pairwise(chain(blocks, [None])):
+        assert block is not None
+        if next_block is None:
+            yield block
+        else:
+            yield replace(block, following=tuple(next_block.clients.tolist()))
 
 
 def train_root(federation: Federation, inputs: ExchangeInputs, block_clients: BlockClients) -> RootUpdate:

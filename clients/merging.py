@@ -4,8 +4,13 @@ A peer's *inbox* is the messages that it has received. Its new model is own + sh
 differences of the received models from its own, and the *share* is the total mixing weight of its neighbours.
 
 A block has k receivers, and m messages of d values. `admitted` is the sparse matrix [k, m], in CSR form, of the weights
-of the messages that have passed admission. The task is a pure function of the records in `merge_records.py`, so any
-worker can compute any block.
+of the messages that have passed admission. The task is a pure function of two records (`merge_records.py`), so any
+worker can compute any block: `MergeInputs` has the models and messages, and a `Delivery` says who has received which.
+
+With compression (CHOCO-SGD), a peer's *private* model differs from its *public* one, the copy that its neighbours hold.
+The peer then merges into the public model, and moves the private one by a part of that change:
+
+    new private = private + consensus_step * (merged - public)
 """
 
 from __future__ import annotations
@@ -17,10 +22,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.aggregation.admission import Decision, apart_in_inboxes, decide
+from fedgen.aggregation.admission import Decision, decide, measure_honest_distances
 from fedgen.aggregation.batches import weigh_ahead, weighing_rule
 from fedgen.aggregation.filtering import exclusion_scores
-from fedgen.aggregation.running_statistics import mixed_inboxes
+from fedgen.aggregation.running_statistics import merge_batched
 from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used
 from fedgen.clients.compressing import public_or
 from fedgen.clients.inbox_attacks import attack_inboxes
@@ -58,25 +63,18 @@ class MergedModels:
 
 
 def merge_peers(components: Components, inputs: MergeInputs, delivery: Delivery) -> MergeReport:
-    """Merge each receiver's inbox into its own model, then run the method's `server_update` on its state."""
+    """Merge the receivers of a delivery, given inputs that hold the rows of all N peers."""
     return merge_block(components, inputs.select(delivery.receivers), delivery)
 
 
 def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery) -> MergeReport:
-    """Merge like `merge_peers`, from inputs that hold only the rows of the receivers."""
-    receivers = delivery.receivers
+    """Merge each receiver's inbox, then run the method's `server_update`. The inputs hold only the receivers' rows."""
     private_models = canonical(inputs.own)
-    own_models = private_models
-    if inputs.public is not None:
-        # With compression (CHOCO-SGD), a peer merges its public model, which is the copy that its neighbours hold.
-        # A Byzantine peer, and one that has sent nothing yet, uses its private model instead.
-        is_honest = ~components.byzantine_among(receivers, inputs.round).to(private_models.device)
-        # `public_or` takes a row of zeros to mean that there is no public model.
-        own_models = canonical(public_or(inputs.public.to(private_models) * is_honest[:, None], private_models))
+    base_models = _choose_base_models(components, inputs, delivery.receivers, private_models)
     peers = Receivers(
-        clients=receivers,
-        own=own_models,
-        seen=observe(components, own_models) if inputs.own_seen is None else inputs.own_seen,
+        clients=delivery.receivers,
+        own=base_models,
+        seen=observe(components, base_models) if inputs.own_seen is None else inputs.own_seen,
         mail=Mail(inputs.messages, delivery.received),
         batched_memory=delivery.batched_memory,
         memories=delivery.memories,
@@ -93,22 +91,11 @@ def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery)
     diagnostics = merged.diagnostics | _measure_honest_distance(components, inputs, peers, admitted, merged)
 
     # 2. The method applies the change of the model, as a server applies an aggregate.
-    model_size = components.method.layout.size
-    equal_weights = torch.ones(len(receivers), dtype=torch.float64)
-    mechanism_context = components.mechanism_context(receivers, equal_weights, inputs.layout, inputs.round)
-
-    def combine() -> Aggregation:
-        mark_used(*RULE, *CENTRAL_NOISE)
-        change = merged.models.sub_(own_models)[:, :model_size]
-        if inputs.public is not None:  # CHOCO-SGD takes only a part of the step
-            change = change * components.experiment.gossip.consensus_step
-        return Aggregation(components.privacy_mechanism.combined(change, mechanism_context))
-
-    inbox = Inbox(clients=receivers, weights=equal_weights, updates=None, combine=combine)
-    state = {**inputs.other_state, "model": private_models[:, :model_size]}
+    changes = _present_changes_as_aggregate(components, inputs, delivery.receivers, base_models, merged.models)
+    state = {**inputs.other_state, "model": private_models[:, : components.method.layout.size]}
     return MergeReport(
-        receivers=receivers,
-        state=_update_peers(components, state, inbox, inputs.round),
+        receivers=delivery.receivers,
+        state=_update_peers(components, state, changes, inputs.round),
         refused=refused,
         alone=merged.alone,
         batched_memory=merged.batched_memory,
@@ -116,6 +103,42 @@ def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery)
         diagnostics=diagnostics,
         lowered=merged.lowered,
     )
+
+
+def _choose_base_models(
+    components: Components, inputs: MergeInputs, receivers: Tensor, private_models: Tensor
+) -> Tensor:
+    """Return the models [k, d] into which the receivers merge: the public ones if there are any, else the private ones.
+
+    A Byzantine peer uses its private model too, as its public one is what it has made up.
+    """
+    if inputs.public is None:
+        return private_models
+    public_models = inputs.public.to(private_models)
+    is_honest = ~components.byzantine_among(receivers, inputs.round).to(private_models.device)
+    # A row of zeros stands for a missing public model, and `public_or` replaces it.
+    return canonical(public_or(public_models * is_honest[:, None], private_models))
+
+
+def _present_changes_as_aggregate(
+    components: Components, inputs: MergeInputs, receivers: Tensor, base_models: Tensor, merged_models: Tensor
+) -> Inbox:
+    """Build the argument that `Method.server_update` expects, for all k receivers at once.
+
+    That is an `Inbox` object, whose aggregate [k, d] is here the change of each receiver's model by its merge. To save
+    memory, the changes overwrite `merged_models`.
+    """
+    equal_weights = torch.ones(len(receivers), dtype=torch.float64)
+    mechanism_context = components.mechanism_context(receivers, equal_weights, inputs.layout, inputs.round)
+
+    def compute_changes() -> Aggregation:
+        mark_used(*RULE, *CENTRAL_NOISE)  # records that the settings of the rule and of noise have taken effect
+        changes = merged_models.sub_(base_models)[:, : components.method.layout.size]
+        if inputs.public is not None:
+            changes = changes * components.experiment.gossip.consensus_step
+        return Aggregation(components.privacy_mechanism.combined(changes, mechanism_context))
+
+    return Inbox(clients=receivers, weights=equal_weights, updates=None, combine=compute_changes)
 
 
 def _merge_all_at_once(components: Components, inputs: MergeInputs, peers: Receivers, admitted: Matrix) -> MergedModels:
@@ -132,7 +155,7 @@ def _merge_all_at_once(components: Components, inputs: MergeInputs, peers: Recei
         memory=peers.batched_memory,
     )
     with components.seeded("rule", inputs.round, peers):
-        result = mixed_inboxes(components.rule, inboxes)
+        result = merge_batched(components.rule, inboxes)
     return MergedModels(result.models, result.diagnostics, batched_memory=result.memory)
 
 
@@ -168,15 +191,21 @@ def _merge_one_by_one(components: Components, inputs: MergeInputs, peers: Receiv
 def _prepare_aggregations(
     components: Components, inputs: MergeInputs, peers: Receivers, admitted: Matrix
 ) -> Iterable[Decision]:
-    """Check each inbox's quorum, and prepare its aggregation. A rule that can weigh all inboxes at once does so now."""
+    """Check each inbox's quorum, and prepare its aggregation.
+
+    A rule that needs only inner products, such as Krum, computes the coefficients for all inboxes together, which is
+    faster. The rows of the inboxes are then built lazily, so that they need not all be in memory.
+    """
     messages = peers.mail.messages
     shares = compute_admitted_shares(components, inputs, peers.mail, admitted)
-    rejected_counts = np.diff(peers.mail.received.indptr) - np.diff(admitted.indptr)
+    received_counts = np.diff(peers.mail.received.indptr)
+    admitted_counts = np.diff(admitted.indptr)
+    rejected_counts = received_counts - admitted_counts
     message_indices = to_device_of(admitted.indices.astype(np.int64), peers.own)
-    batched_rule = weighing_rule(components.rule, inputs.layout)
+    gram_rule = weighing_rule(components.rule, inputs.layout)
 
     def prepare(index: int, receiver: int) -> Decision:
-        edges = slice(admitted.indptr[index], admitted.indptr[index + 1])
+        edges = slice(admitted.indptr[index], admitted.indptr[index + 1])  # the entries of this receiver's row
         context = components.context(
             reference=peers.own[index],
             layout=inputs.layout,
@@ -185,15 +214,15 @@ def _prepare_aggregations(
             memory=peers.memories.rule.get(receiver, {}),
             share=float(shares[index]),
         )
-        is_lazy = batched_rule is not None
+        is_lazy = gram_rule is not None
         rows = gather_inbox(components, messages.models, message_indices[edges], context.reference, is_lazy)
         weights = torch.from_numpy(admitted.data[edges])
         return decide(components.rule, rows, weights, context, rejected=int(rejected_counts[index]))
 
     decisions = (prepare(index, receiver) for index, receiver in enumerate(peers.clients.tolist()))
-    if batched_rule is None:
+    if gram_rule is None:
         return decisions
-    return weigh_ahead(batched_rule, list(decisions))
+    return weigh_ahead(gram_rule, list(decisions))
 
 
 def _update_peers(components: Components, state: Tensors, inbox: Inbox, round: int) -> Tensors:
@@ -221,6 +250,7 @@ def _measure_honest_distance(
     components: Components, inputs: MergeInputs, peers: Receivers, admitted: Matrix, merged: MergedModels
 ) -> Diagnostics:
     """Measure each receiver's aggregate against the mean of its honest messages, if there are Byzantine peers."""
+    # A rule with `sends_change` also adds the neighbours' updates, so its aggregate is not meant to be their mean.
     if not components.experiment.byzantine.clients or components.rule.sends_change:
         return Diagnostics()
     messages = peers.mail.messages
@@ -228,5 +258,7 @@ def _measure_honest_distance(
     honest_weights = with_data(admitted, admitted.data * is_honest[admitted.indices])
     shares = compute_admitted_shares(components, inputs, peers.mail, admitted)
     shares = np.where(np.isin(peers.clients, merged.alone), 0, shares)  # these have merged nothing
-    distances = apart_in_inboxes(peers.own, messages.models, merged.models, honest_weights, shares, inputs.layout)
+    distances = measure_honest_distances(
+        peers.own, messages.models, merged.models, honest_weights, shares, inputs.layout
+    )
     return Diagnostics(scalars=distances)

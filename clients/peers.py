@@ -20,6 +20,7 @@ from fedgen.clients.attacking import attack_block_rows, decode_arrivals
 from fedgen.clients.client_failures import train_survivors
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, build_block
 from fedgen.clients.compressing import publish
+from fedgen.clients.remote import move_tensor
 from fedgen.clients.sharded import concat_rows, partly_known, select_rows
 from fedgen.contracts import Block, Update
 from fedgen.federation import Federation
@@ -38,6 +39,9 @@ VALID_STATISTICS = "sound"
 NORM_MARGIN = 1e-4
 """The relative amount by which an observed norm is raised, so that rounding does not leave it below the true one."""
 
+SEEN_PREFIX = "seen."
+"""The prefix under which a checkpoint stores the observations of messages."""
+
 
 @dataclass(frozen=True)
 class Messages:
@@ -54,6 +58,26 @@ class Messages:
     senders: Array
     weights: Array
     seen: Tensors
+
+    def to_tensors(self) -> Tensors:
+        """Convert the messages to tensors for a checkpoint."""
+        return {
+            "senders": torch.from_numpy(self.senders),
+            "weights": torch.from_numpy(self.weights),
+            "models": self.models,
+            **{SEEN_PREFIX + name: value for name, value in self.seen.items()},
+        }
+
+    @classmethod
+    def from_tensors(cls, tensors: Tensors, device: torch.device) -> Messages:
+        """Rebuild the messages from the result of `to_tensors`, with their models on this device."""
+        seen = {key.removeprefix(SEEN_PREFIX): value for key, value in tensors.items() if key.startswith(SEEN_PREFIX)}
+        return cls(
+            models=move_tensor(tensors["models"], device),
+            senders=tensors["senders"].numpy(),
+            weights=tensors["weights"].numpy(),
+            seen=seen,
+        )
 
     def select(self, indices: Array) -> Messages:
         rows = torch.from_numpy(indices)

@@ -45,10 +45,10 @@ def reduction_of(components: Components, broadcast: Broadcast) -> Reduction:
     if has_privacy_mechanism:
         return Float64Sum(with_honest=with_honest)
     # Compression and the admission of running statistics need each single update.
-    direct = not (experiment.compresses or layout.statistics)
+    sums_during_training = not (experiment.compresses or layout.statistics)
     if layout.dtype == torch.float32 and layout.size >= FLOAT32_COLUMNS:
-        return Float32Sum(with_honest=with_honest, direct=direct)
-    return Float64Sum(with_honest=with_honest, direct=direct)
+        return Float32Sum(with_honest=with_honest, sums_during_training=sums_during_training)
+    return Float64Sum(with_honest=with_honest, sums_during_training=sums_during_training)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,10 +56,10 @@ class Reduction:
     """Base class of reductions, with the two steps in which they may differ during admission.
 
     Attributes:
-        direct: Whether the engine may add the updates while it trains, because no step needs a single one.
+        sums_during_training: Whether the engine may add the updates itself, because no step needs a single one.
     """
 
-    direct: bool = False
+    sums_during_training: bool = False
 
     def rows_of(self, updates: Tensor, weights: Tensor, slice_width: int) -> LocalRows:
         """Return updates[n, d] with weights[n] in the form in which they are measured and reduced."""

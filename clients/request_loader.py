@@ -21,7 +21,7 @@ from fedgen.basics.sample_loading import THREAD_NAME, SampleRequest
 from fedgen.clients.reader_process import Packed, ReaderFailure, RequestedSamples, Source
 from fedgen.files.progress import count_sample
 from fedgen.machine.broken_forks import BROKEN_FORKS
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.machine.linux import is_linux
 
 POLL_S = 0.5
@@ -71,7 +71,7 @@ class RequestLoader:
             samples.prepare_fork()
         threads = set(threading.enumerate())
         # No other thread may hold the generator's lock during a fork.
-        with own_generator(), warnings.catch_warnings(), _without_script() if method == "spawn" else nullcontext():
+        with isolated_rng(), warnings.catch_warnings(), _without_script() if method == "spawn" else nullcontext():
             warnings.simplefilter("ignore")  # about the number of cores, and about forks of a process with threads
             loader = DataLoader(
                 samples,

@@ -49,6 +49,12 @@ class Sharded(Remote):
         return table
 
     @classmethod
+    def of_single_rows(cls, rows: Sequence[Tensor], choices: Array) -> Sharded:
+        """Build the table whose row i is rows[choices[i]], a tensor [1, ...]."""
+        pages = [(row, 0) for row in rows]
+        return cls.of(form_of(rows[0]), pages, page=choices.copy(), row=np.zeros(len(choices), np.int64))
+
+    @classmethod
     def zeros(cls, form: Form) -> Sharded:
         rows = form[0][0]
         return cls.of(form, [], np.full(rows, ZEROS), np.zeros(rows, np.int64))

@@ -119,7 +119,7 @@ PLUGINS = {
 
 LOOPS = {
     "own_server": dict.fromkeys(("star", "gossip"), "fedgen.flower.server.loop:AppLoop"),
-    "replicated": {"star": "fedgen.spsa.star_loop:ReplicatedStar", "gossip": "fedgen.spsa.flooding_loop:Flooding"},
+    "replicated": {"star": "fedgen.spsa.star_loop:ReplicatedStarLoop", "gossip": "fedgen.spsa.flooding_loop:Flooding"},
 }
 """Trait of a method -> mode -> the loop that runs such a method in place of the usual one."""
 

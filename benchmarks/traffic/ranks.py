@@ -28,7 +28,7 @@ from fedgen import Observer, RoundRecord, run
 from fedgen.server.pools import process_groups
 from fedgen.server.pools.process_groups import ProcessGroups
 from fedgen.server.pools.rank import Rank
-from fedgen.server.rounds import peer_storage as tables
+from fedgen.server.rounds import node_storage
 from fedgen.training.trainer import Trainer
 
 sys.path.append(str(ROOT / "tests" / "helpers"))
@@ -102,7 +102,7 @@ def rank_cost(case: str, ranks: int, clients: int, rounds: int = 7) -> RankCost:
         _take_turns(stack)
         if case == "gossip":  # else all ranks would compute it in turn, before the first round
             homes = placed_graph(clients, ranks)[1]
-            stack.enter_context(patch.object(tables, "partition_graph", lambda *_: homes))
+            stack.enter_context(patch.object(node_storage, "partition_graph", lambda *_: homes))
         # Ranks that share two cores wait for seconds, in which they would poll far more often than on a cluster.
         stack.enter_context(patch.object(process_groups, "POLL", timedelta(seconds=60)))
         gc.freeze()  # else each rank's collector would copy the pages of this process

@@ -41,7 +41,7 @@ class Admission:
     mask: Tensor
     reasons: dict[int, str]
 
-    def of(self, clients: Tensor | Sequence[int]) -> dict[int, str]:
+    def reasons_by_client(self, clients: Tensor | Sequence[int]) -> dict[int, str]:
         """Return the reasons by client, given the senders clients[n]."""
         return {int(clients[row]): reason for row, reason in self.reasons.items()}
 
@@ -49,7 +49,7 @@ class Admission:
         """Return the admitted rows of values[n, ...], without a copy if none was rejected."""
         return values[self.mask.to(values.device)] if self.reasons else values
 
-    def without(self, reasons: dict[int, str]) -> Admission:
+    def also_rejecting(self, reasons: dict[int, str]) -> Admission:
         """Reject further rows, with the reasons given by position."""
         if not reasons:
             return self
@@ -93,7 +93,7 @@ def admission_of(updates: Rows, weights: Tensor, reference: Tensor, layout: Layo
     changes = statistics_of(updates, layout).double()
     before = reference[..., layout.statistics_slice].double()
     refused = refused_statistics(before + changes, layout.of_statistics, limits.statistic)
-    return admission.without({row: reason for row, reason in refused.items() if row not in admission.reasons})
+    return admission.also_rejecting({row: reason for row, reason in refused.items() if row not in admission.reasons})
 
 
 def refused_statistics(values: Tensor, layout: Layout, limit: float) -> dict[int, str]:
@@ -172,13 +172,13 @@ class AsSent:
 
 @dataclass(frozen=True)
 class Quorum:
-    """The admitted and rejected row counts, the bound `f` in effect, the rows `needed` for it, and the f `asked`."""
+    """The admitted and rejected row counts, the bound `f` in effect, the rows `needed` for it, and `configured_f`."""
 
     rows: int
     f: int
     needed: int
     rejected: int
-    asked: int
+    configured_f: int
 
     @property
     def met(self) -> bool:
@@ -187,11 +187,11 @@ class Quorum:
     @property
     def lowered(self) -> str:
         """The reason why the rule tolerates fewer Byzantine rows than configured, or ""."""
-        if not self.met or self.f == self.asked:
+        if not self.met or self.f == self.configured_f:
             return ""
         return (
-            f"aggregation.f = {self.asked}, and with {self.rejected} rejected the {self.rows} updates left withstand "
-            f"{self.f}"
+            f"aggregation.f = {self.configured_f}, and with {self.rejected} rejected the {self.rows} updates left "
+            f"withstand {self.f}"
         )
 
 
@@ -274,7 +274,7 @@ class HonestMean:
         return {name: value for name, value in ((DISTANCE, distance), (COSINE, cosine)) if value == value}
 
 
-def apart_in_inboxes(
+def measure_honest_distances(
     own_models: Tensor, sent: Tensor, models: Tensor, honest: Matrix, share: Array, layout: Layout
 ) -> Tensors:
     """Return the distance and cosine {name: float64[k]} between k inboxes' aggregates and honest means.

@@ -18,7 +18,7 @@ import numpy as np
 from pydantic import Field
 
 from fedgen.aggregation.base import BatchedGramRule, Weighing, diagonals
-from fedgen.aggregation.flag_subspace import EPSILON as EPSILON
+from fedgen.aggregation.flag_subspace import EPSILON as EPSILON  # users import it from here
 from fedgen.aggregation.flag_subspace import FittedSubspace, SubspaceFit
 from fedgen.aggregation.normalised_mean import inverse
 from fedgen.aggregation.voices import Voices
@@ -44,27 +44,32 @@ class Flag(BatchedGramRule):
 
         form "paper":     aggregate = Y Y^T sum_i g_i / n
         form "unit":      aggregate = Y Y^T sum_i x_i / n * median |g_i|, or Y Y^T sum_i x_i / m with length = "unit"
-        form "weighted":  as "unit", with the sum weighted as in the rule `voices`
+        form "weighted":  aggregate = Y Y^T sum_i s_i x_i * median |g_i|, over the updates with s_i > 0
 
-    Weights are ignored, and n >= 2 f + 1. The diagnostic `value` is the fraction of each update that Y explains.
+    Form "paper" is the paper's update. Like the mean, it follows a Byzantine update with a large norm.
 
-    Normalising bounds an attacker's update, but leaves it a full share in every round, and the subspace favours updates
-    that agree. Form "weighted" is ours: it gives distant updates no weight and colluding ones one share together. Like
-    the authors' code, it fits the subspace once, because reweighting drops honest updates. Only this form uses f.
+    Form "unit" follows the authors' code, and rescales the result unless length = "unit". Normalising bounds an
+    attacker's update, but the attacker still counts as much as an honest client, and the subspace favours updates that
+    agree with each other.
+
+    Form "weighted" is fedgen's own. The s_i sum to 1 and come from the rule `voices`: a distant update gets 0, and
+    updates that deviate in the same direction share the weight of one. Like the authors' code, this form fits the
+    subspace once, because reweighting drops honest updates. Only its result depends on f.
+
+    All forms need n >= 2 f + 1, and ignore the clients' aggregation weights. The paper advises regularisation = n. That
+    removes the direction that the updates have in common, so the default is 0. The diagnostic `value` is the fraction
+    of each update that Y explains.
 
     >>> Flag()([[2.0, 0.0], [2.0, 0.0], [2.0, 0.0]]).aggregate.round(decimals=9).tolist()
     [2.0, 0.0]
 
     Source: H. Almasi et al., Flag Aggregator: Scalable distributed training under failures and augmented losses using
-    convex optimization, arXiv 2302.05865 (ICLR 2024), equation 5 and algorithm 1. Form "paper" is the paper's update
-    and follows a long Byzantine row as the mean does; form "unit" is its code's, made robust by its normalisation, and
-    here rescaled to the median row's length unless length = "unit". The paper's advice regularisation = n removes the
-    rows' common direction: 0 by default.
+    convex optimization, arXiv 2302.05865 (ICLR 2024), equation 5 and algorithm 1.
     """
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
-        unless("form", "unit", "length"),
-        without("regularisation", "pairs"),
+        unless("form", "unit", "length"),  # `length` acts only with form = "unit"
+        without("regularisation", "pairs"),  # `pairs` acts only with a regularisation
         NoEffect(
             ("iterations",), ", as {form} fits the subspace once", when=lambda values: values["form"] == "weighted"
         ),
@@ -81,9 +86,9 @@ class Flag(BatchedGramRule):
         None
     )
     iterations: Annotated[int, Field(ge=1, description="maximum number of reweighted least-squares iterations")] = 5
-    regularisation: Annotated[float, Field(ge=0, description="lambda, weight of the pair term")] = 0.0
+    regularisation: Annotated[float, Field(ge=0, description="lambda, weight of the term for pairs of updates")] = 0.0
     pairs: Annotated[
-        Literal["paper", "code"], Field(description="weighting of the pair term, as in the paper or in its code")
+        Literal["paper", "code"], Field(description="weighting of that term, as in the paper or in its code")
     ] = "paper"
 
     display_name = "Flag"
@@ -92,35 +97,53 @@ class Flag(BatchedGramRule):
     def weigh_batch(self, grams: Array, context: Context) -> Weighing:
         """Return the coefficients [k, n] with which each set of updates sums to its aggregate.
 
-        grams[k, n, n] has the inner products of the updates g_i, and `cosines` those of the x_i. `project` takes the
-        inner products of a vector with the x_i, which for sum_j c_j x_j are cosines @ c.
+        grams[k, n, n] has the inner products of the updates g_i, and `cosines` those of the x_i. A vector is passed to
+        `FittedSubspace.project` as its inner products with the x_i, which for sum_j c_j x_j are cosines @ c. The
+        projection comes back as coefficients of the x_i, which `inverse_norms` turns into those of the g_i.
         """
-        n = grams.shape[1]
         norms = np.sqrt(diagonals(grams))
-        inverse_norms = inverse(norms)  # they turn coefficients of the x_i into those of the g_i
+        inverse_norms = inverse(norms)  # 0 for an update of zeros
         cosines = grams * inverse_norms[:, :, None] * inverse_norms[:, None, :]
-        default_rank = (n + 2) // 2  # ceil((n + 1) / 2)
-        rank = min(self.rank or default_rank, n)
+        if self.form == "paper":
+            return self._project_updates(cosines, norms, inverse_norms)
+        if self.form == "unit":
+            return self._project_unit_vectors(cosines, norms, inverse_norms)
+        shares = Voices().weigh_batch(grams, context).by_row["voice"]  # the s_i
+        return self._project_weighted_sum(cosines, norms, inverse_norms, shares)
 
-        if self.form == "weighted":
-            shares = Voices().weigh_batch(grams, context).by_row["voice"]
-            is_used = shares > 0
-            used_cosines = cosines * (is_used[:, :, None] & is_used[:, None, :])
-            subspace = self._fit_subspace(used_cosines, rank, iterations=1)
-            projection = subspace.project(is_used * np.matvec(cosines, shares))
-            coefficients = is_used * inverse_norms * projection * _masked_median(norms, is_used)
-        elif self.form == "paper":
-            subspace = self._fit_subspace(cosines, rank, self.iterations)
-            projection = subspace.project(np.matvec(cosines, norms))  # of sum_i |g_i| x_i, the sum of the updates
-            coefficients = inverse_norms * projection / n
+    def _project_updates(self, cosines: Array, norms: Array, inverse_norms: Array) -> Weighing:
+        n = cosines.shape[1]
+        subspace = self._fit_subspace(cosines, self.iterations)
+        projection = subspace.project(np.matvec(cosines, norms))  # of sum_i |g_i| x_i, the sum of the updates
+        return Weighing(inverse_norms * projection / n, by_row={"value": subspace.values})
+
+    def _project_unit_vectors(self, cosines: Array, norms: Array, inverse_norms: Array) -> Weighing:
+        n = cosines.shape[1]
+        subspace = self._fit_subspace(cosines, self.iterations)
+        projection = subspace.project(cosines.sum(2))  # of sum_i x_i
+        scale: Array | float
+        if self.length == "median":
+            median_norms = np.median(norms, axis=1, keepdims=True)
+            scale = median_norms / n
         else:
-            subspace = self._fit_subspace(cosines, rank, self.iterations)
-            scale = np.median(norms, axis=1, keepdims=True) / n if self.length == "median" else 1 / rank
-            projection = subspace.project(cosines.sum(2))  # of sum_i x_i
-            coefficients = inverse_norms * projection * scale
+            scale = 1 / self._choose_rank(n)
+        return Weighing(inverse_norms * projection * scale, by_row={"value": subspace.values})
+
+    def _project_weighted_sum(self, cosines: Array, norms: Array, inverse_norms: Array, shares: Array) -> Weighing:
+        # Updates without a share are left out of everything, as if they were zero.
+        is_used = shares > 0
+        used_cosines = cosines * (is_used[:, :, None] & is_used[:, None, :])
+        subspace = self._fit_subspace(used_cosines, iterations=1)
+        projection = subspace.project(is_used * np.matvec(cosines, shares))  # of sum_i s_i x_i
+        coefficients = is_used * inverse_norms * projection * _masked_median(norms, is_used)
         return Weighing(coefficients, by_row={"value": subspace.values})
 
-    def _fit_subspace(self, cosines: Array, rank: int, iterations: int) -> FittedSubspace:
+    def _choose_rank(self, n: int) -> int:
+        default_rank = (n + 2) // 2  # ceil((n + 1) / 2)
+        return min(self.rank or default_rank, n)
+
+    def _fit_subspace(self, cosines: Array, iterations: int) -> FittedSubspace:
+        rank = self._choose_rank(n=cosines.shape[1])
         settings = SubspaceFit(rank=rank, iterations=iterations, regularisation=self.regularisation, pairs=self.pairs)
         return settings.fit(cosines)
 

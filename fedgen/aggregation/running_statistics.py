@@ -92,7 +92,7 @@ def _check_result(made: object, rule: Rule, context: Context) -> Aggregation:
     )
 
 
-def mixed_inboxes(rule: Rule, inboxes: Inboxes) -> MergeResult:
+def merge_batched(rule: Rule, inboxes: Inboxes) -> MergeResult:
     """Apply a rule's batched form to many inboxes, on the host if the rule needs it (see `aggregate_by_rule`)."""
     batched = rule.batched()
     assert batched is not None

@@ -7,7 +7,9 @@ of the paper's algorithm 3, for each of the t weight tensors of a model:
 2. Measure their variances (`weight_variances.py`), and choose the target from these: `_choose_targets`.
 3. Rescale the average to the target: `_correct_models`.
 
-`aggregate` does this for one peer and any inner rule, and `_merge_batch` for k peers at once.
+`aggregate` does this for one peer and any inner rule. `_merge_batch` does it for k peers at once, if the inner rule has
+a batched form, as the mean does. A peer's *share* is the total mixing weight of its neighbours; its own model has the
+weight 1 - share.
 """
 
 from __future__ import annotations
@@ -45,8 +47,8 @@ VARIANCE = "variance"
 FACTOR = "factor"
 """The key of the applied factors [t] in the diagnostics."""
 
-DRIFT = "drift"
-"""The key in the rule's memory of the logarithm [t] of the product of the factors that have been skipped."""
+PENDING_LOG_FACTOR = "drift"
+"""The key in the rule's memory of the corrections [t] that have been postponed, as the logarithm of their product."""
 
 
 @register("rule_wrapper", "variance_correction")
@@ -54,17 +56,20 @@ DRIFT = "drift"
 class VarianceCorrection(RuleWrapper):
     """Rescales every weight tensor of a merged model to restore the variance that averaging removed.
 
-    Each weight tensor v of the merged model, own + share * aggregate of the inner rule, becomes
+    The inner rule merges the received models into a peer's own. Each weight tensor v of the result then becomes
 
         (v - mean(v)) * factor + mean(v),  factor = sqrt(target / Var(v))
 
     With the policy "paper", the target is the mean of the received models' variances, or under a robust rule their
     median. Biases stay as they are.
 
-    With the policy "auto", the target is the median of the variances of the received and own models. It is within
-    `limit` times the own one, so that no minority of Byzantine peers sets it. Tensors that a normalisation follows are
-    left alone. Factors are skipped while their product stays within 1 +- `tolerance`, and then applied at once. Running
-    variances follow the law of total variance.
+    The policy "auto" differs in four ways:
+
+    - The target is the median of the variances of the received and own models, so that no minority of Byzantine peers
+      sets it. It is kept within a factor `limit` of the own model's variance.
+    - Tensors that feed a normalisation layer are left alone, as their scale has no effect.
+    - Small corrections are postponed. They accumulate until their product leaves 1 +- `tolerance`.
+    - BatchNorm's running variances also get the variance between the peers' running means (law of total variance).
 
     Source: Y. Tian et al., Vanishing variance problem in fully decentralized neural-network systems, arXiv 2404.04616
     (2024), algorithm 3. The policy "auto" is fedgen's own.
@@ -72,7 +77,7 @@ class VarianceCorrection(RuleWrapper):
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         unless("policy", "auto", "tolerance", "limit", "norms_by_name"),
-        ONLY_MERGES,
+        ONLY_MERGES,  # the wrapper has no effect with a server
     )
     inner: Rule
     policy: Annotated[
@@ -87,7 +92,7 @@ class VarianceCorrection(RuleWrapper):
     norms_by_name: Annotated[
         bool, Field(description="auto: also find normalised layers by their names, such as conv1 before bn1")
     ] = True
-    merges_statistics: ClassVar[bool] = True
+    merges_statistics: ClassVar[bool] = True  # this rule also sets the running statistics of the merged model
 
     classification = Classification("robust", free=("policy", "tolerance", "limit", "norms_by_name"))
 
@@ -101,7 +106,7 @@ class VarianceCorrection(RuleWrapper):
             return None
 
         def observe(models: Tensor, layout: Layout) -> Tensors:
-            """Measure each model once, before it is sent. The inboxes have the results as `seen` and `own_seen`."""
+            """Measure each model once, before it is sent. `Inboxes.seen` and `Inboxes.own_seen` have the results."""
             variances = torch.from_numpy(measure_variances(models, layout))
             return {**inner_merge.observe(models, layout), VARIANCE: variances}
 
@@ -110,34 +115,40 @@ class VarianceCorrection(RuleWrapper):
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         """Merge one peer's inbox. The updates are differences from its own model, `context.reference`."""
         inner_result = apply_rule(self.inner, updates, weights, context)
-        if context.share == 0:
+        if context.share == 0:  # nothing is merged
             return inner_result
         layout = context.layout
         own_model = context.reference[None]  # a batch of k = 1
         merged = own_model.add(inner_result.aggregate, alpha=context.share)
 
         received_variances = measure_variances_of_updates(updates, context.reference, layout)
-        if self.policy == "paper" and context.robust and not self.inner.linear:
-            received_variances = np.median(received_variances, axis=0, keepdims=True)
-        targets = self._choose_targets(received_variances[None], measure_variances(own_model, layout))
-        factors, drift = self._correct_models(merged, targets, context.memory, layout)
-
+        is_robust = context.robust and not self.inner.linear
+        targets = self._choose_targets(received_variances[None], measure_variances(own_model, layout), is_robust)
+        factors, pending = self._correct_models(merged, targets, context.memory, layout)
         if self.policy == "auto" and layout.running:
-            own_statistics = context.reference[layout.statistics_slice]
-            merged_statistics = merged[0, layout.statistics_slice]
-            changes, coefficients = statistics_to_merge(self.inner, updates, inner_result, context)
-            total_variances(  # corrects the running variances of `merged` in place
-                mixed=merged_statistics,
-                own_row=own_statistics,
-                sent=changes + own_statistics,
-                coefficients=coefficients,
-                share=context.share,
-                layout=layout.of_statistics,
-            )
+            self._correct_running_variances(merged[0], updates, inner_result, context)
+
+        # The caller computes own + share * aggregate, so the corrected model is turned back into an aggregate.
         return replace(
             inner_result.with_aggregate((merged - own_model)[0] / context.share),
-            memory={**inner_result.memory, DRIFT: drift[0]},
+            memory={**inner_result.memory, PENDING_LOG_FACTOR: pending[0]},
             diagnostics=inner_result.diagnostics | Diagnostics(by_weight={FACTOR: factors[0]}),
+        )
+
+    def _correct_running_variances(
+        self, merged_model: Tensor, updates: Rows, inner_result: Aggregation, context: Context
+    ) -> None:
+        """Correct merged_model[d] in place, as `mix_running_variances` does for the mean, but under any rule."""
+        layout = context.layout
+        own_statistics = context.reference[layout.statistics_slice]
+        changes, coefficients = statistics_to_merge(self.inner, updates, inner_result, context)
+        total_variances(
+            mixed=merged_model[layout.statistics_slice],
+            own_row=own_statistics,
+            sent=changes + own_statistics,
+            coefficients=coefficients,
+            share=context.share,
+            layout=layout.of_statistics,
         )
 
     def _merge_batch(self, inner_merge: BatchedMerge, inboxes: Inboxes) -> MergeResult:
@@ -148,30 +159,33 @@ class VarianceCorrection(RuleWrapper):
         sent_variances = inboxes.seen[VARIANCE].numpy()
         targets = np.empty_like(own_variances)
         for receivers, senders in _group_inboxes_by_size(inboxes.weights):
-            targets[receivers] = self._choose_targets(sent_variances[senders], own_variances[receivers])
-        factors, drift = self._correct_models(merged.models, targets, inboxes.memory, layout)
+            targets[receivers] = self._choose_targets(
+                sent_variances[senders], own_variances[receivers], is_robust=False
+            )
+        factors, pending = self._correct_models(merged.models, targets, inboxes.memory, layout)
 
         if self.policy == "auto" and layout.running:
             mix_running_variances(merged.models, inboxes.own, inboxes.sent, inboxes.weights, inboxes.share, layout)
         return MergeResult(
             models=merged.models,
-            memory={**merged.memory, DRIFT: drift},
+            memory={**merged.memory, PENDING_LOG_FACTOR: pending},
             diagnostics=merged.diagnostics | Diagnostics(by_weight={FACTOR: factors}),
         )
 
-    def _choose_targets(self, received_variances: Array, own_variances: Array) -> Array:
+    def _choose_targets(self, received_variances: Array, own_variances: Array, is_robust: bool) -> Array:
         """Return the target variances [k, t], given those of n received models [k, n, t] and the own ones [k, t]."""
         if received_variances.shape[1] == 0:
             return own_variances
         if self.policy == "paper":
-            mean: Array = received_variances.mean(1)
-            return mean
+            average = np.median if is_robust else np.mean
+            targets: Array = average(received_variances, axis=1)
+            return targets
         all_variances = np.concatenate([received_variances, own_variances[:, None]], axis=1)
         median: Array = np.median(all_variances, axis=1)
         return median.clip(own_variances / self.limit, own_variances * self.limit)
 
     def _correct_models(self, models: Tensor, targets: Array, memory: Tensors, layout: Layout) -> tuple[Tensor, Tensor]:
-        """Rescale models[k, d] in place. Return the applied factors [k, t] and the new `DRIFT` [k, t]."""
+        """Rescale models[k, d] in place. Return the applied factors [k, t] and the new `PENDING_LOG_FACTOR`."""
         variances = measure_variances(models, layout)
         is_varied = variances > 1e-12 * targets  # a constant tensor cannot be rescaled
         is_correctable = np.isfinite(variances) & np.isfinite(targets) & is_varied & (targets > 0)
@@ -180,27 +194,29 @@ class VarianceCorrection(RuleWrapper):
         log_tolerance = 0.0
         if self.policy == "auto":
             log_tolerance = log1p(self.tolerance)
-            if DRIFT in memory:
-                log_factors += on_host(memory[DRIFT]).numpy()
+            if PENDING_LOG_FACTOR in memory:
+                log_factors += on_host(memory[PENDING_LOG_FACTOR]).numpy()
             log_factors[:, self._find_normalised_tensors(layout)] = 0
-        is_skipped = np.abs(log_factors) <= log_tolerance
-        factors = np.where(is_skipped, 1.0, np.exp(log_factors))
-        drift = np.where(is_skipped, log_factors, 0.0)
+        is_postponed = np.abs(log_factors) <= log_tolerance
+        factors = np.where(is_postponed, 1.0, np.exp(log_factors))
+        pending = np.where(is_postponed, log_factors, 0.0)
         rescale_weights(models, factors, layout)
-        return torch.from_numpy(factors), torch.from_numpy(drift)
+        return torch.from_numpy(factors), torch.from_numpy(pending)
 
     def _find_normalised_tensors(self, layout: Layout) -> list[bool]:
-        """Mark the weight tensors that a normalisation follows, so that their scale has no effect."""
-        names = layout.scale_free if self.norms_by_name else layout.scale_free - layout.scale_free_by_name
-        return [name in names for name in layout.weights]
+        """Mark each weight tensor that feeds a normalisation layer."""
+        normalised_names = layout.scale_free  # found by tracing the model, or guessed from the names of its layers
+        if not self.norms_by_name:
+            normalised_names = normalised_names - layout.scale_free_by_name
+        return [name in normalised_names for name in layout.weights]
 
 
-def _group_inboxes_by_size(weights: Matrix) -> list[tuple[Array, Array]]:
-    """Group the inboxes of the CSR matrix weights[k, N] by their size n, as (receivers [j], their senders [j, n])."""
-    sizes = np.diff(weights.indptr)
+def _group_inboxes_by_size(mixing_weights: Matrix) -> list[tuple[Array, Array]]:
+    """Group the inboxes of the CSR matrix [k, N] by their size n, as (receivers [j], their senders [j, n])."""
+    sizes = np.diff(mixing_weights.indptr)
     groups = []
     for size in np.unique(sizes):
         receivers = np.flatnonzero(sizes == size)
-        entries = weights.indptr[receivers][:, None] + np.arange(size)
-        groups.append((receivers, weights.indices[entries]))
+        entries = mixing_weights.indptr[receivers][:, None] + np.arange(size)
+        groups.append((receivers, mixing_weights.indices[entries]))
     return groups

@@ -20,7 +20,7 @@ from fedgen.topology.graph import Matrix, weighted_sums
 
 
 def measure_variances(models: Tensor, layout: Layout) -> Array:
-    """Return float64[k, t], the population variance of each weight tensor of models[k, d]; inf on overflow."""
+    """Return float64[k, t], the population variance of each weight tensor of models[k, d]; not finite on overflow."""
     if models.device != HOST and layout.weights:
         return _measure_on_gpu(models, layout)
     rows = on_host(models).numpy()

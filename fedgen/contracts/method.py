@@ -4,6 +4,9 @@ In a round, the server calls `broadcast`, each block of clients `client_update`,
 *state* is the server's named tensors, with the flat model [d] under "model". In gossip, each of the N peers has such a
 state, and they are stacked to [N, ...]. The *setup phase* consists of any exchanges before round 0. `exchange.py`
 defines the messages and the other symbols.
+
+`Method` is the interface, and `RunInfo` is what a method is told about the run. Decorators and base classes with "old"
+in their names only keep deprecated names working.
 """
 
 from __future__ import annotations
@@ -41,13 +44,13 @@ class Traits:
             (fedgen/models/objectives.py).
         gradients: It computes gradients with a training engine.
         replicated: Every client receives all messages and updates its own replica of the model.
-        running_mean: The name of a state tensor, such as a moving average, that is evaluated and saved instead of the
-            first columns of the model.
-        suggested: Defaults for keys of [training] that the experiment does not set.
+        running_mean: The state key of a moving average of the weights, which is evaluated and saved instead of the
+            first columns of the model. It has nothing to do with BatchNorm.
+        suggested: Defaults for keys of [training] that the experiment does not set, such as {"steps": 20}.
         one_shot: It finishes in the setup phase, so the run has no rounds.
         own_data: Its clients load their own training data, so the partition is not used.
         own_server: Its own code runs the rounds and holds the model, so a run cannot be resumed.
-        implied: implied(parameters) returns the values {table: {key: value}} that settings have with this method.
+        implied: Given the method's parameters, returns the settings {table: {key: value}} that it fixes.
         local: Its clients send nothing, so there is no global model, and their own models are evaluated instead.
         resolves: The parameters whose value "auto" it replaces when it is built. A run stores what it has chosen.
     """
@@ -70,14 +73,364 @@ class Traits:
         return not (self.alternating or self.one_shot)
 
 
+@with_old_names
+@with_old_members
+class Method(OldMethod, ABC):
+    """Base class of federated methods: pure functions for the client's side and the server's side of a round.
+
+    A method must define `modes`, `layout`, `initial_state`, `broadcast`, `client_update`, `server_update` and
+    `evaluate`, which come first. Everything else is optional. A method wrapper is a Method that contains another.
+
+    Attributes:
+        target_types: The kinds of targets that the method supports.
+        traits: Its further properties.
+        ignored_settings: The settings that have no effect with this method.
+    """
+
+    target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
+    traits: ClassVar[Traits] = Traits()
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = ()
+
+    # What every method defines
+
+    @property
+    @abstractmethod
+    def modes(self) -> frozenset[str]:
+        """The federation modes that this method supports: "star", "gossip" or both."""
+
+    @property
+    @abstractmethod
+    def layout(self) -> Layout:
+        """The layout of state["model"]."""
+
+    @abstractmethod
+    def initial_state(self, replica: int) -> Tensors:
+        """Create the state before the first exchange.
+
+        Args:
+            replica: The number of the peer that holds the state; 0 for the server.
+
+        Returns:
+            The state, with the flat model [d] under "model".
+        """
+
+    @abstractmethod
+    def broadcast(self, state: Tensors, round: int) -> Broadcast:
+        """Build the message that every participant of a round receives.
+
+        Args:
+            state: The state of the server, or the stacked states of the peers.
+            round: The round number; negative in the setup phase.
+
+        Returns:
+            The message, and the form of the expected replies.
+        """
+
+    @abstractmethod
+    def client_update(self, broadcast: Broadcast, block: Block) -> Update:
+        """Run the local computation of a block of clients.
+
+        Args:
+            broadcast: The message that they received.
+            block: Their samples, start models and client state.
+
+        Returns:
+            The rows that they send and the state that they keep.
+        """
+
+    @abstractmethod
+    def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+        """Compute the next state from the replies, at the server or at each peer.
+
+        It works over leading dimensions, so that the same code serves one state and N stacked states.
+
+        Args:
+            state: The state before the round.
+            inbox: The admitted replies.
+            round: The round number.
+
+        Returns:
+            The state after the round.
+        """
+
+    @abstractmethod
+    def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
+        """Compute the loss and the metrics of every sample (see `Measure`).
+
+        Args:
+            state: One state, or stacked states.
+            x: [s, ...], the inputs.
+            y: [s], the targets.
+
+        Returns:
+            {metric: float64[..., s, ...]}.
+        """
+
+    # Before round 0
+
+    def check_new_run(self) -> None:
+        """Check restrictions that apply to new runs only, so that stored runs can still be resumed.
+
+        Raises:
+            SettingError: A new run may not use these settings.
+        """
+        return None
+
+    def notes(self) -> Sequence[str]:
+        """Describe consequences of the settings for this data, which are printed before the first round.
+
+        Returns:
+            One sentence for each.
+        """
+        return ()
+
+    @property
+    def setup_rounds(self) -> int:
+        """The number of exchanges before round 0. They are numbered -setup_rounds .. -1."""
+        return 0
+
+    # Variations of the round
+
+    @property
+    def common(self) -> frozenset[str]:
+        """The names of state tensors that are identical at every peer. Gossip stores one copy of them."""
+        return frozenset()
+
+    def client_sum(self, broadcast: Broadcast, block: Block, equal: bool) -> WeightedSum | None:
+        """Compute the weighted sum of the rows of `client_update` without materialising them, if possible.
+
+        Args:
+            broadcast: The message that the clients received.
+            block: Their samples and start models.
+            equal: Whether all weights are 1.
+
+        Returns:
+            The sum, or None if `client_update` has to be used.
+        """
+        return None
+
+    def prepare_samples(self, broadcast: Broadcast, block: Block) -> Block:
+        """Replace the samples on which clients train, for example by augmenting them.
+
+        Args:
+            broadcast: The message that the clients received.
+            block: The clients with the samples that they hold.
+
+        Returns:
+            The block to train on.
+        """
+        return block
+
+    def log(self) -> Log | None:
+        """Provide the update log of a method whose model can be rebuilt from what clients sent.
+
+        Returns:
+            The functions that write and replay it, or None.
+        """
+        return None
+
+    # Personalisation
+
+    @property
+    def personal(self) -> bool:
+        """Whether clients have personalised models (see `personalised_models`)."""
+        return False
+
+    def personalised_models(self, block: Block) -> Tensor:
+        """Build the models that clients use and are evaluated with.
+
+        Args:
+            block: The clients, with their start models and client state.
+
+        Returns:
+            [n, d]; by default `block.start`.
+        """
+        return block.start
+
+    # Privacy
+
+    @property
+    def setup_protected(self) -> bool:
+        """Whether the method itself protects the privacy of samples in the setup phase."""
+        return self.setup_rounds == 0
+
+    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
+        """Report the privacy cost of the noise that the method itself added in an exchange.
+
+        The cost is charged to every recipient of the broadcast. It does not cover anything that was sent without noise.
+
+        Args:
+            broadcast: The message of the exchange.
+            inbox: The same inbox that `server_update` gets.
+
+        Returns:
+            The releases; none by default.
+        """
+        return ()
+
+    def planned(self, round: int) -> tuple[PrivacyCost, ...]:
+        """Predict the result of `spent` for an exchange in which no participant fails.
+
+        Args:
+            round: The number of the exchange.
+
+        Returns:
+            The releases; none by default.
+        """
+        return ()
+
+    @property
+    def aggregates(self) -> int:
+        """The number of aggregates that the server requests per round."""
+        return 1
+
+    @property
+    def exposes(self) -> Literal["", "rows", "networks"]:
+        """What the result of the run reveals of individual participants, which noise on aggregates does not cover.
+
+        This is "rows" if the state stores what they sent, as `servergen` does with its filter. It is "networks" if
+        samples come from networks that stay with them, as with FedSyn's local generators. Otherwise it is "".
+        """
+        return ""
+
+    # The work and memory of a client
+
+    @property
+    def step_multiplier(self) -> float:
+        """The local steps of a client per round, as a multiple of those that [training] specifies."""
+        return 1.0
+
+    def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        """Count the steps of each client in a round, for the simulated clock.
+
+        Args:
+            counts: int64[clients], the samples that each client holds.
+            planned: planned(counts) returns the steps that [training] specifies for these numbers of samples.
+
+        Returns:
+            float64[clients]; by default `step_multiplier` times the planned steps.
+        """
+        return self.step_multiplier * planned(counts)
+
+    def update_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        """Count only the steps that make up each client's update, so not those of Ditto's personalised model.
+
+        If the user's rule is a function that expects gradients, each update is divided by this number.
+
+        Args:
+            counts: As for `local_steps`.
+            planned: As for `local_steps`.
+
+        Returns:
+            float64[clients]; by default the `local_steps`, without the further ones of a personalised model.
+        """
+        return planned(counts) if self.personal else self.local_steps(counts, planned)
+
+    @property
+    def kept_rows(self) -> float:
+        """The size of the client state, in multiples of the model. The estimate of a run's memory uses it."""
+        return 0.0
+
+    # Further evaluation, and the report
+
+    def state_evaluator(self) -> Evaluator | None:
+        """Provide an evaluation that is not a mean over samples, such as that of a generator.
+
+        Returns:
+            The evaluator, or None.
+        """
+        return None
+
+    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
+        """Return the tables and plots that this method adds to the report.
+
+        Args:
+            state: The state after the round.
+            context: The round and the data for which the report items are requested.
+
+        Returns:
+            The report items; none by default.
+        """
+        return ()
+
+
+@with_old_names
+@with_old_members
+@dataclass(frozen=True)
+class RunInfo:
+    """Information about the run that a method, rule or attack receives if it has a field `run_info`.
+
+    Methods and their wrappers may also have a field `learner` (fedgen/training/learner.py).
+
+    Attributes:
+        clients: The number of clients.
+        input_shape: The shape of one sample.
+        targets: The kind and the classes of the targets.
+        streams: The random streams of the experiment.
+        weights: float64[clients], the weight of each client in the mean over all of them.
+        rounds: The planned number of rounds.
+        class_counts: int64[clients, classes], the training samples per client and class, for classification.
+        scaling: The transformation back to the data's units, if the samples were scaled for training.
+        repeatable_noise: Whether privacy noise comes from the seeded streams, in which case it protects nobody.
+        private: Whether the run has a target epsilon. Statistics of the samples, such as label frequencies, must
+            then not be exposed exactly.
+        cross_silo: Whether the participants are real sites, so that the server sees each one's row.
+        min_clients_per_sum: With secure aggregation, the minimum number of clients in a sum over all clients; else 0.
+        table: The columns, and how they were inferred from the data, if the samples are rows of a table.
+        token_format: Returns the padding, special tokens and tokenizer, if the samples are token sequences.
+        embedded: Whether the samples are the outputs of a frozen encoder, which also encodes the inputs to predict.
+        byzantine: bool[clients], the Byzantine clients of round 0, so that attackers can divide their work. It is
+            given to attacks only.
+        robust: Whether the rule is a robust one, which nothing that a client sends may bypass.
+        gossip: Whether the run is decentralised.
+        noisy_updates: Whether a privacy mechanism clips the updates and adds noise to them or to their aggregate.
+        legacy_pooling: Whether class statistics are pooled robustly as in version 0.3 (`aggregation.legacy_pooling`).
+    """
+
+    clients: int
+    input_shape: tuple[int, ...]
+    targets: Targets
+    streams: Streams
+    weights: Tensor
+    rounds: int = 0
+    class_counts: Tensor | None = None
+    scaling: Scaling | None = None
+    repeatable_noise: bool = False
+    private: bool = False
+    cross_silo: bool = False
+    min_clients_per_sum: int = 0
+    _: KW_ONLY
+    table: TableInfo | None = None
+    token_format: Callable[[], TokenFormat] | None = None
+    embedded: bool = False
+    byzantine: Tensor | None = None
+    robust: bool = False
+    gossip: bool = False
+    noisy_updates: bool = False
+    legacy_pooling: bool = False
+
+    @property
+    def shows_rows(self) -> bool:
+        """Whether an untrusted server sees the row of each participant."""
+        return self.cross_silo and not self.min_clients_per_sum
+
+    @property
+    def noise_shares(self) -> int:
+        """The number of clients whose noise shares add up to the full noise."""
+        return self.min_clients_per_sum or self.clients
+
+
+# The records that optional members of `Method` return
+
+
 @dataclass(frozen=True)
 class Log:
-    """The functions that write and replay updates.log, from which the model can be rebuilt.
+    """The functions that write and replay the file updates.log, from which a model such as SPSA's can be rebuilt.
 
     Attributes:
         added: added(state) returns the header of the file and the bytes that the last round appends (b"" for none).
-        replayed: replayed(state, log, last) yields (round, state after it) for the logged rounds up to `last`. The
-            entries may begin with the first round or with the next one. It changes the state in place, and raises
+        replayed: replayed(state, log, last) yields (round, state after it) for the logged rounds up to `last`. The log
+            begins with round 0, or with the round after the state. It changes the state in place, and raises
             FedgenError if the log is damaged or leads to another model than it recorded.
         stepped: Optional. stepped(state, inbox, round) is `Method.server_update`, but may change the model in place.
     """
@@ -100,8 +453,8 @@ class EvalData:
         real_y: Their targets.
         x: The held-out samples.
         y: Their targets.
-        first: Whether this is the first held-out set of an evaluation. Metrics that do not depend on the set are
-            computed only then.
+        first: Whether this is the test set, which is evaluated first. Metrics that do not depend on the held-out set
+            are computed only then.
         client_state: {name: [n, ...]} of the honest clients, or of the one peer, with their numbers under `CLIENT`.
     """
 
@@ -131,7 +484,7 @@ class Evaluator:
         generators: generators(state, client_state) returns the generators of one state, if the method trains any.
             client_state {name: [n, ...]} is that of the clients that have their own.
         notes: notes(state, eval_data) returns remarks on the final state, one sentence each.
-        first_only: The metrics that `evaluate` returns only if `EvalData.first` is set: not for the validation set.
+        first_only: The metrics that `evaluate` returns for the test set, but not for the validation set.
     """
 
     evaluate: Callable[[Tensors, EvalData], Mapping[str, float]]
@@ -179,336 +532,6 @@ class PrivacyCost:
     def __post_init__(self) -> None:
         if not (self.multiplier >= 0 and 0 < self.rate <= 1 and self.times >= 0):
             raise ValueError(f"{self}: multiplier and times must be at least 0, and rate above 0 and at most 1")
-
-
-@with_old_names
-@with_old_members
-class Method(OldMethod, ABC):
-    """Base class of federated methods: pure functions for the client's side and the server's side of a round.
-
-    A method wrapper is a Method that contains another Method.
-
-    Attributes:
-        target_types: The kinds of targets that the method supports.
-        traits: Its further properties.
-        ignored_settings: The settings that have no effect with this method.
-    """
-
-    target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
-    traits: ClassVar[Traits] = Traits()
-    ignored_settings: ClassVar[tuple[NoEffect, ...]] = ()
-
-    @property
-    @abstractmethod
-    def modes(self) -> frozenset[str]:
-        """The federation modes that this method supports: "star", "gossip" or both."""
-
-    @property
-    @abstractmethod
-    def layout(self) -> Layout:
-        """The layout of state["model"]."""
-
-    def check_new_run(self) -> None:
-        """Check restrictions that apply to new runs only, so that stored runs can still be resumed.
-
-        Raises:
-            SettingError: A new run may not use these settings.
-        """
-        return None
-
-    def notes(self) -> Sequence[str]:
-        """Describe consequences of the settings for this data, which are printed before the first round.
-
-        Returns:
-            One sentence for each.
-        """
-        return ()
-
-    @property
-    def setup_rounds(self) -> int:
-        """The number of exchanges before round 0. They are numbered -setup_rounds .. -1."""
-        return 0
-
-    @property
-    def setup_protected(self) -> bool:
-        """Whether the method itself protects the privacy of samples in the setup phase."""
-        return self.setup_rounds == 0
-
-    @property
-    def common(self) -> frozenset[str]:
-        """The names of state tensors that are identical at every peer. Gossip stores one copy of them."""
-        return frozenset()
-
-    @abstractmethod
-    def initial_state(self, replica: int) -> Tensors:
-        """Create the state before the first exchange.
-
-        Args:
-            replica: The number of the peer that holds the state; 0 for the server.
-
-        Returns:
-            The state, with the flat model [d] under "model".
-        """
-
-    @abstractmethod
-    def broadcast(self, state: Tensors, round: int) -> Broadcast:
-        """Build the message that every participant of a round receives.
-
-        Args:
-            state: The state of the server, or the stacked states of the peers.
-            round: The round number; negative in the setup phase.
-
-        Returns:
-            The message, and the form of the expected replies.
-        """
-
-    @abstractmethod
-    def client_update(self, broadcast: Broadcast, block: Block) -> Update:
-        """Run the local computation of a block of clients.
-
-        Args:
-            broadcast: The message that they received.
-            block: Their samples, start models and client state.
-
-        Returns:
-            The rows that they send and the state that they keep.
-        """
-
-    def client_sum(self, broadcast: Broadcast, block: Block, equal: bool) -> WeightedSum | None:
-        """Compute the weighted sum of the rows of `client_update` without materialising them, if possible.
-
-        Args:
-            broadcast: The message that the clients received.
-            block: Their samples and start models.
-            equal: Whether all weights are 1.
-
-        Returns:
-            The sum, or None if `client_update` has to be used.
-        """
-        return None
-
-    @abstractmethod
-    def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
-        """Compute the next state from the replies, at the server or at each peer.
-
-        It works over leading dimensions, so that the same code serves one state and N stacked states.
-
-        Args:
-            state: The state before the round.
-            inbox: The admitted replies.
-            round: The round number.
-
-        Returns:
-            The state after the round.
-        """
-
-    @abstractmethod
-    def evaluate(self, state: Tensors, x: Tensor, y: Tensor) -> Tensors:
-        """Compute the loss and the metrics of every sample (see `Measure`).
-
-        Args:
-            state: One state, or stacked states.
-            x: [s, ...], the inputs.
-            y: [s], the targets.
-
-        Returns:
-            {metric: float64[..., s, ...]}.
-        """
-
-    @property
-    def personal(self) -> bool:
-        """Whether clients have personalised models (see `personalised_models`)."""
-        return False
-
-    def personalised_models(self, block: Block) -> Tensor:
-        """Build the models that clients use and are evaluated with.
-
-        Args:
-            block: The clients, with their start models and client state.
-
-        Returns:
-            [n, d]; by default `block.start`.
-        """
-        return block.start
-
-    def prepare_samples(self, broadcast: Broadcast, block: Block) -> Block:
-        """Replace the samples on which clients train, for example by augmenting them.
-
-        Args:
-            broadcast: The message that the clients received.
-            block: The clients with the samples that they hold.
-
-        Returns:
-            The block to train on.
-        """
-        return block
-
-    def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
-        """Report the privacy cost of the noise that the method itself added in an exchange.
-
-        The cost is charged to every recipient of the broadcast. It does not cover anything that was sent without noise.
-
-        Args:
-            broadcast: The message of the exchange.
-            inbox: The same inbox that `server_update` gets.
-
-        Returns:
-            The releases; none by default.
-        """
-        return ()
-
-    def planned(self, round: int) -> tuple[PrivacyCost, ...]:
-        """Predict the result of `spent` for an exchange in which no participant fails.
-
-        Args:
-            round: The number of the exchange.
-
-        Returns:
-            The releases; none by default.
-        """
-        return ()
-
-    @property
-    def aggregates(self) -> int:
-        """The number of aggregates that the server requests per round."""
-        return 1
-
-    @property
-    def step_multiplier(self) -> float:
-        """The local steps of a client per round, as a multiple of those that [training] specifies."""
-        return 1.0
-
-    def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
-        """Count the steps of each client in a round, for the simulated clock.
-
-        Args:
-            counts: int64[clients], the samples that each client holds.
-            planned: planned(counts) returns the steps that [training] specifies for these numbers of samples.
-
-        Returns:
-            float64[clients]; by default `step_multiplier` times the planned steps.
-        """
-        return self.step_multiplier * planned(counts)
-
-    def update_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
-        """Count the steps that make up each client's update, by which a function that takes gradients divides it.
-
-        Args:
-            counts: As for `local_steps`.
-            planned: As for `local_steps`.
-
-        Returns:
-            float64[clients]; by default the `local_steps`, without the further ones of a personalised model.
-        """
-        return planned(counts) if self.personal else self.local_steps(counts, planned)
-
-    @property
-    def kept_rows(self) -> float:
-        """The size of a client's state between rounds, in multiples of the model. The memory plan uses it."""
-        return 0.0
-
-    @property
-    def exposes(self) -> Literal["", "rows", "networks"]:
-        """The data of individual participants that the state or its samples expose, if any.
-
-        This is "rows" for what they sent, or "networks" for networks that stay with them. Noise on aggregates covers
-        neither.
-        """
-        return ""
-
-    def log(self) -> Log | None:
-        """Provide the update log of a method whose model can be rebuilt from what clients sent.
-
-        Returns:
-            The functions that write and replay it, or None.
-        """
-        return None
-
-    def state_evaluator(self) -> Evaluator | None:
-        """Provide an evaluation that is not a mean over samples, such as that of a generator.
-
-        Returns:
-            The evaluator, or None.
-        """
-        return None
-
-    def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
-        """Return the tables and plots that this method adds to the report.
-
-        Args:
-            state: The state after the round.
-            context: The round and the data for which the report items are requested.
-
-        Returns:
-            The report items; none by default.
-        """
-        return ()
-
-
-@with_old_names
-@with_old_members
-@dataclass(frozen=True)
-class RunInfo:
-    """Information about the run that a method, rule or attack receives if it has a field `run_info`.
-
-    Methods and their wrappers may also have a field `learner` (fedgen/training/learner.py).
-
-    Attributes:
-        clients: The number of clients.
-        input_shape: The shape of one sample.
-        targets: The kind and the classes of the targets.
-        streams: The random streams of the experiment.
-        weights: float64[clients], the weight of each client in the mean over all of them.
-        rounds: The planned number of rounds.
-        class_counts: int64[clients, classes], the training samples per client and class, for classification.
-        scaling: The transformation back to the data's units, if the samples were scaled for training.
-        repeatable_noise: Whether privacy noise comes from the seeded streams, in which case it protects nobody.
-        private: Whether the run has a target epsilon. Statistics of the samples, such as label frequencies, must
-            then not be exposed exactly.
-        cross_silo: Whether the participants are real sites, so that the server sees each one's row.
-        min_clients_per_sum: With secure aggregation, the minimum number of clients in a sum over all clients; else 0.
-        table: The schema and its drafts, if the samples are rows of a table.
-        token_format: Returns the padding, special tokens and tokenizer, if the samples are token sequences.
-        embedded: Whether the samples are the outputs of a frozen encoder, which also encodes the inputs to predict.
-        byzantine: bool[clients], the Byzantine clients of round 0, so that attackers can divide their work. It is
-            given to attacks only.
-        robust: Whether the rule is a robust one, which nothing that a client sends may bypass.
-        gossip: Whether the run is decentralised.
-        noisy_updates: Whether a privacy mechanism clips the updates and adds noise to them or to their aggregate.
-        legacy_pooling: The value of `aggregation.legacy_pooling`.
-    """
-
-    clients: int
-    input_shape: tuple[int, ...]
-    targets: Targets
-    streams: Streams
-    weights: Tensor
-    rounds: int = 0
-    class_counts: Tensor | None = None
-    scaling: Scaling | None = None
-    repeatable_noise: bool = False
-    private: bool = False
-    cross_silo: bool = False
-    min_clients_per_sum: int = 0
-    _: KW_ONLY
-    table: TableInfo | None = None
-    token_format: Callable[[], TokenFormat] | None = None
-    embedded: bool = False
-    byzantine: Tensor | None = None
-    robust: bool = False
-    gossip: bool = False
-    noisy_updates: bool = False
-    legacy_pooling: bool = False
-
-    @property
-    def shows_rows(self) -> bool:
-        """Whether an untrusted server sees the row of each participant."""
-        return self.cross_silo and not self.min_clients_per_sum
-
-    @property
-    def noise_shares(self) -> int:
-        """The number of clients whose noise shares add up to the full noise."""
-        return self.min_clients_per_sum or self.clients
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

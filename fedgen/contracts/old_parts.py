@@ -7,7 +7,7 @@ from copy import copy
 from dataclasses import replace
 from importlib import import_module
 from inspect import getattr_static
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -293,8 +293,6 @@ TABLE_SIGNATURE = (
 )
 """The constructor arguments of `RunInfo` when it had the fields of a table."""
 
-Info = TypeVar("Info")
-
 
 class OldLearner:
     """The learner attributes that `RunInfo` used to have. They are dropped on pickling."""
@@ -316,9 +314,9 @@ class OldLearner:
         return _with_mixin(self._trainer, Training)
 
 
-def with_learner(run_info: Info, learner: Any) -> Info:
+def attach_old_learner(run_info: object, learner: Any) -> None:
+    """Store the learner in a `RunInfo`, for its deprecated attributes `model`, `trainer` and `server_optimizer`."""
     vars(run_info)["_old_learner"] = OldLearner(learner.model, learner.trainer, learner.server_optimizer)
-    return run_info
 
 
 def new_run_info(run_info: object, *args: Any, **arguments: Any) -> dict[str, Any] | None:

@@ -2,7 +2,7 @@
 
 An update is a flat vector, so the updates of a round are the rows of a matrix. A rule implements `Rule.aggregate`,
 which takes `Rows` and a `Context` and returns an `Aggregation`. A method gets that result through its `Inbox`. The
-classes `Inboxes`, `BatchedMerge` and `MergeResult` are an optional fast path for gossip.
+classes at the end of the file are an optional fast path for gossip.
 """
 
 from __future__ import annotations
@@ -25,85 +25,6 @@ from fedgen.old_names import old_functions, with_old_members, with_old_names
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams
 
-
-@dataclass(frozen=True)
-class Diagnostics(ReadAsTable):
-    """Values that a rule reports for the log.
-
-    If k inboxes are merged at once, `scalars` and `by_weight` have a leading dimension k.
-
-    Attributes:
-        scalars: {name: []}.
-        by_row: {name: [n]}, one value per row.
-        by_weight: {name: [w]}, one value per weight tensor, in the order of `layout.weights`.
-    """
-
-    scalars: Tensors = field(default_factory=dict)
-    by_row: Tensors = field(default_factory=dict)
-    by_weight: Tensors = field(default_factory=dict)
-
-    def __or__(self, more: Diagnostics) -> Diagnostics:
-        return Diagnostics(self.scalars | more.scalars, self.by_row | more.by_row, self.by_weight | more.by_weight)
-
-    @property
-    def all(self) -> Tensors:
-        """All diagnostics by name."""
-        return {**self.scalars, **self.by_row, **self.by_weight}
-
-
-@dataclass(frozen=True)
-class Inboxes:
-    """The inputs of k gossip peers that merge at once. `weights`, `share`, `seen` and `own_seen` are on the host.
-
-    Attributes:
-        own: [k, d], their own models.
-        sent: [N, d], every peer's model as it was sent.
-        weights: CSR float64[k, N]. Each row sums to 1, or is empty if nothing arrived.
-        share: float64[k], the total mixing weight of each peer's neighbours.
-        layout: The layout of a model.
-        seen: {name: [N, ...]}, the results of the rule's `observe` for the models that were sent.
-        own_seen: {name: [k, ...]}, the same for the peers' own models.
-        memory: {name: [k, ...]}, the memory that the rule returned in the last round.
-    """
-
-    own: Tensor
-    sent: Tensor
-    weights: Any
-    share: NDArray[np.float64]
-    layout: Layout
-    seen: Tensors = field(default_factory=dict)
-    own_seen: Tensors = field(default_factory=dict)
-    memory: Tensors = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class MergeResult:
-    """The result of merging k inboxes.
-
-    Attributes:
-        models: [k, d], the merged models.
-        memory: {name: [k, ...]}, the rule's memory for the next round.
-        diagnostics: The diagnostics of all k merges.
-    """
-
-    models: Tensor
-    memory: Tensors = field(default_factory=dict)
-    diagnostics: Diagnostics = field(default_factory=Diagnostics)
-
-
-@dataclass(frozen=True)
-class BatchedMerge:
-    """The batched form of a rule, which merges the inboxes of many peers at once.
-
-    Attributes:
-        observe: observe(models[n, d], layout) returns {name: [n, ...]}, statistics computed once per message.
-        merge: Computes the merged models, own + share * (aggregate of the inbox - own).
-    """
-
-    observe: Callable[[Tensor, Layout], Tensors]
-    merge: Callable[[Inboxes], MergeResult]
-
-
 Columns = slice
 
 ChunkFunction = Callable[[Tensor, Columns], Tensor]
@@ -111,11 +32,15 @@ ChunkFunction = Callable[[Tensor, Columns], Tensor]
 
 
 class Rows(Protocol):
-    """A matrix of n rows and d columns, held in memory or as column slices that stay with the workers."""
+    """A matrix of n rows and d columns, which may be too large for one process.
+
+    It is therefore processed in slices of columns, which on a cluster stay with the workers. For example, the mean of
+    all rows is `rows.map(lambda chunk, columns: chunk.mean(0, keepdim=True)).collect()[0]`.
+    """
 
     @property
     def size(self) -> int:
-        """The number d of columns, which `map` does not change."""
+        """The number d of columns. `map` can change only the number of rows."""
 
     def map(self, function: ChunkFunction) -> Rows:
         """Apply a function lazily to every column slice.
@@ -128,7 +53,7 @@ class Rows(Protocol):
         """
 
     def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:
-        """Apply a function to every column slice, in order.
+        """Apply a function to every column slice now, for small results such as partial sums.
 
         Args:
             function: Takes chunk[n, c], which need not be contiguous.
@@ -175,7 +100,8 @@ class Context:
         streams: The random streams, for randomised rules.
         root: [d], the server's own update on trusted data, for rules that request it.
         share: The total mixing weight of the neighbours, 1 - self-weight; 1 with a server.
-        robust: Whether a non-linear rule also protects statistics, appended tensors and weights.
+        robust: Whether a non-linear rule also protects running statistics, further tensors that a method appends to
+            the update, and the aggregation weights that clients report.
         is_trial: Whether an attack only tries a candidate, so that an iteration which stalls may end early.
     """
 
@@ -215,6 +141,31 @@ class Context:
 
 
 @dataclass(frozen=True)
+class Diagnostics(ReadAsTable):
+    """Values that a rule reports for the log.
+
+    If k inboxes are merged at once, `scalars` and `by_weight` have a leading dimension k.
+
+    Attributes:
+        scalars: {name: []}.
+        by_row: {name: [n]}, one value per row.
+        by_weight: {name: [w]}, one value per weight tensor of the model, in the order of `layout.weights`.
+    """
+
+    scalars: Tensors = field(default_factory=dict)
+    by_row: Tensors = field(default_factory=dict)
+    by_weight: Tensors = field(default_factory=dict)
+
+    def __or__(self, more: Diagnostics) -> Diagnostics:
+        return Diagnostics(self.scalars | more.scalars, self.by_row | more.by_row, self.by_weight | more.by_weight)
+
+    @property
+    def all(self) -> Tensors:
+        """All diagnostics by name."""
+        return {**self.scalars, **self.by_row, **self.by_weight}
+
+
+@dataclass(frozen=True)
 class Aggregation:
     """The result of an aggregation rule.
 
@@ -249,11 +200,11 @@ class Aggregation:
         return replace(self, aggregate=aggregate, coefficients=None, inner_coefficients=self.trust)
 
     def for_rows(self, coefficients: Callable[[Tensor], Tensor], by_row: Callable[[Tensors], Tensors]) -> Aggregation:
-        """Convert the result for k rows to one for the n rows from which those were selected or mixed.
+        """Convert the result for k rows to one for the n rows from which a wrapper, such as bucketing, has made those.
 
         Args:
-            coefficients: Maps coefficients [k] to [n].
-            by_row: Maps the diagnostics {name: [k]} to {name: [n]}.
+            coefficients: A function that maps coefficients [k] to [n].
+            by_row: A function that maps the diagnostics {name: [k]} to {name: [n]}.
 
         Returns:
             The result with the same aggregate and memory.
@@ -395,15 +346,17 @@ class Rule(ABC):
 
 @dataclass(frozen=True)
 class Derived:
-    """Rows that the server derives from the received ones, one from each, such as gradients of a generator.
+    """Rows that the server computes from the received ones, one from each, and to which it applies the rule instead.
+
+    For example, `servergen` receives discriminators, and aggregates its generator's gradients against them.
 
     Attributes:
         rows: [n, d], differences from `reference`.
         layout: The layout of a derived row.
         reference: [d].
         root: [d], derived from the server's own row, if the rule uses one.
-        groups: int64[n]. If given, only the rows in `group` are aggregated, and the rule has a memory for each group.
-            A group with fewer rows than the rule needs has the aggregate 0.
+        groups: int64[n], for a method that clusters its clients: the group of each row. Only the rows in `group` are
+            then aggregated, and the rule has a memory for each group. One with too few rows has the aggregate 0.
         group: The group to aggregate.
     """
 
@@ -415,18 +368,26 @@ class Derived:
     group: int = 0
 
 
+CollectUpdates = Callable[[], Tensor]
+"""Returns all updates [n, d] as one tensor."""
+
+ServerWork = Callable[[CollectUpdates], Any]
+
+
 @with_old_members
 @dataclass(frozen=True)
 class Inbox:
     """The replies that reached the server or a peer, after attack and admission.
 
+    Most methods read only `aggregate`, which runs the rule on first access. `aggregation` is the rule's whole result.
+
     Attributes:
         clients: [n], the senders.
         weights: [n], their aggregation weights.
         updates: The updates, or None if the workers have already summed them.
-        combine: Runs the rule. Use `aggregation`, which calls it once, on demand.
+        combine: Runs the rule. Only `aggregation` should call it.
         f: The number of Byzantine rows to tolerate.
-        derive: Runs a second admission and the rule on derived rows. It may be called repeatedly; the rule's memory
+        derive: Runs a second admission and the rule on `Derived` rows. It may be called repeatedly; the rule's memory
             carries over from one call to the next.
         root: [d], the row that the server itself would have sent, if the rule uses it.
         expected: The expected number of clients, by which an aggregate is divided if the true number is private.
@@ -435,8 +396,9 @@ class Inbox:
             be a closure.
         extras: Client -> its `Update.extras`, for the admitted clients.
         metrics: Training metrics of the round, to which `Method.server_update` may add.
-        once: once(work) returns work(collect), where collect() gives all updates [n, d]. If several workers run the
-            server, one of them does this work, which may call `derive`, and the others receive its result.
+        once: Saves repeating expensive work on all updates. With the collective transport, every worker runs
+            `server_update`. once(work) lets one of them call work(collect), and returns its result to all. The work
+            may call `derive`.
     """
 
     clients: Tensor
@@ -450,7 +412,7 @@ class Inbox:
     on_gpu: Callable[[Callable[..., Any], Tensors], Any] | None = None
     extras: Mapping[int, bytes] = field(default_factory=dict)
     metrics: dict[str, float] = field(default_factory=dict)
-    once: Callable[[Callable[[Callable[[], Tensor]], Any]], Any] | None = None
+    once: Callable[[ServerWork], Any] | None = None
 
     def share(self, weights: Tensor) -> float:
         """Compute the fraction of the total weight that the aggregated clients have.
@@ -472,13 +434,70 @@ class Inbox:
 
     @property
     def outcome(self) -> Aggregation | None:
-        """The result of the rule, or None if it has not run."""
+        """`aggregation` if it has been computed, and otherwise None. This never runs the rule."""
         return vars(self).get("aggregation")
 
     @property
     def aggregate(self) -> Tensor:
         """The aggregate [d] of the rows."""
         return self.aggregation.aggregate
+
+
+# The fast path for gossip
+
+
+@dataclass(frozen=True)
+class BatchedMerge:
+    """The batched form of a rule, which merges the inboxes of many peers at once.
+
+    Attributes:
+        observe: observe(models[n, d], layout) returns {name: [n, ...]}, statistics of each model such as the variances
+            of its layers. They are computed once per message, however many peers receive it.
+        merge: Computes the merged models, own + share * (aggregate of the inbox - own).
+    """
+
+    observe: Callable[[Tensor, Layout], Tensors]
+    merge: Callable[[Inboxes], MergeResult]
+
+
+@dataclass(frozen=True)
+class Inboxes:
+    """The inputs of `BatchedMerge.merge` for k gossip peers. `weights`, `share`, `seen` and `own_seen` are on the host.
+
+    Attributes:
+        own: [k, d], their own models.
+        sent: [N, d], every peer's model as it was sent.
+        weights: CSR float64[k, N]. Each row sums to 1, or is empty if nothing arrived.
+        share: float64[k], the total mixing weight of each peer's neighbours.
+        layout: The layout of a model.
+        seen: {name: [N, ...]}, the results of `BatchedMerge.observe` for the models that were sent.
+        own_seen: {name: [k, ...]}, the same for the peers' own models.
+        memory: {name: [k, ...]}, the memory that the rule returned in the last round.
+    """
+
+    own: Tensor
+    sent: Tensor
+    weights: Any
+    share: NDArray[np.float64]
+    layout: Layout
+    seen: Tensors = field(default_factory=dict)
+    own_seen: Tensors = field(default_factory=dict)
+    memory: Tensors = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class MergeResult:
+    """The result of merging k inboxes.
+
+    Attributes:
+        models: [k, d], the merged models.
+        memory: {name: [k, ...]}, the rule's memory for the next round.
+        diagnostics: The diagnostics of all k merges.
+    """
+
+    models: Tensor
+    memory: Tensors = field(default_factory=dict)
+    diagnostics: Diagnostics = field(default_factory=Diagnostics)
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

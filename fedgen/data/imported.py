@@ -49,7 +49,7 @@ from fedgen.data.targets import imported_targets, owners, owners_as_read
 from fedgen.data.unlabelled import with_one_class
 from fedgen.errors import SettingError
 from fedgen.files.iterables import limiting_streams
-from fedgen.machine.generator import own_generator, own_global_generators, seed_generator, seed_global_generators
+from fedgen.machine.generator import isolated_rng, own_global_generators, seed_global_generators, seed_rng
 from fedgen.machine.linux import is_linux, open_descriptors
 from fedgen.parameters import Array
 
@@ -203,8 +203,8 @@ class MakerCall:
                 seed_global_generators(0)
                 yield
         else:
-            with own_generator():
-                seed_generator(0)
+            with isolated_rng():
+                seed_rng(0)
                 yield
 
     def count_clients(self) -> int:

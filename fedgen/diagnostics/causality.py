@@ -12,7 +12,7 @@ from fedgen.custom.moving import cuda_as_host
 from fedgen.data.hub import package
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import evaluating, own_generator, seed_generator
+from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.models.task_modules import LanguageModel
 from fedgen.settings.experiment import Experiment
@@ -74,8 +74,8 @@ def _reads_ahead(model: Model, dataset: Dataset) -> bool:
     other[:, half:] = tokens[(torch.searchsorted(tokens, x[:, half:].contiguous()) + 1) % len(tokens)]
     outputs = []
     for sample in (x, other):
-        with model.trial_module() as module, torch.no_grad(), own_generator(), evaluating(module):
-            seed_generator(model.seed)
+        with model.trial_module() as module, torch.no_grad(), isolated_rng(), evaluating(module):
+            seed_rng(model.seed)
             try:
                 with cuda_as_host(model.device == HOST):
                     outputs.append(module(sample.to(model.device))[:, :half].float())

@@ -22,7 +22,7 @@ from fedgen.data.hub import package, quiet
 from fedgen.errors import SettingError
 from fedgen.federation.learning import is_pretrained
 from fedgen.federation.probing import TOKENS
-from fedgen.machine.generator import evaluating, own_generator
+from fedgen.machine.generator import evaluating, isolated_rng
 from fedgen.models.low_rank import ALL_LINEAR, LowRankUpdate, is_named
 from fedgen.models.model import Model
 from fedgen.models.peft_adapters import adapter_of, head_order
@@ -118,7 +118,7 @@ def _peft_targets(module: Pretrained, targets: Any, rank: Any) -> set[str]:
         return set()
     peft = package("peft")
     try:
-        with torch.device("meta"), own_generator(), quiet(), warnings.catch_warnings(action="ignore"):
+        with torch.device("meta"), isolated_rng(), quiet(), warnings.catch_warnings(action="ignore"):
             base = type(module.model)(deepcopy(module.model.config))
             config = peft.LoraConfig(r=rank, target_modules=targets if isinstance(targets, str) else [*targets])
             tuner = peft.LoraModel(base, config, "default", low_cpu_mem_usage=True)
@@ -143,7 +143,7 @@ def _bypassed_names(model: Model, x: Tensor) -> set[str]:
     """Return the parametrised weights that a forward pass reads without calling their layers."""
     read: set[str] = set()
     called: set[str] = set()
-    with model.trial_module() as module, ExitStack() as hooks, torch.no_grad(), own_generator(), evaluating(module):
+    with model.trial_module() as module, ExitStack() as hooks, torch.no_grad(), isolated_rng(), evaluating(module):
         for path, layer in module.named_modules():
             owner, inside, _ = path.partition(".parametrizations.")
             seen = read if inside else called

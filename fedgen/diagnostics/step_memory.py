@@ -27,7 +27,7 @@ from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
 from fedgen.federation.probing import count_parameters
 from fedgen.machine.device import HOST, computing_in
-from fedgen.machine.generator import evaluating, own_generator, own_global_generators
+from fedgen.machine.generator import evaluating, isolated_rng, own_global_generators
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.in_parts import part_size
 from fedgen.models.model import Model
@@ -230,14 +230,14 @@ def _train(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> N
 def _forward(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
     training = federation.experiment.training
     count = min(training.batch_size, training.micro_batch_size or training.batch_size)
-    with torch.no_grad(), own_generator(), evaluating(model.module), computing_in(training.precision, HOST):
+    with torch.no_grad(), isolated_rng(), evaluating(model.module), computing_in(training.precision, HOST):
         model.batch_loss(model.module, _repeat_sample(x, count), _repeat_sample(y, count))
 
 
 def _evaluate(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
     largest = max(len(federation.dataset.test_y), len(federation.validation))
     count = min(largest, part_size(x, on_gpu=federation.experiment.training.device != "cpu"))
-    with torch.no_grad(), own_generator(), evaluating(model.module):
+    with torch.no_grad(), isolated_rng(), evaluating(model.module):
         model.batch_loss(model.module, _repeat_sample(x, count), _repeat_sample(y, count))
 
 

@@ -20,7 +20,7 @@ from fedgen.engines.lockstep import StepGradients
 from fedgen.engines.trial import draws_randomly, hooked_parameter, length_matters, lockstep_fails
 from fedgen.errors import SettingError
 from fedgen.machine.device import computing_in
-from fedgen.machine.generator import evaluating, own_generator
+from fedgen.machine.generator import evaluating, isolated_rng
 from fedgen.models.model import Model
 from fedgen.models.objectives import AlternatingModel, TrainingObjective
 from fedgen.models.saved import SavedModel
@@ -153,7 +153,7 @@ def _stacked_losses_differ(model: Model, x: Tensor, y: Tensor) -> str:
     """Compare the loss of the stacked layers with the module's, for a method that computes only losses."""
     row = model.row_of(model.module).detach()
     found = stacked.network_of(model).losses(row[None], x.numpy()[None], y.numpy()[None], np.ones((1, len(y)), bool))
-    with torch.no_grad(), own_generator(), evaluating(model.module):
+    with torch.no_grad(), isolated_rng(), evaluating(model.module):
         expected = float(model.batch_loss(partial(model.forward, model.layout.view(row)), x, y))
     return "" if np.isclose(found[0], expected, rtol=1e-4, atol=1e-6) else "its layers compute another loss"
 
@@ -283,7 +283,7 @@ def _sum_over_layers(
                 if isinstance(part, kind):
                     hooks.enter_context(part.register_forward_hook(partial(add, count)))
         try:
-            with own_generator(), torch.no_grad(), warnings.catch_warnings():
+            with isolated_rng(), torch.no_grad(), warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 few = x[:TRIED_ALONE].to(model.device), None if y is None else y[:TRIED_ALONE].to(model.device)
                 model.run(module, *few)

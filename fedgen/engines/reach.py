@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.attributes import OF_EVERY_MODULE
 from fedgen.models.graphs import graph_leaves
 from fedgen.models.model import GradientReach, Model
@@ -32,7 +32,7 @@ def gradient_reach(model: Model, x: Tensor, y: Tensor) -> GradientReach:
     """
     if not model.copies_inputs or model.alternates or not model.has_gradients:
         return GradientReach()
-    with model.trial_module() as module, own_generator(), torch.enable_grad():
+    with model.trial_module() as module, isolated_rng(), torch.enable_grad():
         first, second = (graph_leaves(model.batch_loss(module, x, y)) for _ in range(2))
     trained = {id(module.get_parameter(name)): name for name in model.parameters.shapes}
     outside = [leaf for key, leaf in first.items() if key in second and key not in trained]

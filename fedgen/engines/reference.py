@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.model import Model
 from fedgen.models.objectives import weight_losses
 from fedgen.models.tensor_kinds import list_module_tensors, tensor_of
@@ -27,7 +27,7 @@ class Reference:
         return True
 
     def train(self, task: Task) -> Trained:
-        with own_generator():
+        with isolated_rng():
             clients = [_train_one(task, client) for client in range(len(task.start))]
         rows, losses, states, buffers = zip(*clients, strict=True)
         merged = {name: torch.stack([state[name] for state in states]) for name in task.optimizer_state}

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from fedgen.engines.workspace import Workspace
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective, weight_losses
 from fedgen.models.tensor_kinds import tensor_of
@@ -42,7 +42,7 @@ class Sequential:
         buffers = {name: value.clone(memory_format=torch.contiguous_format) for name, value in task.buffers.items()}
         losses = []
         workspace = Workspace(task.model)
-        with own_generator(), workspace.guard:
+        with isolated_rng(), workspace.guard:
             for client in range(len(rows)):
                 workspace.load_client(task.start[client], {name: value[client] for name, value in buffers.items()})
                 client_optimizer_state = {name: value[client : client + 1] for name, value in optimizer_state.items()}

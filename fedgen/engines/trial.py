@@ -19,7 +19,7 @@ from fedgen.engines.lockstep import LockstepStep, StepGradients
 from fedgen.engines.reach import gradient_reach
 from fedgen.errors import FedgenError, SettingError
 from fedgen.machine.device import HOST, computing_in, gpu_errors, to_device_of
-from fedgen.machine.generator import generator_state, own_generator, seed_generator
+from fedgen.machine.generator import generator_state, isolated_rng, seed_rng
 from fedgen.models.attributes import first_changed_attribute, memory_of
 from fedgen.models.changing import BATCH_COUNTER, unsaved_buffers, untrained_of
 from fedgen.models.frozen_guard import FrozenChecksums
@@ -94,7 +94,7 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
                 f"{[*buffer.shape]}; call the module once in training mode before you pass or return it, or register "
                 "the buffer with persistent=False"
             )
-    with suppress_unless_bug(), own_generator(), torch.no_grad():  # a module may work in one mode only
+    with suppress_unless_bug(), isolated_rng(), torch.no_grad():  # a module may work in one mode only
         model.run(module.eval(), x, y)
     resized = [name for name in constants if module.get_buffer(name).numel() != before[name].numel()]
     changed = [name for name in constants if name not in resized and not _same(module.get_buffer(name), before[name])]
@@ -118,8 +118,8 @@ def _losses(model: Model, module: nn.Module, x: Tensor, y: Tensor, passes: int =
     With `is_checked`, the weights move between the passes as if they were trained, for tensors that follow them.
     """
     losses = []
-    with own_generator():
-        seed_generator(model.seed)
+    with isolated_rng():
+        seed_rng(model.seed)
         for _ in range(passes):
             losses.append(_training_losses(model, module, x, y))
             for weight in trained_of(module).values() if model.policy.is_checked else ():
@@ -144,7 +144,7 @@ def takes_channels_last(model: Model, x: Tensor, y: Tensor) -> bool:
     if x.dim() != 4 or not any(isinstance(part, nn.Conv2d) for part in model.skeleton.modules()):
         return False
     try:
-        with model.trial_module() as module, own_generator(), torch.no_grad():
+        with model.trial_module() as module, isolated_rng(), torch.no_grad():
             _first_results(model.replace(channels_last=True), module, x, y)
     except Exception:
         raise_if_bug()
@@ -154,7 +154,7 @@ def takes_channels_last(model: Model, x: Tensor, y: Tensor) -> bool:
 
 def draws_randomly(model: Model, x: Tensor, y: Tensor) -> bool:
     """Return whether training draws from torch's generator. NumPy's and Python's are refused, as none is reseeded."""
-    with model.trial_module() as module, own_generator(), _watching_generators() as others:
+    with model.trial_module() as module, isolated_rng(), _watching_generators() as others:
         before = generator_state(x.device)
         _training_losses(model, module, x, y)
         drawn = before != generator_state(x.device)
@@ -173,7 +173,7 @@ def smallest_batch(model: Model, x: Tensor, y: Tensor) -> int:
 
     def works(count: int) -> bool:
         try:
-            with model.trial_module() as module, own_generator(), _rejecting_nan(module, x.device):
+            with model.trial_module() as module, isolated_rng(), _rejecting_nan(module, x.device):
                 return bool(_training_losses(model, module, x[:count], y[:count]).isfinite().all())
         except Exception:
             raise_if_bug()
@@ -199,7 +199,7 @@ def check_autocast(model: Model, x: Tensor, y: Tensor, precision: str) -> None:
 
     def find_failure(tried: str) -> str:
         try:
-            with model.trial_module() as module, own_generator(), gpu_errors(), computing_in(tried, model.device):
+            with model.trial_module() as module, isolated_rng(), gpu_errors(), computing_in(tried, model.device):
                 _training_losses(model, module, x, y)
         except FedgenError:
             raise
@@ -223,8 +223,8 @@ def lockstep_fails(
     real = x[:2]
     count = len(real)
     row = model.row_of(model.module)[None].requires_grad_()
-    with own_generator():
-        seed_generator(0)
+    with isolated_rng():
+        seed_rng(0)
         drawn = _fixed_draws(objective, count + 1, x.device)
         call = partial(model.forward, model.layout.view(row[0]))
         (whole,) = torch.autograd.grad(objective.losses(call, real, model.own(y[:2]), drawn[:count]).mean(), row)
@@ -245,8 +245,8 @@ def lockstep_fails(
                 drawn=drawn.expand(2, *drawn.shape).contiguous(),
                 generators=[torch.Generator().manual_seed(0) for _ in range(2)],
             )
-            with own_generator():
-                seed_generator(0)
+            with isolated_rng():
+                seed_rng(0)
                 gradients_of(step)
             if not _close(gradients, expected):
                 return "its samples do not count one by one: others of the batch, or padding, change its gradients"
@@ -268,7 +268,7 @@ def length_matters(model: Model, x: Tensor, y: Tensor) -> bool:
     """Return whether the results for two samples depend on the size of their batch, for a few sizes up to len(x)."""
     sizes = {*range(3, 9), *(2**power for power in range(4, len(x).bit_length())), len(x) - 1, len(x)}
     module = model.fresh()
-    with own_generator(), torch.no_grad():
+    with isolated_rng(), torch.no_grad():
         expected = _first_results(model, module, x[:2], y[:2])
         close = 1e-4 * expected.abs().max() + 1e-6
         for count in sorted(size for size in sizes if 2 < size <= len(x)):

@@ -14,7 +14,7 @@ from fedgen.custom.seeding import is_seeded
 from fedgen.engines.lockstep import LockstepStep, StepGradients, in_lockstep
 from fedgen.engines.vmap_on_gpu import Recordings, convolving_on
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
@@ -42,9 +42,9 @@ class Vmap:
         self.recordings.release()
 
     def train(self, task: Task) -> Trained:
-        with own_generator():
+        with isolated_rng():
             if not is_seeded():
-                seed_generator(0)  # for a module that has drawn nothing in its trial, and does now
+                seed_rng(0)  # for a module that has drawn nothing in its trial, and does now
             return in_lockstep(
                 task,
                 [

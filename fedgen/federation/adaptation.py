@@ -15,7 +15,7 @@ from fedgen.custom.origin import is_custom
 from fedgen.custom.seeding import seed_hooks
 from fedgen.federation.components import Components
 from fedgen.federation.samples import Evaluation
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.recurrent import keep_differentiable
 
 ATTACKERS_SAMPLES = 256
@@ -43,8 +43,8 @@ class Adaptation:
             return model.batch_loss(lambda x: module(model.arrange(x)), x, y)
 
         known = GlobalModel(lambda: keep_differentiable(self.build()).eval(), loss, self.x, self.y)
-        with self.components.seeded("attack", "adapted"), own_generator(), torch.enable_grad():
-            seed_generator(model.seed)  # for a module that draws in evaluation too
+        with self.components.seeded("attack", "adapted"), isolated_rng(), torch.enable_grad():
+            seed_rng(model.seed)  # for a module that draws in evaluation too
             attack = self.components.attack.adapted(known)
         if is_custom(attack):
             seed_hooks("attack", attack, self.components.run_info)

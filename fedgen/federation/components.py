@@ -1,4 +1,11 @@
-"""The components of an experiment that are the same for all participants and need none of their samples."""
+"""The components of an experiment that are the same for all participants and need none of their samples.
+
+They are built in two stages: first the model with its trainer, and then the method, the rule and the others. In
+between, most settings of "auto" get their values, as they depend on the model. The components themselves are built from
+the *unresolved* experiment, which still has "auto"; all other code reads the resolved one, `Components.experiment`.
+
+A *row* is a flat vector that a client sends. There are N clients, n of them in a block, and a model has d values.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +30,7 @@ from fedgen.compression.channel import Channel
 from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, RunInfo
 from fedgen.contracts.attack import LocalTraining
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.old_parts import with_learner
+from fedgen.contracts.old_parts import attach_old_learner
 from fedgen.contracts.table import TableInfo, TableSchema
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.custom.origin import has_custom_hook
@@ -42,7 +49,7 @@ from fedgen.federation.learning import build_model, engine_of, is_pretrained, le
 from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
 from fedgen.federation.probing import ProbeResult
-from fedgen.federation.resolve import release_of, resolve_auto, with_aggregated, with_dp_sgd, with_noise
+from fedgen.federation.resolve import build_privacy_mechanism, resolve_auto, with_aggregated, with_dp_sgd, with_noise
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, lacks_bfloat16
 from fedgen.machine.gpu_notes import add_gpu_note
@@ -83,8 +90,8 @@ class Components:
         attackers_method: The method with the attack's `local_training`, or else `method` itself.
         inner_rule: The rule without its wrappers.
         function_setup: What a rule or an attack that is a function needs from the run.
-        declared: The class of the innermost method, which declares the traits.
-        custom: {setting: name} of the custom components that run in a round.
+        declared: The class of the method without its wrappers, which declares the `traits`.
+        custom: {setting: name} of the user's own code that runs in a round; empty if everything is built in.
         alternates: Whether the model trains in alternating updates, as a GAN does.
         has_answers: Whether the samples are prompts with answers.
         classifies_images: Whether the samples are images with class labels.
@@ -99,7 +106,9 @@ class Components:
         probe: ProbeResult | None = None,
         on_host: bool = False,
     ) -> None:
-        if is_pretrained(experiment.model) and not is_planning():  # before its weights are downloaded
+        # `check_combinations` refuses settings that conflict. It tests those whose facts are known so far, so it runs
+        # early to save a download, and again at the end. `reporting_conflicts` adds them to any other error.
+        if is_pretrained(experiment.model) and not is_planning():
             check_combinations(experiment)
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
         self.has_answers = example_data.has_answers
@@ -110,38 +119,44 @@ class Components:
             self.declared = registry.declared_class("method", experiment.training.effective_method.name)
             self._build_learner(experiment, example_data, counts, probe, on_host)
             self.participants = Participants(self.experiment, counts, self.streams)
-            run_info = _build_run_info(experiment, example_data, counts, class_counts, self.streams)
-            self._build_components(experiment, run_info, counts)
+            self.run_info = _build_run_info(experiment, example_data, counts, class_counts, self.streams)
+            self._build_components(experiment, counts)
         check_combinations(experiment, self)
 
     def _build_learner(
-        self, experiment: Experiment, example_data: Dataset, counts: Tensor, probe: ProbeResult | None, on_host: bool
+        self, unresolved: Experiment, example_data: Dataset, counts: Tensor, probe: ProbeResult | None, on_host: bool
     ) -> None:
         """Build and probe the model, build its trainer, and resolve the settings of "auto" that depend on them."""
-        probe = probe or probe_for_gpu(experiment, example_data, self.streams)
-        model = build_model(experiment, example_data, self.streams, probe, building_device(experiment, on_host))
+        # 1. The model. The probe tries it on some samples, and chooses the engine. For a GPU, custom code is probed
+        # before the model is built; otherwise `probe_for_gpu` returns None, and the probe comes afterwards.
+        if probe is None:
+            probe = probe_for_gpu(unresolved, example_data, self.streams)
+        model = build_model(unresolved, example_data, self.streams, probe, building_device(unresolved, on_host))
         if self.declared.traits.one_shot:  # it is not trained, and so not measured
             model = model.replace(metrics={})
         self.alternates = model.alternates
         if self.alternates != self.declared.traits.alternating:
-            check_combinations(experiment, self)  # raises, as a GAN and a classifier need different methods
-        self.probe = probe or ProbeResult.of(model, *engine_of(experiment, model, example_data))
-        self.engine = self.probe.engine
-        self.engine_reason = self.probe.engine_reason
+            check_combinations(unresolved, self)  # raises, as a GAN and a classifier need different methods
+        if probe is None:
+            probe = ProbeResult.of(model, *engine_of(unresolved, model, example_data))
+        self.probe = probe
+        self.engine = probe.engine
+        self.engine_reason = probe.engine_reason
+
+        # 2. The trainer.
         samples_per_client = float(counts.double().mean())
-        learner = learner_of(experiment, model, self.engine, on_host)
-        learner = with_augmenter(experiment, example_data, learner)
-        learner = with_dp_sgd(experiment, learner, samples_per_client)
+        learner = learner_of(unresolved, model, self.engine, on_host)
+        learner = with_augmenter(unresolved, example_data, learner)
+        learner = with_dp_sgd(unresolved, learner, samples_per_client)
         _note_emulated_bfloat16(learner)
+        # Custom code may ignore settings. A watched learner records which ones it uses, for a note on the others.
         self.learner = watch_learner(learner) if self.custom else learner
-        # What the probe has found is stored in the experiment, so that a stored run can be read without its data.
-        probed_experiment = with_output_kind(experiment, model.form)
-        probed_experiment = with_aggregated(probed_experiment, model)
-        client_cost = ClientCost.of(
-            experiment, model, self.engine, example_data, samples_per_client, self.probe.operations
-        )
+
+        # 3. The resolved experiment. It includes what the probe has found, so that a run can be read without its data.
+        with_findings = with_aggregated(with_output_kind(unresolved, model.form), model)
+        client_cost = ClientCost.of(unresolved, model, self.engine, example_data, samples_per_client, probe.operations)
         self.experiment = resolve_auto(
-            probed_experiment,
+            with_findings,
             client_cost,
             self.engine,
             gradients=self.declared.traits.gradients,
@@ -150,28 +165,31 @@ class Components:
             standardised=example_data.is_standardised,
         )
 
-    def _build_components(self, experiment: Experiment, run_info: RunInfo, counts: Tensor) -> None:
-        """Build the method, the rule and the other components from the given experiment, which still has "auto"."""
-        self.run_info = with_learner(run_info, self.learner)
-        self.method = _build_method(experiment, self.run_info, self.learner, counts)
+    def _build_components(self, unresolved: Experiment, counts: Tensor) -> None:
+        """Build the method, the rule and the other components."""
+        self.method = self._build_method(unresolved, self.run_info, self.learner, counts)
         self.experiment = _store_resolved_parameters(self.experiment, self.method, self.declared.traits.resolves)
-        self.function_setup = function_setup(experiment, self.declared, self.method, self.learner, counts)
+        self.function_setup = function_setup(unresolved, self.declared, self.method, self.learner, counts)
 
-        aggregation = experiment.aggregation
+        aggregation = unresolved.aggregation
         self.inner_rule: Rule = self._build("rule", aggregation.rule, function_setup=self.function_setup)
         self.rule: Rule = _wrap(self.inner_rule, "rule_wrapper", aggregation.wrappers, {"run_info": self.run_info})
 
-        self.privacy_mechanism = release_of(experiment, self.run_info, self.method, self.learner, self.participants)
+        self.privacy_mechanism = build_privacy_mechanism(
+            unresolved, self.run_info, self.method, self.learner, self.participants
+        )
         if isinstance(self.privacy_mechanism, PerSample):
             # DP-SGD's noise depends on the method's number of steps, so the method is built again with that noise.
             self.learner = with_noise(self.learner, self.privacy_mechanism.multiplier)
-            self.method = _build_method(experiment, with_learner(self.run_info, self.learner), self.learner, counts)
+            self.method = self._build_method(unresolved, self.run_info, self.learner, counts)
 
-        self._build_attack(experiment, run_info, counts)
-        self.compressor: Compressor = self._build("compression", experiment.training.compression)
-        self.selection: Selection = self._build("selection", experiment.federation.selection)
+        self._build_attack(unresolved, counts)
+        self.compressor: Compressor = self._build("compression", unresolved.training.compression)
+        self.selection: Selection = self._build("selection", unresolved.federation.selection)
 
-        if self.custom:  # a built-in method calls custom optimisers, losses and the like
+        if self.custom:
+            # Each call of the method then seeds the global random numbers. A built-in method needs that too, as it may
+            # call a custom optimiser or loss.
             seed_hooks("method", self.method, self.run_info)
             seed_hooks("method", self.attackers_method, self.run_info)
         if self.learner.device != HOST and has_custom_hook(self.method, "initial_state"):
@@ -180,37 +198,58 @@ class Components:
                 _move_initial_state, self.learner.device, self.method.initial_state
             )
 
-    def _build_attack(self, experiment: Experiment, run_info: RunInfo, counts: Tensor) -> None:
+    @staticmethod
+    def _build_method(unresolved: Experiment, run_info: RunInfo, learner: Learner, counts: Tensor) -> Method:
+        """Build the method with the user's training functions, inside its wrappers."""
+        attach_old_learner(run_info, learner)
+        choice = unresolved.training.effective_method
+        fields = {"run_info": run_info, "learner": learner}
+        inner = registry.build("method", choice.name, choice.params, **fields)
+        inner = with_functions(unresolved, inner, run_info, learner, counts)
+        method: Method = _wrap(inner, "wrapper", unresolved.training.wrappers, fields)
+        return method
+
+    def _build_attack(self, unresolved: Experiment, counts: Tensor) -> None:
         """Build the attack, which alone knows the Byzantine clients, and the method with which these train."""
-        attackers_run_info = with_learner(replace(run_info, byzantine=self.byzantine), self.learner)
+        attack_run_info = replace(self.run_info, byzantine=self.byzantine)
+        attach_old_learner(attack_run_info, self.learner)
         self.attack: Attack = self._build(
-            "attack", experiment.byzantine.attack, run_info=attackers_run_info, function_setup=self.function_setup
+            "attack", unresolved.byzantine.attack, run_info=attack_run_info, function_setup=self.function_setup
         )
         self.attackers_method = self.method
         local_training = self.attack.local_training()
         if local_training is not None:
             learner = _apply_local_training(local_training, self.learner)
-            own_run_info = with_learner(replace(run_info), learner)  # a copy, as `with_learner` changes its argument
-            self.attackers_method = _build_method(experiment, own_run_info, learner, counts)
+            run_info_copy = replace(self.run_info)  # as the other learner is attached to it
+            self.attackers_method = self._build_method(unresolved, run_info_copy, learner, counts)
 
     def _build(self, kind: str, choice: Choice, **fields: Any) -> Any:
         """Build a registered component. It receives `run_info` and the other fields if it declares them."""
         fields.setdefault("run_info", self.run_info)
         return registry.build(kind, choice.name, choice.params, **fields)
 
-    def seeded(self, kind: str, *key: object) -> AbstractContextManager[None]:
-        """Return a context that seeds the global generators for custom code that runs outside the hooks."""
-        return seeded(kind, self.streams, *key) if self.custom else nullcontext()
+    # The participants of a round
 
-    @lazy_property
-    def evaluates_clients_together(self) -> bool:
-        """Whether one evaluation batch may hold the samples of several clients."""
-        has_custom_metrics = "model.loss" in self.custom or "model.metrics" in self.custom
-        is_custom = has_custom_metrics or has_custom_hook(self.method, "evaluate")
-        return self.learner.model.evaluation_batch == 1 and not is_custom
+    def cohort(self, round: int, everyone: bool, row_bytes: int = 0) -> list[Tensor]:
+        """Return the clients of a round, cut into blocks."""
+        return self.participants.cohort(round, everyone, row_bytes)
+
+    @property
+    def byzantine(self) -> Tensor:
+        """bool[N], which clients are Byzantine."""
+        return self.participants.byzantine
+
+    def byzantine_among(self, clients: Tensor, round: int) -> Tensor:
+        """Return bool[n], which of these clients attack in this round."""
+        return self.participants.byzantine_among(clients, round)
+
+    # Messages, admission and the rule
 
     def channel(self, sent: Layout, local: frozenset[str] = frozenset(), phase: str = "train") -> Channel | None:
-        """Return the channel that compresses rows of this layout, or None if they are sent as they are."""
+        """Return the channel that compresses rows of the layout `sent`, or None if they are sent as they are.
+
+        `local` names the tensors of a row that stay with the client.
+        """
         if not self.experiment.compresses or phase != "train":
             return None
         has_feedback = self.experiment.federation.mode == "gossip" or self.compressor.error_feedback
@@ -220,6 +259,22 @@ class Components:
         """Return whether workers add the rows of an exchange as they arise, because nothing reads them singly."""
         is_linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and self.rule.linear)
         return is_linear and not (broadcast.keeps_rows or self.attack.omniscient)
+
+    def limits(self, changes: bool = True) -> Limits:
+        """Return the limits of admission. `changes` says whether rows are model updates, whose norm is limited."""
+        aggregation = self.experiment.aggregation
+        return Limits(aggregation.norm_limit if changes else inf, aggregation.statistics_limit)
+
+    def quorum(self, rows: int, rejected: int = 0) -> Quorum:
+        """Decide whether so many admitted rows are enough for the rule, and which f it can tolerate."""
+        return quorum(self.rule, self.experiment.aggregation.f, rows, rejected)
+
+    @property
+    def tolerated(self) -> tuple[str, int]:
+        """The name of the setting that gives the rule's bound f, and that bound. A user's function may have its own."""
+        if isinstance(self.inner_rule, FunctionRule) and self.inner_rule.function.own_f is not None:
+            return OWN_F, self.inner_rule.function.own_f
+        return "aggregation.f", self.experiment.aggregation.f
 
     def context(
         self,
@@ -247,15 +302,17 @@ class Components:
         )
 
     @property
-    def tolerated(self) -> tuple[str, int]:
-        """The setting and the number of Byzantine updates that the rule tolerates. A function may have its own."""
-        if isinstance(self.inner_rule, FunctionRule) and self.inner_rule.function.own_f is not None:
-            return OWN_F, self.inner_rule.function.own_f
-        return "aggregation.f", self.experiment.aggregation.f
+    def slice_width(self) -> int:
+        """The number of columns on which the rule works at one time."""
+        width = self.experiment.aggregation.slice
+        assert isinstance(width, int)
+        return width
 
-    def quorum(self, rows: int, rejected: int = 0) -> Quorum:
-        """Decide whether so many admitted rows are enough for the rule, and which f it can tolerate."""
-        return quorum(self.rule, self.experiment.aggregation.f, rows, rejected)
+    def seeded(self, kind: str, *key: object) -> AbstractContextManager[None]:
+        """Return a context that seeds the global generators for custom code that runs outside the hooks."""
+        return seeded(kind, self.streams, *key) if self.custom else nullcontext()
+
+    # Privacy
 
     def mechanism_context(
         self, clients: Tensor, weights: Tensor, layout: Layout, round: int, everyone: bool = True, reduce: str = ""
@@ -280,9 +337,11 @@ class Components:
 
     @property
     def noisy_steps(self) -> int:
-        """The DP-SGD steps that each client of this process has taken so far, one block after another."""
-        steps = self.learner.trainer.noisy
-        return 0 if steps is None else sum(steps.step_counts)
+        """The DP-SGD steps of all calls of the trainer in this process. The increase during a call is its steps."""
+        dp_sgd = self.learner.trainer.noisy
+        return 0 if dp_sgd is None else sum(dp_sgd.step_counts)
+
+    # Gossip
 
     @lazy_property
     def network(self) -> GossipNetwork:
@@ -290,28 +349,9 @@ class Components:
         return network_of(self.experiment)
 
     @property
-    def byzantine(self) -> Tensor:
-        """bool[N], which clients are Byzantine."""
-        return self.participants.byzantine
-
-    def cohort(self, round: int, everyone: bool, row_bytes: int = 0) -> list[Tensor]:
-        """Return the clients of a round, cut into blocks."""
-        return self.participants.cohort(round, everyone, row_bytes)
-
-    def byzantine_among(self, clients: Tensor, round: int) -> Tensor:
-        """Return bool[n], which of these clients attack in this round."""
-        return self.participants.byzantine_among(clients, round)
-
-    @property
     def common_state(self) -> frozenset[str]:
         """The keys of the state that all gossip peers share."""
         return self.method.common
-
-    @property
-    def evaluator_client_state(self) -> frozenset[str]:
-        """The keys of the client state that the method's own evaluator reads."""
-        evaluator = self.method.state_evaluator()
-        return frozenset() if evaluator is None else evaluator.client_state
 
     @property
     def merges_batched(self) -> bool:
@@ -322,36 +362,11 @@ class Components:
         """Return the layout of a gossip message: `reply_layout`, followed by the last local update for some rules."""
         return with_delta(reply_layout) if self.rule.sends_change else reply_layout
 
-    def evaluation_blocks(self, samples: int) -> list[slice]:
-        """Cut a held-out set into the slices that are evaluated at a time, independently of the workers."""
-        return columns_of(samples, self.learner.model.whole_batches(BLOCK))
+    def attacks_inboxes(self, phase: str) -> bool:
+        """Return whether Byzantine peers send each neighbour another model. Setup exchanges and SPSA send no models."""
+        return self.experiment.byzantine.per_neighbour and phase == "train" and self.experiment.merges_models
 
-    def for_evaluation(self, state: Tensors) -> Tensors:
-        """Return the state whose "model" is the one to evaluate and save, which may be a moving average."""
-        moving_average = state.get(self.declared.traits.running_mean)
-        if moving_average is None:
-            return state
-        other_columns = state["model"][..., moving_average.shape[-1] :]
-        return {**state, "model": torch.cat([moving_average, other_columns], -1)}
-
-    def to_state_dict(self, row: Tensor) -> Tensors:
-        """Convert row[d] to a state dict; without a module, return all tensors, or the row if its size differs."""
-        model = self.learner.model
-        layout = self.method.layout
-        if layout == model.layout:
-            return model.state_dict(row)
-        if layout.size != len(row):
-            return {"model": row}
-        tensors = layout.view(row)
-        module_tensors = {name: value for name, value in tensors.items() if name in model.layout.shapes}
-        return module_tensors or tensors
-
-    @property
-    def slice_width(self) -> int:
-        """The number of columns on which the rule works at one time."""
-        width = self.experiment.aggregation.slice
-        assert isinstance(width, int)
-        return width
+    # Evaluation and the saved model
 
     @property
     def evaluate_every(self) -> int:
@@ -359,14 +374,45 @@ class Components:
         assert isinstance(every, int)
         return every
 
-    def limits(self, changes: bool = True) -> Limits:
-        """Return the limits of admission. `changes` says whether rows are model updates, whose norm is limited."""
-        aggregation = self.experiment.aggregation
-        return Limits(aggregation.norm_limit if changes else inf, aggregation.statistics_limit)
+    def evaluation_blocks(self, samples: int) -> list[slice]:
+        """Cut a held-out set into the slices that are evaluated at a time, independently of the workers."""
+        return columns_of(samples, self.learner.model.whole_batches(BLOCK))
 
-    def attacks_inboxes(self, phase: str) -> bool:
-        """Whether Byzantine peers send each neighbour another model; flooded messages are attacked only once."""
-        return self.experiment.byzantine.per_neighbour and phase == "train" and self.experiment.merges_models
+    @lazy_property
+    def evaluates_clients_together(self) -> bool:
+        """Whether one evaluation batch may hold the samples of several clients."""
+        has_custom_metrics = "model.loss" in self.custom or "model.metrics" in self.custom
+        is_custom = has_custom_metrics or has_custom_hook(self.method, "evaluate")
+        are_samples_independent = self.learner.model.evaluation_batch == 1  # no result depends on a sample's batch
+        return are_samples_independent and not is_custom
+
+    @property
+    def evaluator_client_state(self) -> frozenset[str]:
+        """The keys of the client state that the method's own evaluator reads."""
+        evaluator = self.method.state_evaluator()
+        return frozenset() if evaluator is None else evaluator.client_state
+
+    def for_evaluation(self, state: Tensors) -> Tensors:
+        """Return the state whose "model" is the one to evaluate and save, which may be a moving average."""
+        average_key = self.declared.traits.running_mean  # "" if the method keeps no moving average
+        if average_key not in state:
+            return state
+        moving_average = state[average_key]
+        other_columns = state["model"][..., moving_average.shape[-1] :]
+        return {**state, "model": torch.cat([moving_average, other_columns], -1)}
+
+    def to_state_dict(self, row: Tensor) -> Tensors:
+        """Convert the method's flat model row[d] to named tensors, for saving."""
+        model = self.learner.model
+        layout = self.method.layout
+        if layout == model.layout:  # the usual case
+            return model.state_dict(row)
+        if layout.size != len(row):  # a custom method whose state does not follow its layout
+            return {"model": row}
+        # The method keeps a part of the module and perhaps more, as FedSyn does. Only that part is saved, if any.
+        tensors = layout.view(row)
+        module_tensors = {name: value for name, value in tensors.items() if name in model.layout.shapes}
+        return module_tensors or tensors
 
 
 def _build_run_info(
@@ -426,16 +472,6 @@ def _defer_token_format(experiment: Experiment, dataset: Dataset) -> Callable[[]
         return None
     padding = experiment.data.dataset.params.get("padding")
     return partial(infer_token_format, dataset, padding, data_folder(experiment.runtime.data_dir))
-
-
-def _build_method(experiment: Experiment, run_info: RunInfo, learner: Learner, counts: Tensor) -> Method:
-    """Build the method with the user's training functions, inside its wrappers."""
-    choice = experiment.training.effective_method
-    fields = {"run_info": run_info, "learner": learner}
-    inner = registry.build("method", choice.name, choice.params, **fields)
-    inner = with_functions(experiment, inner, run_info, learner, counts)
-    method: Method = _wrap(inner, "wrapper", experiment.training.wrappers, fields)
-    return method
 
 
 def _store_resolved_parameters(experiment: Experiment, method: Method, names: tuple[str, ...]) -> Experiment:

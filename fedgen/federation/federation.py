@@ -2,6 +2,8 @@
 
 The N clients are numbered from 0. A client's *shard* is the indices of its training samples. In shapes, n counts the
 clients of a block, m the samples of its largest client, s the samples of a set, and d the values of a flat model.
+
+A round needs only `Federation.block`. The other members provide samples for attacks, evaluations and reports.
 """
 
 from __future__ import annotations
@@ -62,13 +64,14 @@ class Federation(Components):
 
     Attributes:
         unresolved: The experiment before "auto" was resolved.
+        dataset: The data set. `data` has its training samples once more, followed by one of zeros for padding.
         shards: For each client, the indices of its training samples.
         client_tests: For each client, the indices of its local test samples (see `ClientSplit`).
         validation: The indices of the server's validation samples.
         root: The indices of the server's samples on which it trains as client N, if the rule needs that.
         trusted: The indices of the server's samples with which it unlearns backdoors.
         training: The indices of all clients' training samples.
-        owners: The names of the clients, if the data has any.
+        owners: The names of the clients, if the data says which client each sample belongs to.
         counts: int64[N], the number of samples of each client; with `root`, one more entry for the server.
         readers: How tasks read the samples that are not in memory; by default, in this process.
 
@@ -89,22 +92,12 @@ class Federation(Components):
         experiment = pin_revisions(experiment)  # of models and data sets from the Hugging Face Hub
         experiment = resolve_device(experiment)
         experiment = apply_suggestions(experiment)  # the defaults of the method, and of the rule "auto"
-        training = experiment.training
-        prepare_process(training.threads, training.device, training.precision, training.deterministic)
-        # 1. The samples, and their division among the clients. Errors of both are reported together.
-        data = data or load_dataset(experiment)
-        errors = ErrorCollector()
-        with errors.collecting():
-            check_targets(experiment, data.dataset.targets)
-        skew = experiment.data.feature_skew
-        self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
-        with reporting_conflicts(experiment):
-            if client_split is None:
-                divide = partial(divide_dataset, experiment, data.dataset, self.feature_skew)
-                divided_dataset, client_split = errors.also(divide)  # raises if there is any error so far
-                if divided_dataset is not data.dataset:  # feature skew, for example, changes the samples
-                    data = Loaded.of(divided_dataset)
-            errors.check()
+        settings = experiment.training
+        prepare_process(settings.threads, settings.device, settings.precision, settings.deterministic)
+
+        # 1. The samples, and their division among the clients.
+        data, client_split = self._load_samples(experiment, data, client_split)
+
         # 2. The model, the method and the other components.
         if on_host is None:
             on_host = coordinates_on_host(experiment)
@@ -117,12 +110,15 @@ class Federation(Components):
         self.client_tests = client_split.client_tests
         self.training = client_split.training
         self.owners = client_split.owners
-        # 3. The server's samples.
-        root_size = self.rule.root_samples if client_split.serves else 0  # a site has none of the server's samples
+
+        # 3. The server's held-out samples serve the rule, unlearning and validation, in this order.
+        has_server_samples = client_split.serves  # false at a site
+        root_size = self.rule.root_samples if has_server_samples else 0
         split_streams = Streams(experiment.split_seed)
         self.root, other_held_out = root_of(experiment, root_size, client_split.held_out, split_streams)
         self.trusted, self.validation = trusted_of(self, other_held_out)
         self.personalise = personalise_of(experiment)
+
         # 4. The tensors from which blocks are built.
         all_shards = list(self.shards)
         if self.root is not None:
@@ -136,53 +132,29 @@ class Federation(Components):
         self._padded_shards = pad_sequence(all_shards, batch_first=True, padding_value=padding_index)
         self._last_adaptation: tuple[Tensor, Adaptation] | None = None
 
-    @property
-    def server(self) -> Tensor:
-        """The client number under which the server trains on its root samples, as the tensor [N]."""
-        return torch.tensor([len(self.shards)])
+    def _load_samples(
+        self, experiment: Experiment, data: Loaded | None, client_split: ClientSplit | None
+    ) -> tuple[Loaded, ClientSplit]:
+        """Load the data set and divide it, unless that is given. Errors of both steps are reported together."""
+        if data is None:
+            data = load_dataset(experiment)
+        errors = ErrorCollector()
+        with errors.collecting():  # records an error, and goes on
+            check_targets(experiment, data.dataset.targets)
+        skew = experiment.data.feature_skew
+        self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
+        with reporting_conflicts(experiment):
+            if client_split is not None:
+                errors.check()  # raises the recorded errors
+                return data, client_split
+            # `also` makes the call, and then raises its error together with the recorded ones, if there are any.
+            divide = partial(divide_dataset, experiment, data.dataset, self.feature_skew)
+            divided_dataset, client_split = errors.also(divide)
+            if divided_dataset is not data.dataset:  # feature skew, for example, changes the samples
+                data = Loaded.of(divided_dataset)
+        return data, client_split
 
-    @property
-    def only_workers_have_gpus(self) -> bool:
-        """Whether the run trains on GPUs, and this process stays on the host."""
-        return self.experiment.training.on_gpu and self.learner.device == HOST
-
-    @lazy_property
-    def network(self) -> GossipNetwork:
-        """The communication graph of gossip, whose nodes may have the clients' names."""
-        return network_of(self.experiment, self.owners)
-
-    @lazy_property
-    def why_no_epsilon(self) -> list[str]:
-        """The reasons why the run has no epsilon, although it has noise."""
-        return gaps_of(self.experiment, self)
-
-    @lazy_property
-    def fits_custom_encoder(self) -> bool:
-        """Whether the samples have passed through custom code that may have learned from them."""
-        reader = self.dataset.intake
-        if not isinstance(reader, EncodedInputReader):
-            return False
-        is_import_path = ":" in reader.encoder
-        return is_import_path and is_fitted(reader.encoder, reader.parameters)
-
-    @lazy_property
-    def _custom_code_name(self) -> str:
-        """The custom method, wrapper or stateful model that could write to frozen parameters; "" if there is none."""
-        training = self.experiment.training
-        components = [("method", training.method.name)]
-        components += [("wrapper", wrapper.name) for wrapper in training.wrappers]
-        if not self.learner.model.settled:
-            components.append(("model", self.experiment.model.name))
-        for kind, name in components:
-            if ":" in name or not registry.declared_class(kind, name).__module__.startswith("fedgen."):
-                return f"the {kind} {name!r}"
-        return ""
-
-    def guard_frozen(self) -> AbstractContextManager[None]:
-        """Return a context that raises FedgenError if custom code changes a frozen parameter of the model."""
-        if not self._custom_code_name:
-            return nullcontext()
-        return self.learner.model.guard_frozen(self._custom_code_name)
+    # The samples of a round
 
     def block(self, clients: Tensor, start: Tensor, client_state: Tensors, round: int) -> Block:
         """Build the block of these clients on the device.
@@ -213,6 +185,27 @@ class Federation(Components):
             streams=self.streams,
         )
 
+    def samples_at(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the samples x[s, ...], y[s] with these indices, on the device."""
+        numbers = numbers.to(self.learner.device)
+        return self._x[numbers], self._y[numbers]
+
+    @property
+    def server(self) -> Tensor:
+        """The client number under which the server trains on its root samples, as the tensor [N]."""
+        return torch.tensor([len(self.shards)])
+
+    # Generated samples that replace some real ones (`data.synthetic`)
+
+    @lazy_property
+    def synthetic(self) -> SyntheticPool | None:
+        """The generated samples of `data.synthetic`. Workers get the coordinator's."""
+        section = self.experiment.data.synthetic
+        if section.generator is None:
+            return None
+        pool: SyntheticPool = registry.plugin("synthetic")(section, self.dataset, self.streams.seed_for("synthetic"))
+        return pool
+
     def _mix_in_synthetic(self, sample_indices: Tensor, clients: Tensor, round: int) -> Tensor:
         """Point a share of sample_indices[n, m] at generated samples, which follow the real ones."""
         class_counts = self.client_split.class_counts
@@ -223,15 +216,6 @@ class Federation(Components):
         synthetic_indices = self.synthetic.draw(class_counts[clients], share, max_samples, self.streams, round, clients)
         is_replaced = (synthetic_indices >= 0) & self._is_replaceable[sample_indices]
         return torch.where(is_replaced, len(self._y) + synthetic_indices, sample_indices)
-
-    @lazy_property
-    def synthetic(self) -> SyntheticPool | None:
-        """The generated samples of `data.synthetic`. Workers get the coordinator's."""
-        section = self.experiment.data.synthetic
-        if section.generator is None:
-            return None
-        pool: SyntheticPool = registry.plugin("synthetic")(section, self.dataset, self.streams.seed_for("synthetic"))
-        return pool
 
     @lazy_property
     def _is_replaceable(self) -> Tensor:
@@ -251,6 +235,73 @@ class Federation(Components):
         if round != 0 or self.synthetic is None:
             return 0
         return self.synthetic.size_bytes
+
+    # Data poisoning. An *adaptation* is a backdoor whose trigger has been optimised for one model.
+
+    def poisoned(self, block: Block) -> Block:
+        """Return the block with the samples on which its Byzantine clients train."""
+        byzantine = self.byzantine_among(block.clients, block.round)
+        if not byzantine.any():
+            return block
+        attack = self._adaptation_at(block.start[0]).attack if self.attack.adapts else self.attack
+        return attack.poison(block, byzantine.to(block.start.device))
+
+    def _adaptation_at(self, row: Tensor) -> Adaptation:
+        """Return the adaptation to the model row[d]. The last one is kept, as all blocks of a round need it."""
+        row = row.to(self.learner.device)
+        if self._last_adaptation is not None:
+            last_row, adaptation = self._last_adaptation
+            if torch.equal(last_row, row):
+                return adaptation
+        row = row.clone()
+        adaptation = self.adaptation_to(partial(module_at, self.learner.model, row))
+        self._last_adaptation = (row, adaptation)
+        return adaptation
+
+    def adaptation_to(self, build: Callable[[], nn.Module]) -> Adaptation:
+        """Return the attack's adaptation to a model, given a function that builds its module on the device."""
+        attackers = self.byzantine.nonzero().flatten().tolist()
+        if not attackers:  # the attack's success is also measured without attackers
+            attackers = list(range(len(self.shards)))
+        sample_indices = torch.cat([self.shards[client] for client in attackers])
+        sample_indices = shuffled_numbers("attackers_samples", sample_indices, self.streams)[:ATTACKERS_SAMPLES]
+        x, y = self.samples_at(sample_indices)
+        return Adaptation(self, build, x, y, self._build_evaluations)
+
+    # The server's held-out sets
+
+    @lazy_property
+    def evaluations(self) -> list[Evaluation]:
+        """The sets of samples on which a state is evaluated, on the device; see `held_out`."""
+        return self._build_evaluations(self.attack)
+
+    def _build_evaluations(self, attack: Attack) -> list[Evaluation]:
+        evaluations = held_out(self.dataset, self.validation, self.learner.model.metrics, attack)
+        return [evaluation.on(self.learner.device) for evaluation in evaluations]
+
+    def evaluation_for(self, number: int, row: Tensor) -> Evaluation:
+        """Return `evaluations[number]` for the model row[d]. A backdoor that adapts its trigger depends on it."""
+        evaluation = self.evaluations[number]
+        # `only` renames a set's metrics. The accuracy on samples with the trigger is the attack's success.
+        has_trigger = evaluation.only == {"accuracy": self.attack.success_metric}
+        if self.attack.adapts and has_trigger:
+            return self._adaptation_at(row).evaluations[number]
+        return evaluation
+
+    @lazy_property
+    def cross_evaluated(self) -> Tensor:
+        """If clients train alone, those whose models are scored on the common test and validation sets.
+
+        If the data comes with its clients, each adds samples to these sets. Scoring all models would then take
+        quadratic time, so only a sample of them is scored.
+        """
+        all_clients = torch.arange(self.run_info.clients)
+        if not self.owners:
+            return all_clients
+        shuffled = shuffled_numbers("cross_evaluated", all_clients, Streams(self.experiment.split_seed))
+        return shuffled[:MAX_CROSS_EVALUATED_CLIENTS].sort().values
+
+    # The clients' own held-out sets
 
     @lazy_property
     def has_local_tests(self) -> bool:
@@ -295,80 +346,13 @@ class Federation(Components):
             x = skewed(self.dataset, x.cpu(), self.feature_skew, float(skew_amounts[client]), client, streams).to(x)
         return x, y
 
-    @lazy_property
-    def cross_evaluated(self) -> Tensor:
-        """The clients that train alone and whose models are scored on the common test and validation sets.
-
-        If these sets grow with the clients, it is a sample, as the cost would otherwise be quadratic.
-        """
-        all_clients = torch.arange(self.run_info.clients)
-        if not self.owners:
-            return all_clients
-        shuffled = shuffled_numbers("cross_evaluated", all_clients, Streams(self.experiment.split_seed))
-        return shuffled[:MAX_CROSS_EVALUATED_CLIENTS].sort().values
-
-    def samples_at(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the samples x[s, ...], y[s] with these indices, on the device."""
-        numbers = numbers.to(self.learner.device)
-        return self._x[numbers], self._y[numbers]
-
-    @lazy_property
-    def devices(self) -> Devices:
-        """The simulated devices of the clients; used by the coordinator only."""
-        steps = local_steps(self, self.client_split.counts.numpy())
-        return Devices.of(self.experiment, steps, self.streams, self.owners)
-
-    @lazy_property
-    def evaluations(self) -> list[Evaluation]:
-        """The sets of samples on which a state is evaluated, on the device; see `held_out`."""
-        return self._build_evaluations(self.attack)
-
-    def _build_evaluations(self, attack: Attack) -> list[Evaluation]:
-        evaluations = held_out(self.dataset, self.validation, self.learner.model.metrics, attack)
-        return [evaluation.on(self.learner.device) for evaluation in evaluations]
-
-    def evaluation_for(self, number: int, row: Tensor) -> Evaluation:
-        """Return `evaluations[number]` for the model row[d]. A backdoor that adapts its trigger depends on it."""
-        evaluation = self.evaluations[number]
-        if self.attack.adapts and evaluation.only == {"accuracy": self.attack.success_metric}:  # the triggered set
-            return self._adaptation_at(row).evaluations[number]
-        return evaluation
-
-    def poisoned(self, block: Block) -> Block:
-        """Return the block with the samples on which its Byzantine clients train."""
-        byzantine = self.byzantine_among(block.clients, block.round)
-        if not byzantine.any():
-            return block
-        attack = self._adaptation_at(block.start[0]).attack if self.attack.adapts else self.attack
-        return attack.poison(block, byzantine.to(block.start.device))
-
-    def adaptation_to(self, build: Callable[[], nn.Module]) -> Adaptation:
-        """Return the attack's adaptation to a model, given a function that builds its module on the device."""
-        attackers = self.byzantine.nonzero().flatten().tolist()
-        if not attackers:  # the attack's success is also measured without attackers
-            attackers = list(range(len(self.shards)))
-        sample_indices = torch.cat([self.shards[client] for client in attackers])
-        sample_indices = shuffled_numbers("attackers_samples", sample_indices, self.streams)[:ATTACKERS_SAMPLES]
-        x, y = self.samples_at(sample_indices)
-        return Adaptation(self, build, x, y, self._build_evaluations)
-
-    def _adaptation_at(self, row: Tensor) -> Adaptation:
-        """Return the adaptation to the model row[d]. The last one is kept, as all blocks of a round need it."""
-        row = row.to(self.learner.device)
-        if self._last_adaptation is not None:
-            last_row, adaptation = self._last_adaptation
-            if torch.equal(last_row, row):
-                return adaptation
-        row = row.clone()
-        adaptation = self.adaptation_to(partial(module_at, self.learner.model, row))
-        self._last_adaptation = (row, adaptation)
-        return adaptation
+    # The training samples as a whole, for evaluating a generator and for the report
 
     @lazy_property
     def real(self) -> tuple[Tensor, Tensor]:
-        """The real samples for evaluating synthetic ones: all training samples, or with sites the server's own."""
+        """The real samples x[s, ...], y[s] with which synthetic ones are compared: those of all clients."""
         numbers = self.real_numbers
-        if not len(numbers):
+        if not len(numbers):  # the server of real sites has only its own test set
             return self.dataset.test_x[:], self.dataset.test_y
         return self.dataset.x[numbers], self.dataset.y[numbers]
 
@@ -379,7 +363,7 @@ class Federation(Components):
 
     @lazy_property
     def real_numbers(self) -> Tensor:
-        """The indices of the `real` samples in the training set."""
+        """The indices of the training samples that the partition has given to a client in this process."""
         return self.training[torch.isin(self.training, torch.cat(self.shards))]
 
     @property
@@ -389,6 +373,61 @@ class Federation(Components):
             no_class_counts = torch.zeros(len(self.shards), 0, dtype=torch.int64)
             return Holdings(self.dataset.kind, (), no_class_counts, no_class_counts.sum(1))
         return Holdings.of(self.dataset, self.shards, self.feature_skew, self.owners)
+
+    # The simulated environment
+
+    @property
+    def only_workers_have_gpus(self) -> bool:
+        """Whether the run trains on GPUs, and this process stays on the host."""
+        return self.experiment.training.on_gpu and self.learner.device == HOST
+
+    @lazy_property
+    def network(self) -> GossipNetwork:
+        """The communication graph of gossip, whose nodes may have the clients' names."""
+        return network_of(self.experiment, self.owners)
+
+    @lazy_property
+    def devices(self) -> Devices:
+        """The simulated devices of the clients; used by the coordinator only."""
+        steps = local_steps(self, self.client_split.counts.numpy())
+        return Devices.of(self.experiment, steps, self.streams, self.owners)
+
+    # Safeguards
+
+    @lazy_property
+    def why_no_epsilon(self) -> list[str]:
+        """The reasons why the run has no epsilon, although it has noise."""
+        return gaps_of(self.experiment, self)
+
+    @lazy_property
+    def fits_custom_encoder(self) -> bool:
+        """Whether the samples have passed through custom code that may have learned from them."""
+        reader = self.dataset.intake
+        if not isinstance(reader, EncodedInputReader):
+            return False
+        is_import_path = ":" in reader.encoder  # such as "my_module:Encoder"
+        return is_import_path and is_fitted(reader.encoder, reader.parameters)
+
+    def guard_frozen(self) -> AbstractContextManager[None]:
+        """Return a context that raises FedgenError if custom code changes a frozen parameter of the model."""
+        if not self._custom_code_name:
+            return nullcontext()
+        return self.learner.model.guard_frozen(self._custom_code_name)
+
+    @lazy_property
+    def _custom_code_name(self) -> str:
+        """The custom method, wrapper or stateful model that could write to frozen parameters; "" if there is none."""
+        training = self.experiment.training
+        components = [("method", training.method.name)]
+        components += [("wrapper", wrapper.name) for wrapper in training.wrappers]
+        changes_only_parameters = self.learner.model.settled
+        if not changes_only_parameters:
+            components.append(("model", self.experiment.model.name))
+        for kind, name in components:
+            is_import_path = ":" in name
+            if is_import_path or not registry.declared_class(kind, name).__module__.startswith("fedgen."):
+                return f"the {kind} {name!r}"
+        return ""
 
 
 def _count_samples(shards: list[Tensor], reported_counts: Tensor) -> Tensor:

@@ -45,7 +45,7 @@ from fedgen.federation.quantisation import check_quantisation, check_start_weigh
 from fedgen.federation.task_trial import as_task_model, probe_task, with_findings
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import BatchScalar
 from fedgen.models.frozen import DiskCacheLocation, FrozenLayers
@@ -264,8 +264,8 @@ def maker_of(experiment: Experiment, dataset: Dataset, mapped: bool = False) -> 
     """Return a factory of the module without `model.weights`. With `mapped`, pretrained weights are memory-mapped."""
     section = experiment.model
     build = partial(registry.build, "model", section.name, section.params)
-    with own_generator():
-        seed_generator(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
+    with isolated_rng():
+        seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
         before = torch.get_rng_state()
         network = made_anywhere(partial(build, targets=dataset.targets))
         after = torch.get_rng_state()
@@ -452,8 +452,8 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         model = _without_measures(experiment, example_data, Streams(experiment.experiment.seed))
         if {name: tuple(tensor.shape) for name, tensor in tensors.items()} == model.layout.shapes:
             tensors = model.state_dict(model.layout.flatten(tensors))
-    with own_generator():
-        seed_generator(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
+    with isolated_rng():
+        seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
         maker = maker_of(experiment, example_data)
         module = maker()
     if isinstance(maker, MadeAhead):  # `Module.cpu` would leave the scales of quantised weights on their GPU

@@ -16,7 +16,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.engines.choose import TRIED
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import finish_metric, is_mean
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.model import Model, PerSample
 from fedgen.models.task_modules import LanguageModel, Outputs
 from fedgen.models.tensor_kinds import tensor_of
@@ -44,7 +44,7 @@ def outputs_of(section: ModelSection, model: Model, x: Tensor) -> Tensor:
             else:
                 tensors = model.layout.view(model.row_of(model.module))
             try:
-                with own_generator(), torch.no_grad():
+                with isolated_rng(), torch.no_grad():
                     outputs: object = model.forward(tensors, x)
                 break
             except Exception as error:
@@ -98,7 +98,7 @@ def check_objectives(section: ModelSection, model: Model, dataset: Dataset) -> N
     for objective in model.objectives:
         tensors = model.layout.view(model.row_of(model.module))
         drawn = torch.zeros(len(x), objective.normals + objective.uniforms, device=x.device)
-        with own_generator(), torch.no_grad():
+        with isolated_rng(), torch.no_grad():
             got = _shape_of(partial(objective.losses, partial(model.forward, tensors), x, y, drawn))
         if got != (len(x),):
             raise SettingError(

@@ -19,7 +19,7 @@ from fedgen.evaluation.losses import absolute_error, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.outputs import scale_by_values, seems_bounded
 from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.model import Model, PerSample
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
@@ -68,7 +68,7 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
     """Test whether the outputs lie in [0, 1] for huge weights of either sign, in training and in evaluation."""
     values = []
     for sign, training in ((1, False), (-1, False), (1, True), (-1, True)):
-        with model.trial_module() as module, own_generator(), torch.no_grad():
+        with model.trial_module() as module, isolated_rng(), torch.no_grad():
             last = [parameter for name, parameter in module.named_parameters() if name in model.last_layer]
             for parameter in last or module.parameters():  # model.trained may have replaced them
                 parameter.data = sign * AMPLIFICATION * (parameter + 0.1)  # copies may share the old memory

@@ -18,7 +18,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, first_samples, outputs_of
 from fedgen.federation.output_trial import find_form, with_deferred_form, with_form
 from fedgen.files.progress import say
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.machine.memory import free_heap
 from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import TaskFindings, TaskModel
@@ -159,7 +159,7 @@ def _probe_pretrained(
     if isinstance(model.skeleton, LanguageModel):
         few_x, few_y = few_x[..., :TOKENS], few_y[:, :TOKENS]
     try:
-        with model.trial_module() as module, own_generator(), free_layers(module, model.has_gradients) as free:
+        with model.trial_module() as module, isolated_rng(), free_layers(module, model.has_gradients) as free:
             outputs = module(few_x)
         caches = is_worth_caching(module, free) and not (model.weightless or model.answers or model.is_quantised)
         paths = tuple(path for path, part in module.named_modules() if part in free and not model.weightless)

@@ -135,7 +135,7 @@ def with_noise(learner: Learner, multiplier: float) -> Learner:
     return replace(learner, trainer=replace(learner.trainer, noisy=replace(steps, multiplier=multiplier)))
 
 
-def release_of(
+def build_privacy_mechanism(
     experiment: Experiment, run_info: RunInfo, method: Method, learner: Learner, participants: Participants
 ) -> PrivacyMechanism:
     """Return the privacy mechanism that the experiment names, or one calibrated to its target epsilon."""

@@ -31,7 +31,7 @@ from fedgen.federation.measures import build_measure
 from fedgen.federation.model_checks import first_samples
 from fedgen.federation.padding import with_padding
 from fedgen.federation.watched_calls import WatchedCalls
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.custom_task import (
     PREDICTIONS,
     BatchScalar,
@@ -196,8 +196,8 @@ class _WeightedMean(Measure):
 def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, training: bool) -> Mapping[str, Any]:
     """Return the result of `compute_loss` in training or evaluation mode. Raises SettingError if it fails."""
     differentiates = training and model.has_gradients
-    with model.trial_module() as module, own_generator(), torch.set_grad_enabled(differentiates):
-        seed_generator(model.seed)
+    with model.trial_module() as module, isolated_rng(), torch.set_grad_enabled(differentiates):
+        seed_rng(model.seed)
         try:
             task.batch(x, y)
         except Exception as error:

@@ -19,13 +19,13 @@ from torch import Tensor
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, Method, ReportContext, RunInfo, Update
-from fedgen.contracts.method import CLIENT, EvalData, Evaluator, Traits
+from fedgen.contracts.method import EvalData, Evaluator, Traits
 from fedgen.contracts.targets import TargetKind
 from fedgen.exhibits import ReportItem
-from fedgen.fedsyn.evaluation import GeneratorEvaluation
+from fedgen.fedsyn.evaluation import GeneratorEvaluation, collect_honest_generators
 from fedgen.fedsyn.gaussian_setup import PHASE, GaussianSetup
 from fedgen.generative.gaussian import gaussian_buffer_names
-from fedgen.generative.sampling import Generators, join_generators
+from fedgen.generative.sampling import Generators
 from fedgen.judging.classifiers import LARGEST_SIDE
 from fedgen.judging.judge import LOWER_IS_BETTER, SampleEvaluator, meaningful_metrics
 from fedgen.methods.personal import KeptRows
@@ -55,9 +55,10 @@ HAS_LOCAL_NETWORK = "holds_network"
 """The key in the client state of a flag bool[n] for the clients that have trained their local network."""
 
 LOCAL_NETWORKS = KeptRows(LOCAL_NETWORK, HAS_LOCAL_NETWORK)
+"""Reads and writes these two entries of the client state."""
 
-MAX_REPORTED_PEERS = 64
-"""In gossip, the report draws its samples from the generators of at most this many peers."""
+TEST_SET_ONLY_METRICS = frozenset(LOWER_IS_BETTER) - {"finite"}
+"""The metrics of sample quality. The validation set has only the classifiers' accuracies and "finite"."""
 
 EmaDecay = Annotated[
     float,
@@ -107,14 +108,14 @@ class Generative(Method):
     ] = None
     ignored_settings = (
         NoEffect(
-            ("model.loss", "model.label_smoothing", "model.class_weights"),
-            " with {part}: model.objective defines its losses",
+            settings=("model.loss", "model.label_smoothing", "model.class_weights"),
+            why=" with {part}: model.objective defines its losses",  # continues the words "... has no effect"
         ),
     )
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
     traits: ClassVar[Traits] = Traits(
-        alternating=True,
-        running_mean=EMA,
+        alternating=True,  # the two networks take turns
+        running_mean=EMA,  # the moving average is evaluated and saved instead of the generator
         suggested={"optimizer": {"name": "adam", "beta1": 0.5, "beta2": 0.9}, "keep_optimizer": True, "steps": 10},
     )
 
@@ -122,7 +123,7 @@ class Generative(Method):
 
     @abstractmethod
     def initial_training_state(self, replica: int) -> Tensors:
-        """Create the initial state without the class statistics."""
+        """Create the initial state of peer number `replica`, or with 0 of the server, without class statistics."""
 
     @abstractmethod
     def training_broadcast(self, state: Tensors) -> Broadcast:
@@ -148,13 +149,18 @@ class Generative(Method):
     # The round, and the setup exchange before it, which has a negative round number
 
     @lazy_property
-    def common(self) -> frozenset[str]:
-        """The state keys that are equal for all gossip peers: those of the class statistics, if there are any."""
+    def _class_statistic_names(self) -> frozenset[str]:
+        """The names of the generator's buffers that hold class statistics. Most generators have none."""
         return frozenset(gaussian_buffer_names(self.learner.model.skeleton))
 
     @property
+    def common(self) -> frozenset[str]:
+        """The state keys that are equal for all gossip peers."""
+        return self._class_statistic_names
+
+    @property
     def setup_rounds(self) -> int:
-        return 1 if self.common else 0
+        return 1 if self._class_statistic_names else 0
 
     @property
     def setup(self) -> GaussianSetup:
@@ -162,19 +168,23 @@ class Generative(Method):
 
     def class_statistics(self, tensors: Tensors) -> Tensors:
         """Pick the class statistics from a state or a broadcast."""
-        return {name: tensors[name] for name in sorted(self.common)}
+        return {name: tensors[name] for name in sorted(self._class_statistic_names)}
 
     def notes(self) -> Sequence[str]:
         return self.setup.notes() if self.setup_rounds else ()
 
     def initial_state(self, replica: int) -> Tensors:
-        class_statistics = {name: self.learner.model.constant(name) for name in sorted(self.common)}
+        class_statistics = {name: self.learner.model.constant(name) for name in sorted(self._class_statistic_names)}
         return self.initial_training_state(replica) | class_statistics
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         if round < 0 and self.setup_rounds:
             return self.setup.exchange.broadcast(state["model"])
-        return replace(self.training_broadcast(state), tensors=self.class_statistics(state), static_tensors=self.common)
+        return replace(
+            self.training_broadcast(state),
+            tensors=self.class_statistics(state),
+            static_tensors=self._class_statistic_names,  # they never change, so each client gets them once
+        )
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         if broadcast.phase == PHASE:
@@ -191,7 +201,8 @@ class Generative(Method):
     def update_average(self, mean: Tensor, generator: Tensor, decay: float, updates: int) -> Tensor:
         """Return the generator's new moving average, decay * mean + (1 - decay) * generator.
 
-        `updates` is the number of earlier updates. The decay is smaller during the first ones.
+        `mean` is the old average, and `updates` the number of times that it has been updated. The decay is smaller
+        during the first updates.
         """
         decay = min(decay, (1 + updates) / (EMA_WARMUP_UPDATES + updates))
         return torch.lerp(generator, mean, decay)
@@ -199,7 +210,7 @@ class Generative(Method):
     # The two networks within a row
 
     def objective(self, turn: str) -> TrainingObjective:
-        """Return the loss and the columns of `GENERATOR` or `DISCRIMINATOR`."""
+        """Return the loss and the columns of a network, where `turn` is `GENERATOR` or `DISCRIMINATOR`."""
         return next(objective for objective in self.learner.model.objectives if objective.name == turn)
 
     def columns_of(self, network: str) -> slice:
@@ -222,7 +233,7 @@ class Generative(Method):
     def local_parameters(self, block: Block, columns: slice) -> Tensor:
         """Return each client's local network [n, p]. In a client's first round, it is that of `initial_model`."""
         initial = self.initial_model[columns].to(block.start)
-        return LOCAL_NETWORKS.of(block, initial.expand(len(block.clients), -1))
+        return LOCAL_NETWORKS.read(block, default=initial.expand(len(block.clients), -1))
 
     def assemble_models(self, parts: Sequence[tuple[slice, Tensor]], rows: int) -> Tensor:
         """Assemble whole GANs [rows, d] from (columns, values [p] or [rows, p]).
@@ -238,7 +249,8 @@ class Generative(Method):
             models[:, columns] = values
         return models
 
-    # Labels
+    # Labels. Each update carries its client's label distribution, by which `ServerGen` weighs the discriminators.
+    # Synthetic samples get their labels from `label_counts` instead, which a Byzantine client cannot alter.
 
     @property
     def classes(self) -> int:
@@ -246,13 +258,16 @@ class Generative(Method):
 
     @property
     def label_counts(self) -> Tensor:
-        """The label counts int64[clients, classes], or ones if they are private or unknown."""
+        """The true label counts int64[clients, classes]; ones if they are unknown, or if the run has privacy noise."""
         if self.run_info.class_counts is None or self.run_info.private or self.run_info.noisy_updates:
             return torch.ones(self.run_info.clients, self.classes, dtype=torch.int64)
         return self.run_info.class_counts
 
     def label_distribution_of(self, block: Block) -> Tensor:
-        """Return each client's label frequencies [n, classes]; uniform if they are private or unknown."""
+        """Return the label frequencies [n, classes] that clients send; uniform if unknown, or with a target epsilon.
+
+        Noise on the updates without a target epsilon covers them like the rest of a row.
+        """
         shape = (len(block.counts), self.classes)
         if self.run_info.private or self.run_info.class_counts is None:
             return torch.full(shape, 1 / self.classes, device=block.start.device)
@@ -300,7 +315,7 @@ class Generative(Method):
             client_state=frozenset(client_keys),
             generators=self.generators_of,
             notes=self._check_copying,
-            first_only=frozenset(LOWER_IS_BETTER) - {"finite"},
+            first_only=TEST_SET_ONLY_METRICS,
         )
 
     def _compute_metrics(self, state: Tensors, eval_data: EvalData) -> dict[str, float]:
@@ -310,24 +325,8 @@ class Generative(Method):
         return self._evaluation.check_copying(self.generators_of(state, eval_data.client_state), eval_data)
 
     def exhibits(self, state: Tensors, context: ReportContext) -> Sequence[ReportItem]:
-        generators = self._honest_generators(state, context)
+        generators = collect_honest_generators(self.generators_of, state, context, self.has_local_generators)
         return self._evaluation.build_report(generators, self.training_broadcast(state), context)
-
-    def _honest_generators(self, state: Tensors, context: ReportContext) -> Generators:
-        """Return the generators of the server or the honest clients, or in gossip those of some honest peers."""
-        is_gossip = context.members != "clients"
-        members = context.honest[:MAX_REPORTED_PEERS] if is_gossip else context.honest
-        client_state = {}
-        if self.has_local_generators:
-            client_state = {**context.block(members).client_state, CLIENT: members}
-        if not is_gossip:
-            return self.generators_of(state, client_state)
-        generators = []
-        for peer in members.tolist():
-            peer_state = {name: value if name in context.common else value[peer] for name, value in state.items()}
-            peer_client_state = {name: value[peer : peer + 1] for name, value in client_state.items()}
-            generators.append(self.generators_of(peer_state, peer_client_state))
-        return join_generators(generators)
 
 
 def make_trainer(learner: Learner, class_statistics: Tensors) -> Trainer:

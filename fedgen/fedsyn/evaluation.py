@@ -6,6 +6,7 @@ learned only from generated ones.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -13,14 +14,18 @@ from torch import Tensor
 
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Broadcast, ReportContext, RunInfo
-from fedgen.contracts.method import EvalData
+from fedgen.contracts.method import CLIENT, EvalData
 from fedgen.exhibits import ReportItem
 from fedgen.fedsyn import exhibits
 from fedgen.generative.gan import is_image
-from fedgen.generative.sampling import Generators
+from fedgen.generative.sampling import Generators, join_generators
 from fedgen.judging.faults import CopyCheck, describe_copying, relative_spread, samples_to_search
 from fedgen.judging.judge import SampleEvaluator
 from fedgen.models.model import Model
+from fedgen.parameters import Tensors
+
+MAX_REPORTED_PEERS = 64
+"""In gossip, the report draws its samples from the generators of at most this many peers."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +70,7 @@ class GeneratorEvaluation:
         return metrics | self.evaluator.baselines(real_x, real_y, eval_data.x, eval_data.y, classes)
 
     def check_copying(self, generators: Generators, eval_data: EvalData) -> list[str]:
-        """Return a note if the generators copy training samples."""
+        """Return a note if the generators copy training samples, or if that could not be tested."""
         samples, _ = self.draw_samples(generators, samples_to_search(self.run_info.input_shape))
         check = CopyCheck.of(samples, eval_data.real_x, eval_data.x)
         verdict = check if isinstance(check, Verdict) else check.verdict
@@ -89,3 +94,30 @@ class GeneratorEvaluation:
             samples, _ = self.draw_samples(generators, samples_to_search(dataset.input_shape))
             items += exhibits.report_copying(samples, dataset)
         return items
+
+
+def collect_honest_generators(
+    generators_of: Callable[[Tensors, Tensors], Generators], state: Tensors, context: ReportContext, are_local: bool
+) -> Generators:
+    """Return the generators for the report: those of the server or the honest clients, or of some honest peers.
+
+    Args:
+        generators_of: Returns the generators, given the state of the server or one peer, and the client state.
+        state: The state of the server, or the stacked states of all peers.
+        context: The round and its participants.
+        are_local: Whether the generators are in the client state.
+    """
+
+    def read_client_state(clients: Tensor) -> Tensors:
+        if not are_local:
+            return {}
+        return {**context.block(clients).client_state, CLIENT: clients}
+
+    if context.members == "clients":
+        return generators_of(state, read_client_state(context.honest))
+    generators = []
+    for peer in context.honest[:MAX_REPORTED_PEERS].tolist():
+        # Apart from the common tensors, those of the state have a row for each peer.
+        peer_state = {name: value if name in context.common else value[peer] for name, value in state.items()}
+        generators.append(generators_of(peer_state, read_client_state(torch.tensor([peer]))))
+    return join_generators(generators)

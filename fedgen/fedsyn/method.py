@@ -41,7 +41,7 @@ class FedSyn(Generative):
     """FedSyn: clients train a generator and a discriminator on their own samples, and send the updates.
 
     Client k sends (G_k, D_k) - (G, D) + Laplace(0, noise) and its label distribution, with the weight n_k.
-    Once per round, (G, D) takes the aggregated step, and ema <- d ema + (1 - d) G.
+    Once per round, (G, D) takes the aggregated step, and ema <- decay * ema + (1 - decay) * G.
 
     A network that `sync` does not send stays with its client. With local generators, samples of a label come from the
     clients that hold it. The noise gives no privacy guarantee, as the sensitivity is unbounded.
@@ -132,7 +132,7 @@ class FedSyn(Generative):
         label_changes = self.label_distribution_of(block) - received_labels
         client_state = trained.client_state
         if has_local_network:
-            client_state = {**client_state, **LOCAL_NETWORKS.keeping(trained.rows[:, self.local_columns])}
+            client_state = {**client_state, **LOCAL_NETWORKS.to_client_state(trained.rows[:, self.local_columns])}
         return Update(
             rows=torch.cat([network_changes, label_changes], 1),
             weights=block.counts.double(),

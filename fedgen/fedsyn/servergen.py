@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import torch
 from pydantic import Field
@@ -47,6 +47,36 @@ OPTIMIZER_PREFIX = "optimizer."
 """The prefix of the state keys that hold the moments of the generator's optimiser."""
 
 
+@dataclass(frozen=True)
+class ReceivedDiscriminators:
+    """The discriminators of a round.
+
+    A rule such as FLTrust compares the clients with the server's own training on trusted *root* samples. The server's
+    discriminator then follows those of the clients, under a client number that no client has.
+
+    Attributes:
+        clients: [n], the number of each one's client.
+        parameters: [n, q].
+        label_distributions: [n, classes], normalised and on the host.
+    """
+
+    clients: Tensor
+    parameters: Tensor
+    label_distributions: Tensor
+
+
+class ServerResult(NamedTuple):
+    """What the server's training changes. It is small, as it may be sent to other workers.
+
+    Attributes:
+        changed_state: The tensors of the state that have new values.
+        rows_to_store: The senders' new rows of `STORED_DISCRIMINATORS`, if the state has these.
+    """
+
+    changed_state: Tensors
+    rows_to_store: Tensor | None
+
+
 @register("method", "servergen")
 @with_old_members
 @dataclass(frozen=True, kw_only=True)
@@ -58,12 +88,12 @@ class ServerGen(Generative):
 
         g_k = gradient in G of the mean loss of G against D_k, over labels drawn from pi_k
         G <- optimiser(G, aggregate of the g_k)
-        ema <- d ema + (1 - d) G
+        ema <- decay * ema + (1 - decay) * G
 
     Under the mean, D_k has the weight n_k pi_k(y) on samples of label y, so it counts only for labels that it has seen.
-    Attacks act on the discriminators, while the rule and a second admission see the updates -g_k. The generator's
-    optimiser is `training.optimizer`, with its schedule. With keep < 1, the server also stores the clients' last
-    discriminators, and keeps the fraction `keep` of each label's generated samples that they score highest.
+    Attacks act on the discriminators. The server treats -g_k as client k's update, which passes admission and the rule.
+    The generator's optimiser is `training.optimizer`, with its schedule. With keep < 1, the server also stores the
+    clients' last discriminators, and keeps the fraction `keep` of each label's samples that they score highest.
 
     Source: S. Augenstein et al., Generative models for effective ML on private, decentralized datasets, arXiv
     1911.06679 (2020), algorithm 2, where the server trains the generator, against one averaged discriminator; Y. Zhang
@@ -135,8 +165,12 @@ class ServerGen(Generative):
         return state
 
     def training_broadcast(self, state: Tensors) -> Broadcast:
-        """Ask for whole discriminators instead of changes, and leave it to this method to apply the rule."""
-        return Broadcast(start=state["model"], reply_layout=self.update_layout, reduce="derive", values=True)
+        return Broadcast(
+            start=state["model"],
+            reply_layout=self.update_layout,
+            values=True,  # clients send whole discriminators, not changes
+            reduce="derive",  # the rule combines gradients that this method derives from them
+        )
 
     def train_clients(self, trainer: Trainer, block: Block) -> Update:
         columns = self.columns_of(DISCRIMINATOR)
@@ -147,83 +181,83 @@ class ServerGen(Generative):
         return Update(
             rows=torch.cat([discriminators, self.label_distribution_of(block)], 1),
             weights=block.counts.double(),
-            client_state={**trained.client_state, **LOCAL_NETWORKS.keeping(discriminators)},
+            client_state={**trained.client_state, **LOCAL_NETWORKS.to_client_state(discriminators)},
             metrics=trained.metrics,
         )
 
     def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         """Train the generator against the received discriminators, and store these if samples will be filtered."""
         assert inbox.updates is not None
-        train = partial(self._train_generator, state, inbox, round)
-        if inbox.once is None:
-            changed, rows_to_store = train(inbox.updates.collect)
-        else:  # with the collective transport, one worker collects the updates and trains, and all get the result
-            changed, rows_to_store = inbox.once(train)
-        if rows_to_store is not None:
-            senders = inbox.clients.to(rows_to_store.device)
-            changed[STORED_DISCRIMINATORS] = state[STORED_DISCRIMINATORS].index_copy(0, senders, rows_to_store)
-        return state | changed
+        train = partial(self._train_server, state, inbox, round)
+        # With the collective transport, every worker runs this method. `once` lets one train, and gives all its result.
+        result: ServerResult = train(inbox.updates.collect) if inbox.once is None else inbox.once(train)
+        new_state = state | result.changed_state
+        if result.rows_to_store is not None:
+            senders = inbox.clients.to(result.rows_to_store.device)
+            new_state[STORED_DISCRIMINATORS] = state[STORED_DISCRIMINATORS].index_copy(0, senders, result.rows_to_store)
+        return new_state
+
+    def _train_server(self, state: Tensors, inbox: Inbox, round: int, collect_updates: Collect) -> ServerResult:
+        """Do the server's work, given a function that returns the updates [n, q + classes]."""
+        discriminators = self._read_discriminators(inbox, collect_updates())
+        new_state = self._train_generator(state, inbox, discriminators, round)
+        changed_state = {name: value for name, value in new_state.items() if value is not state.get(name)}
+
+        # The state also records the senders' mean label distribution, which training does not read.
+        sender_count = len(inbox.clients)
+        sender_distributions = discriminators.label_distributions[:sender_count]
+        mean_distribution = (inbox.weights / inbox.weights.sum()) @ sender_distributions
+        changed_state[LABEL_DISTRIBUTION] = mean_distribution.to(state[LABEL_DISTRIBUTION])
+        if STORED_DISCRIMINATORS not in state:
+            return ServerResult(changed_state, rows_to_store=None)
+        reported_counts = (inbox.weights[:, None] * sender_distributions).to(discriminators.parameters)
+        return ServerResult(changed_state, torch.cat([discriminators.parameters[:sender_count], reported_counts], 1))
+
+    def _read_discriminators(self, inbox: Inbox, updates: Tensor) -> ReceivedDiscriminators:
+        clients = inbox.clients
+        if inbox.root is not None:
+            server_number = self.run_info.clients
+            clients = torch.cat([clients, torch.tensor([server_number])])
+            updates = torch.cat([updates, inbox.root[None].to(updates)])
+        parameters, reported_distributions = self.split_label_distribution(updates)
+        return ReceivedDiscriminators(clients, parameters, on_host(normalise_distribution(reported_distributions)))
 
     def _train_generator(
-        self, state: Tensors, inbox: Inbox, round: int, collect_updates: Collect
-    ) -> tuple[Tensors, Tensor | None]:
-        """Return the tensors of the state that change, and the senders' rows of `STORED_DISCRIMINATORS`, if any."""
+        self, state: Tensors, inbox: Inbox, discriminators: ReceivedDiscriminators, round: int
+    ) -> Tensors:
+        """Return the state after the generator's steps of this round."""
         assert inbox.derive is not None
-        updates = collect_updates()
-        clients = inbox.clients
-        sender_count = len(clients)  # the server's own row, if there is one, follows those of the senders
-        if inbox.root is not None:  # a rule such as FLTrust adds a discriminator that the server has trained itself
-            updates = torch.cat([updates, inbox.root[None].to(updates)])
-            clients = torch.cat([clients, torch.tensor([self.run_info.clients])])
-        discriminators, reported_distributions = self.split_label_distribution(updates)
-        label_distributions = on_host(normalise_distribution(reported_distributions))
-
-        shares = inbox.weights / inbox.weights.sum()
-        mean_distribution = shares @ label_distributions[:sender_count]
-        new_state = {**state, LABEL_DISTRIBUTION: mean_distribution.to(state[LABEL_DISTRIBUTION])}
+        sender_count = len(inbox.clients)
         for step in range(self.generator_steps):
-            gradients = self._compute_gradients(
-                inbox, new_state, discriminators, label_distributions, clients, round, step
-            )
-            # The rule aggregates updates, which are negative gradients.
-            root_update = None if inbox.root is None else -gradients[sender_count]
-            client_updates = Derived(
-                rows=-gradients[:sender_count], layout=self.layout, reference=new_state["model"], root=root_update
-            )
-            update = inbox.derive(client_updates).aggregate  # applies admission and the rule to these rows
-            previous_steps = round * self.generator_steps + step
-            new_state = self._step_generator(new_state, update, round, previous_steps)
-
-        # Only new tensors are returned, as the result may be sent to other workers.
-        changed = {name: value for name, value in new_state.items() if value is not state.get(name)}
-        if STORED_DISCRIMINATORS not in state:
-            return changed, None
-        reported_counts = (inbox.weights[:, None] * label_distributions[:sender_count]).to(updates)
-        return changed, torch.cat([discriminators[:sender_count], reported_counts], 1)
+            updates = -self._compute_gradients(inbox, state, discriminators, round, step)
+            root_update = None if inbox.root is None else updates[sender_count]
+            rows = Derived(rows=updates[:sender_count], layout=self.layout, reference=state["model"], root=root_update)
+            aggregate = inbox.derive(rows).aggregate  # applies admission and the rule
+            state = self._step_generator(state, aggregate, round, previous_steps=round * self.generator_steps + step)
+        return state
 
     def _compute_gradients(
-        self,
-        inbox: Inbox,
-        state: Tensors,
-        discriminators: Tensor,
-        label_distributions: Tensor,
-        clients: Tensor,
-        round: int,
-        step: int,
+        self, inbox: Inbox, state: Tensors, discriminators: ReceivedDiscriminators, round: int, step: int
     ) -> Tensor:
-        """Return the generator's gradients [n, p] against discriminators[n, q], each on its own label distribution."""
+        """Return the generator's gradients [n, p] against the discriminators, each on its own label distribution."""
         streams = self.run_info.streams
+        clients = discriminators.clients
         generator = state["model"]
         if not len(clients):
             return generator.new_zeros(0, len(generator))
         # Labels [n, b] are drawn by inverting each client's cumulative distribution.
         uniform = streams.uniform(f"labels.{step}", round, clients, self.generator_batch).double()
-        cumulative = label_distributions.cumsum(1)
+        cumulative = discriminators.label_distributions.cumsum(1)
         labels = torch.searchsorted(cumulative, uniform * cumulative[:, -1:], right=True).clamp_max(self.classes - 1)
         noise_seeds = streams.words(f"generator.{step}", round, clients, 1)[:, 0].tolist()
         compute = partial(_compute_generator_gradients, self.run_info.input_shape, noise_seeds)
-        tensors = {GENERATOR: generator, DISCRIMINATOR: discriminators, "labels": labels.to(discriminators.device)}
-        tensors |= self.class_statistics(state)
+        # `Inbox.on_gpu` takes all tensors as one dictionary.
+        tensors = {
+            GENERATOR: generator,
+            DISCRIMINATOR: discriminators.parameters,
+            "labels": labels.to(discriminators.parameters.device),
+            **self.class_statistics(state),
+        }
         if inbox.on_gpu is None:
             return compute(self.learner, tensors)
         gradients: Tensor = inbox.on_gpu(compute, tensors)  # the coordinator has no GPU, so a worker computes them
@@ -246,9 +280,10 @@ class ServerGen(Generative):
     def generators_of(self, state: Tensors, client_state: Tensors) -> Generators:
         sample_filter = None
         if STORED_DISCRIMINATORS in state:
+            # A stored row ends with label counts in place of the distribution.
             discriminators, reported_counts = self.split_label_distribution(state[STORED_DISCRIMINATORS])
             has_sent = (reported_counts > 0).any(1, keepdim=True)
-            # The run's own counts are used, so that a client cannot raise its weight by reporting others.
+            # The weights are the true counts, so that a client cannot raise its own by reporting larger ones.
             counts = self.label_counts.to(reported_counts) * has_sent
             sample_filter = DiscriminatorFilter(discriminators, self.discriminator_layout, counts, self.keep)
         return Generators(
@@ -267,7 +302,7 @@ def _compute_generator_gradients(
     """Compute gradients [n, p] from `tensors`: the generator [p], discriminators [n, q] and labels [n, b]."""
     labels = tensors["labels"]
     gans = tensors[GENERATOR].new_zeros(len(labels), learner.model.layout.size)
-    for objective in learner.model.objectives:
+    for objective in learner.model.objectives:  # their names are `GENERATOR` and `DISCRIMINATOR`
         gans[:, objective.columns] = tensors[objective.name]
     # The generator's loss needs only labels, so zeros stand in for the real samples.
     zeros = gans.new_zeros(1, 1, *sample_shape).expand(*labels.shape, *sample_shape)

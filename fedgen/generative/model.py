@@ -22,7 +22,7 @@ from fedgen.generative.gan import Design, Gan, Output, SampleForm
 from fedgen.generative.module_tensors import load_into
 from fedgen.generative.objectives.adc import Adc
 from fedgen.generative.plain import PlainNetworks
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.registry import register
 from fedgen.settings.choice import Choice, Count, PartKind, build_nested, name_of
 
@@ -153,8 +153,8 @@ def _mixes_samples(gan: Gan) -> bool:
     buffers = {name: value.clone() for name, value in discriminator.named_buffers()}
     features = []
     for other in (1, 2):
-        with torch.no_grad(), own_generator():
-            seed_generator(0)
+        with torch.no_grad(), isolated_rng():
+            seed_rng(0)
             judged = gan.judge(x[[0, other]], torch.zeros(2, dtype=torch.int64))
             features.append(judged.features[0] if judged.features.numel() else judged.realness[0])
         load_into(discriminator, buffers)
@@ -189,7 +189,7 @@ def _check(gan: Gan, name: str) -> None:
 
 def _try_module(module: nn.Module, call: str, *arguments: Tensor) -> object:
     try:
-        with torch.no_grad(), own_generator():
+        with torch.no_grad(), isolated_rng():
             return module(*arguments)
     except Exception as error:
         raise SettingError(f"{call} raised {format_exception(error)}") from error

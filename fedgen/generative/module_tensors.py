@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from fedgen.machine.generator import evaluating, own_generator, seed_generator
+from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
 from fedgen.parameters import Tensors
 
 
@@ -27,8 +27,8 @@ def measure_buffers(module: nn.Module, batches: Sequence[tuple[Tensor, ...]]) ->
     They are replaced by the mean over the batches, with dropout off as in sampling.
     """
     original_momenta = {}
-    with torch.no_grad(), own_generator(), evaluating(module):
-        seed_generator(0)
+    with torch.no_grad(), isolated_rng(), evaluating(module):
+        seed_rng(0)
         for layer in module.modules():
             has_buffers = next(layer.buffers(recurse=False), None) is not None
             layer.training = has_buffers

@@ -3,6 +3,8 @@
 A run has one generator, or one per client or peer. `Generators` holds their parameters as flat rows, and turns them
 into a `Sampler`, which has a module and needs nothing else from the run. A generator maps noise z and a label y to a
 sample x. Samples are in *training units* until the scaling of the training data, if there was any, is undone.
+
+In this file, "generator" always means such a network. Sources of random numbers are called `rng`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.labels import draw_labels, normalise_distribution
 from fedgen.generative.module_tensors import load_into, measure_buffers, try_channels_last
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import evaluating, own_generator, seed_generator
+from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
@@ -104,9 +106,11 @@ class Generators(GeneratorState):
         load_into(gan, self.constants)
         generator_tensors = [self._tensors_of_row(row) for row in self.rows]
         sample_filter = self.sample_filter
-        has_buffers = model.layout.statistics or model.kept
-        if has_buffers:
-            generator_tensors, sample_filter = self._calibrate(gan, generator_tensors, model.device)
+        has_changing_buffers = bool(model.layout.statistics or model.kept)  # those that are sent, and the local ones
+        if has_changing_buffers:
+            generator_tensors = self._calibrate_generators(gan, generator_tensors, model.device)
+            if sample_filter is not None:
+                sample_filter = self._calibrate_filter(gan, sample_filter, model.device)
         loaded_filter = None
         if sample_filter is not None:
             loaded_filter = LoadedFilter(replace(sample_filter, rows=sample_filter.rows.to(model.device)), gan)
@@ -124,30 +128,38 @@ class Generators(GeneratorState):
     def _tensors_of_row(self, row: Tensor) -> Tensors:
         return {name.removeprefix("generator."): value for name, value in self.layout.view(row).items()}
 
-    def _calibrate(
-        self, gan: Gan, generator_tensors: list[Tensors], device: torch.device
-    ) -> tuple[list[Tensors], DiscriminatorFilter | None]:
-        """Add running statistics, measured on generated batches, to each generator's tensors and to the filter."""
+    def _calibrate_generators(self, gan: Gan, generator_tensors: list[Tensors], device: torch.device) -> list[Tensors]:
+        """Add running statistics to each generator's tensors, and leave the last generator loaded in `gan`.
+
+        They are measured again, because those from training belong to other weights than the moving average.
+        """
+        calibrated = []
+        for index, tensors in enumerate(generator_tensors):
+            load_into(gan.generator, tensors)
+            buffers = measure_buffers(gan.generator, self._draw_calibration_batches(gan, index, device))
+            calibrated.append(tensors | buffers)
+        return calibrated
+
+    def _calibrate_filter(
+        self, gan: Gan, sample_filter: DiscriminatorFilter, device: torch.device
+    ) -> DiscriminatorFilter:
+        """Measure the discriminators' running statistics on samples of the only generator, which `gan` has loaded."""
+        discriminator_takes_labels = gan.judges_labels
+        discriminator_inputs = []
+        with torch.no_grad(), isolated_rng(), evaluating(gan):
+            seed_rng(0)
+            for z, y in self._draw_calibration_batches(gan, 0, device):
+                x = gan.generate(z, y)
+                discriminator_inputs.append((x, y) if discriminator_takes_labels else (x,))
+        return sample_filter.calibrate(gan, discriminator_inputs)
+
+    def _draw_calibration_batches(self, gan: Gan, index: int, device: torch.device) -> list[tuple[Tensor, Tensor]]:
+        """Draw fixed batches (z, y), with the labels that generator number `index` has learned."""
         shape = (CALIBRATION_BATCHES, CALIBRATION_BATCH_SIZE, gan.design.form.latent)
         noise = torch.randn(shape, generator=torch.Generator().manual_seed(0)).to(device)
-        calibrated = []
-        inputs: list[tuple[Tensor, Tensor]] = []
-        for index, tensors in enumerate(generator_tensors):
-            frequencies = self.label_distribution if self.label_counts is None else self.label_counts[index]
-            labels = draw_labels(frequencies.cpu(), CALIBRATION_BATCHES * CALIBRATION_BATCH_SIZE, seed=0).to(device)
-            inputs = list(zip(noise, labels.split(CALIBRATION_BATCH_SIZE), strict=True))
-            load_into(gan.generator, tensors)
-            calibrated.append(tensors | measure_buffers(gan.generator, inputs))
-        if self.sample_filter is None:
-            return calibrated, None
-        # With a filter there is only one generator, which is still loaded, and `inputs` has its batches.
-        discriminator_inputs = []
-        with torch.no_grad(), own_generator(), evaluating(gan):
-            seed_generator(0)
-            for z, y in inputs:
-                x = gan.generate(z, y)
-                discriminator_inputs.append((x, y) if gan.judges_labels else (x,))
-        return calibrated, self.sample_filter.calibrate(gan, discriminator_inputs)
+        frequencies = self.label_distribution if self.label_counts is None else self.label_counts[index]
+        labels = draw_labels(frequencies.cpu(), CALIBRATION_BATCHES * CALIBRATION_BATCH_SIZE, seed=0).to(device)
+        return list(zip(noise, labels.split(CALIBRATION_BATCH_SIZE), strict=True))
 
 
 @dataclass(frozen=True, eq=False)
@@ -173,9 +185,10 @@ class Sampler(StandaloneGenerator):
     uses_labels: bool = True
 
     def __post_init__(self) -> None:
-        """Set the attributes of `StandaloneGenerator`.
+        """Set two attributes of `StandaloneGenerator`: the range `output` of the values, and `conditional`.
 
-        Samples also follow their labels if each generator has learned a single class, or starts from class statistics.
+        The latter says whether a sample follows its label. It does so without `uses_labels` too, if each generator has
+        learned a single class, or starts from class statistics.
         """
         has_one_class_each = self.label_counts is not None and bool(((self.label_counts > 0).sum(1) <= 1).all())
         has_class_statistics = bool(gaussian_buffer_names(self.generator))
@@ -193,20 +206,22 @@ class Sampler(StandaloneGenerator):
 
     def draw(self, labels: Tensor, seed: int) -> Tensor:
         """Draw x[n, ...] with the labels int64[n], in training units and each from a randomly chosen generator."""
-        with own_generator(), torch.no_grad(), evaluating(self.generator):
+        with isolated_rng(), torch.no_grad(), evaluating(self.generator):
+            # The module switches to a faster memory format, if a trial with this noise shows that it supports it.
             trial_noise = torch.zeros(2, self.form.latent, device=self.device)
             try_channels_last(self.generator, trial_noise)
-            seed_generator(seed)
+            # The global rng serves the module's own randomness. The noise z and the variations each have a local one.
+            seed_rng(seed)
             if self.sample_filter is None:
                 x = self._generate(labels, seed)
             else:
                 x = self._generate_filtered(self.sample_filter, labels, seed)
-            return self._apply_variations(x, torch.Generator().manual_seed(seed + 1))
+            return self._apply_variations(x, rng=torch.Generator().manual_seed(seed + 1))
 
     def _generate(self, labels: Tensor, seed: int) -> Tensor:
-        random = torch.Generator().manual_seed(seed)
-        noise = torch.randn(len(labels), self.form.latent, generator=random)
-        generator_indices = self._choose_generators(labels, random)
+        rng = torch.Generator().manual_seed(seed)
+        noise = torch.randn(len(labels), self.form.latent, generator=rng)
+        generator_indices = self._choose_generators(labels, rng)
         samples = torch.empty(len(labels), *self.form.shape)
         for index in generator_indices.unique().tolist():
             load_into(self.generator, self.tensors[index])
@@ -218,27 +233,29 @@ class Sampler(StandaloneGenerator):
 
     def _generate_filtered(self, sample_filter: LoadedFilter, labels: Tensor, seed: int) -> Tensor:
         """Generate more samples than `labels` asks for, and keep those that the discriminators score highest."""
-        with evaluating(sample_filter.gan):
-            candidate_labels = sample_filter.discriminators.list_candidates(labels)
+        discriminators = sample_filter.discriminators
+        scoring_module = sample_filter.gan  # into which each of them is loaded in turn
+        with evaluating(scoring_module):
+            candidate_labels = discriminators.list_candidates(labels)
             candidates = self._generate(candidate_labels, seed)
-            return sample_filter.discriminators.select_best(sample_filter.gan, candidates, candidate_labels, labels)
+            return discriminators.select_best(scoring_module, candidates, candidate_labels, labels)
 
-    def _choose_generators(self, labels: Tensor, random: torch.Generator) -> Tensor:
+    def _choose_generators(self, labels: Tensor, rng: torch.Generator) -> Tensor:
         """Draw the index int64[n] of each sample's generator; uniformly for a label that none has learned."""
         if self.label_counts is None:
-            return torch.randint(len(self.tensors), labels.shape, generator=random)
+            return torch.randint(len(self.tensors), labels.shape, generator=rng)
         indices = torch.empty_like(labels)
         for label in labels.unique().tolist():
             has_label = labels == label
             shares = normalise_distribution(self.label_counts[:, label])
-            indices[has_label] = torch.multinomial(shares, int(has_label.sum()), replacement=True, generator=random)
+            indices[has_label] = torch.multinomial(shares, int(has_label.sum()), replacement=True, generator=rng)
         return indices
 
-    def _apply_variations(self, x: Tensor, random: torch.Generator) -> Tensor:
+    def _apply_variations(self, x: Tensor, rng: torch.Generator) -> Tensor:
         """Apply the form's random variations, such as flips, which work in the data's own units."""
         if self.scaling is None or not self.form.variations:
-            return self.form.apply_variations(x, random)
-        varied = self.form.apply_variations(self.scaling.restored(x), random)
+            return self.form.apply_variations(x, rng)
+        varied = self.form.apply_variations(self.scaling.restored(x), rng)
         return self.scaling.scaled(varied)
 
     def state_dicts(self) -> list[Tensors]:

@@ -4,6 +4,9 @@ The geometry is what the server derives from the pooled statistics, and sends to
 of each class, and a root of its covariance. A root is a matrix R[r, d] with R^T R = the covariance, so that z R has
 that covariance for standard normal z[r]. A prototype is the class mean of one participant. A head is a linear
 classifier of the embeddings.
+
+Two kinds of privacy appear here. GGEUR's own `epsilon` protects the statistics. `run_info.private` says that the run
+has a target epsilon, `privacy.epsilon`, which covers the training too.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from fedgen.machine.device import on_host
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Tensors
 from fedgen.privacy.accountant import compose_epsilon
-from fedgen.privacy.fixed_point import STEP
+from fedgen.privacy.fixed_point import STEP as FIXED_POINT_STEP
 from fedgen.privacy.noise import NoisySums
 from fedgen.registry import register
 
@@ -41,7 +44,7 @@ from fedgen.registry import register
 COUNTS = "ggeur.counts"  # [C], the pooled sample counts
 MEANS = "ggeur.means"  # [C, d], the pooled means
 ROOTS = "ggeur.roots"  # [C or 1, r, d], the roots of the covariances
-REMAINDERS = "ggeur.remainders"  # [C or 1], the standard deviation outside these roots
+REMAINDERS = "ggeur.remainders"  # [C or 1], the standard deviation in the directions that a low-rank root omits
 PROTOTYPES = "ggeur.prototypes"  # [N, C, d], with NaN where a client sent no mean
 TRUSTED = "ggeur.trusted"  # [N], 1 for each client whose statistics are in the pool
 
@@ -66,16 +69,22 @@ MODES = {
 class Ggeur(GgeurParameters):
     """Pools the statistics of all embeddings once, then trains on real and generated ones (GGEUR).
 
-    Before round 0 every participant sends count, mean and covariance of each class of which it holds `minimum_count`
-    samples.  With the pooled mean_i and Sigma_i = sum_m lambda_m xi_m xi_m^T every class is brought to `target`:
+    Before round 0, every participant sends the count, mean and covariance of each class of which it holds at least
+    `minimum_count` samples. The server pools them. Each participant then generates samples until every class has
+    `target`, and the inner method trains on the result. Inputs are flattened, so they should be embeddings.
 
-    centred: mean_i + sum_m eps_m sqrt(lambda_m) xi_m, also of classes that the participant lacks, eps_m ~ N(0, 1)
-    code: X + sum_m eps_m sqrt(lambda_m) xi_m, X its own samples in turn;  paper: X + sum_m eps_m lambda_m xi_m
+    Let lambda_m and xi_m be the eigenvalues and eigenvectors of a class's pooled covariance, and z_m standard normal
+    numbers. `mode` chooses how a sample is generated, where x is each of the participant's own samples in turn:
 
-    `prototypes` further samples lie around the class mean of every other participant, each of which counts as a
-    domain. The inner method trains on the result, under any rule, server optimiser and attack; an attack
-    acts on the row of statistics too, which a robust rule therefore pools with `robust_pooled`.  Inputs are
-    flattened: give it embeddings.
+        "centred":  pooled mean + sum_m z_m sqrt(lambda_m) xi_m, also for classes that the participant lacks
+        "code":     x + sum_m z_m sqrt(lambda_m) xi_m
+        "paper":    x + sum_m z_m lambda_m xi_m
+
+    With `prototypes`, so many further samples lie around each class mean of every other participant. They stand in for
+    that participant's domain.
+
+    Any rule, server optimiser and attack can be used. An attack also acts on the statistics, so a robust rule pools
+    them with `robust_pooled`.
 
     `client_effects`, which is fedgen's own, removes the clients' domains from the pooled means. It is meant for a
     closed-form head without rounds.
@@ -91,6 +100,7 @@ class Ggeur(GgeurParameters):
     by the participants.
     """
 
+    # The augmented samples of each client, which are the same in every round.
     recall: AugmentationCache = field(default_factory=AugmentationCache, init=False, repr=False, compare=False)
 
     display_name = "GGEUR"
@@ -108,6 +118,7 @@ class Ggeur(GgeurParameters):
 
     @property
     def setup_protected(self) -> bool:
+        """Whether all exchanges before round 0 are differentially private."""
         return self.epsilon is not None and self.inner.setup_protected
 
     @lazy_property
@@ -141,6 +152,7 @@ class Ggeur(GgeurParameters):
         if self.epsilon is None or self.clip is None or not isinstance(self.encoding, SumsUpload):
             return None
         is_securely_summed = bool(self.run_info.min_clients_per_sum)
+        # The participants' shares add up to the full noise, unless an untrusted server sees each row by itself.
         return NoisySums(
             sums=self.encoding,
             epsilon=self.epsilon,
@@ -148,7 +160,7 @@ class Ggeur(GgeurParameters):
             clip=self.clip,
             participants=self.run_info.noise_shares,
             full_noise_each=self.run_info.shows_rows,
-            finest=STEP if is_securely_summed else 0.0,
+            finest=FIXED_POINT_STEP if is_securely_summed else 0.0,  # secure sums cannot hold finer values
         )
 
     @property
@@ -161,6 +173,7 @@ class Ggeur(GgeurParameters):
 
     @property
     def common(self) -> frozenset[str]:
+        """The state keys that are equal for all gossip peers."""
         return super().common | {*self._geometry_keys, TRUSTED}
 
     def initial_state(self, replica: int) -> Tensors:
@@ -209,12 +222,15 @@ class Ggeur(GgeurParameters):
         return self.inner.client_update(broadcast, block)
 
     def prepare_samples(self, broadcast: Broadcast, block: Block) -> Block:
+        """Augment a block for training outside `client_update`, such as personalisation before an evaluation."""
         return self.inner.prepare_samples(broadcast, self.augment_block(broadcast.tensors, block))
 
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        """Count each client's steps for the simulated clock, with its generated samples."""
         return super().local_steps(self._add_generated_counts(counts), planned)
 
     def update_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
+        """Count the steps that make up each client's update, with its generated samples."""
         return self.inner.update_steps(self._add_generated_counts(counts), planned)
 
     def _add_generated_counts(self, real_counts: Tensor) -> Tensor:
@@ -230,7 +246,8 @@ class Ggeur(GgeurParameters):
         can_generate = sends_class.any(0) & has_centre
         missing_samples = (torch.tensor(self.target) - class_counts).clamp_min(0) * can_generate
         other_prototype_counts = sends_class.sum(0) - sends_class
-        return real_counts + (missing_samples + self.prototypes * other_prototype_counts).sum(1)
+        samples_per_prototype = self.prototypes
+        return real_counts + (missing_samples + samples_per_prototype * other_prototype_counts).sum(1)
 
     def augment_block(self, tensors: Tensors, block: Block) -> Block:
         """Return the block with generated samples after the real ones.
@@ -269,7 +286,7 @@ class Ggeur(GgeurParameters):
         x, y = self._read_embeddings(samples, sample_indices)
         if not self.run_info.private:
             return self._fill_classes(client, x, y, geometry)
-        # The number that a client lacks reveals how many it has, so under a target epsilon all generate as many.
+        # How many samples a client lacks would reveal how many it has. So it fills each class as if it had none.
         generated = self._fill_classes(client, x[:0], y[:0], geometry)
         return AugmentedSet(x=torch.cat([x.float(), generated.x]), y=torch.cat([y, generated.y]), real=len(y))
 
@@ -311,16 +328,18 @@ class Ggeur(GgeurParameters):
         if not self._is_statistics_round(round):
             return self.inner.server_update(state, inbox, round)
         pool = self.exchange.pool(inbox)
-        changes = self._compute_geometry(pool, state)
+        new_tensors = self._compute_geometry(pool, state)
         if self.start != "none":
-            changes["model"] = row_of(self.fit_head(pool.statistics), self.layout)
+            new_tensors["model"] = row_of(self.fit_head(pool.statistics), self.layout)
         device = state["model"].device
         # In gossip, the state has a model for each peer, and all of them start from the head.
-        return state | {key: tensor.to(device).expand_as(state[key]).contiguous() for key, tensor in changes.items()}
+        expanded = {key: tensor.to(device).expand_as(state[key]).contiguous() for key, tensor in new_tensors.items()}
+        return state | expanded
 
     def _compute_geometry(self, pool: StatisticsPool, state: Tensors) -> Tensors:
         """Return GGEUR's tensors of the state, in the shapes that `state` has for them."""
         root_rows = state[ROOTS].shape[-2]
+        # Noise and rounding can leave negative eigenvalues, which only exact statistics are sure not to have.
         is_exact = self.precision == "float64" and self.exchange.noise is None
         geometry = geometry_of(
             pool.statistics,
@@ -347,6 +366,7 @@ class Ggeur(GgeurParameters):
             statistics: The pooled statistics.
         """
         if self.exchange.noise is not None:
+            # Noise moves an eigenvalue by about its spectral norm, so twice that keeps all of them positive.
             statistics = statistics.with_ridge(2 * self.exchange.noise.spectral_norm)
         if self.start == "lda":
             return lda(statistics, self.shrinkage)
@@ -356,12 +376,14 @@ class Ggeur(GgeurParameters):
         return ridge(statistics, self.penalty, self.balanced).scaled(self.sharpness)
 
     def spent(self, broadcast: Broadcast, inbox: Inbox) -> tuple[PrivacyCost, ...]:
+        """Return the privacy cost of an exchange, which is higher if shares of the noise are missing."""
         noise = self.exchange.noise
         if broadcast.phase != PHASE or noise is None:
             return self.inner.spent(broadcast, inbox)
         return noise.spent(len(inbox.clients))
 
     def planned(self, round: int) -> tuple[PrivacyCost, ...]:
+        """Predict the privacy cost of an exchange in which all participants send."""
         noise = self.exchange.noise
         if not self._is_statistics_round(round) or noise is None:
             return self.inner.planned(round)
@@ -379,8 +401,8 @@ class Ggeur(GgeurParameters):
         inner_items = super().exhibits(state, context)
         if context.round != -1:  # the last exchange before round 0
             return inner_items
-        changes = changes_of(self._augment_reported_clients(state, context), self.run_info.targets.classes)
-        return [*inner_items, *build_report_items(changes, self._summarise_uploads(state), context)]
+        effects = changes_of(self._augment_reported_clients(state, context), self.run_info.targets.classes)
+        return [*inner_items, *build_report_items(effects, self._summarise_uploads(state), context)]
 
     def _summarise_uploads(self, state: Tensors) -> UploadSummary:
         privacy = None

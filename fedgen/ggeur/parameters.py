@@ -7,7 +7,7 @@ Gaussians that have the pooled covariances. `method.py` has the algorithm.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import prod
 from typing import Annotated, ClassVar, Literal
 
@@ -25,7 +25,7 @@ from fedgen.geometry.heads import linear_names
 from fedgen.ggeur.setup_exchange import describe_withheld
 from fedgen.machine.generator import own_global_generators
 from fedgen.methods.wrapper import MethodWrapper
-from fedgen.settings.idle import unless, without
+from fedgen.settings.idle import SettingValues, unless, without
 from fedgen.training.learner import Learner
 
 SampleCount = Annotated[int, Field(ge=0)]
@@ -39,6 +39,12 @@ ENCODER_ADVICE = (
 )
 
 
+def _pools_without_bound(values: SettingValues) -> bool:
+    """Return whether pooling is certainly plain. Any defence in the aggregation makes it bounded too."""
+    is_plain_mean = values["aggregation.rule"].name == "mean" and not values["aggregation.wrappers"]
+    return values["pooling"] == "plain" and is_plain_mean
+
+
 @dataclass(frozen=True, kw_only=True)
 class GgeurParameters(MethodWrapper):
     """The parameters of GGEUR, checked against the model, the classes and the privacy settings."""
@@ -46,7 +52,7 @@ class GgeurParameters(MethodWrapper):
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         # Each entry has a parameter, one of its values, and the parameters that act only with that value.
         unless("upload", "low_rank", "rank"),
-        unless("pooling", "bounded", "bound"),
+        replace(unless("pooling", "bounded", "bound"), when=_pools_without_bound),
         unless("start", "ridge", "penalty", "balanced", "sharpness"),
         unless("start", "lda", "shrinkage"),
         without("epsilon", "delta", "clip"),  # the last two act only with an epsilon

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from fedgen.judging.classifiers import nearest
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 
 OWN_AXES, SHARED_AXES = 24, 104
 """The principal axes of each class in the Gaussian baseline, and those that all classes share."""
@@ -23,8 +23,8 @@ def sample_gaussians(x: Tensor, y: Tensor, count: int, seed: int) -> tuple[Tenso
     A class has its own mean and first principal axes. The covariance that these leave unexplained is pooled over all
     classes, because the later axes of a single class fit its samples rather than its distribution.
     """
-    with own_generator():
-        seed_generator(seed)
+    with isolated_rng():
+        seed_rng(seed)
         labels, classes = y[torch.randint(len(y), (count,))], y.unique().tolist()
         samples, residuals = x.new_empty(count, x[0].numel()), []
         for label in classes:

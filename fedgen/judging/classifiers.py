@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, one_hot
 
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.networks import Cnn, Mlp
 from fedgen.parameters import Array
 from fedgen.training.optimizers import Adam
@@ -236,8 +236,8 @@ class NetworkClassifier(Classifier):
             depth = max(2, (side // SMALLEST).bit_length())
             channels = tuple(min(16 << layer, 128) for layer in range(depth))
             network = Cnn(channels=channels, hidden=self.hidden, padding=1)
-        with own_generator():
-            seed_generator(seed)
+        with isolated_rng():
+            seed_rng(seed)
             module = network.module(shape, classes)
         assert isinstance(module, nn.Sequential)
         if classes > 1:  # else every gradient is zero

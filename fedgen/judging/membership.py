@@ -20,7 +20,7 @@ from fedgen.basics.verdict import Verdict
 from fedgen.contracts.dataset import Dataset
 from fedgen.judging.baselines import Neighbours, leading_axes
 from fedgen.judging.roc import WIDEST, estimate_auc, true_positive_rate
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.parameters import Tensors
 
 COMPARED, FEWEST = 4000, 40
@@ -86,8 +86,8 @@ def audit_statistics(
     """Attack means[C, d] and axes[C, r, d], to tell the labelled samples `members` from `others`."""
     if not (means.isfinite().all() and axes.isfinite().all()):
         return _untested("they are not finite")
-    with own_generator():
-        seed_generator(0)
+    with isolated_rng():
+        seed_rng(0)
         x, y = _distinct(*members)
         other_x, other_y = (each[:COMPARED] for each in _distinct(*others, without=x))
         if len(other_y) < FEWEST:

@@ -23,13 +23,13 @@ _GENERATOR = RLock()
 
 
 @contextmanager
-def own_generator() -> Iterator[None]:
+def isolated_rng() -> Iterator[None]:
     """Lock torch's global generator, and restore its state on exit."""
     with _GENERATOR, torch.random.fork_rng(devices=range(torch.cuda.device_count()) if _with_gpus() else []):
         yield
 
 
-def seed_generator(seed: int) -> None:
+def seed_rng(seed: int) -> None:
     """Seed the host and the GPUs in use. torch.manual_seed would also queue a call for every absent device."""
     torch.default_generator.manual_seed(seed)
     if _with_gpus():
@@ -44,8 +44,8 @@ def generator_state(device: torch.device) -> bytes:
 
 @contextmanager
 def own_global_generators() -> Iterator[None]:
-    """Like `own_generator`, and also restore the global generators of NumPy and Python afterwards."""
-    with own_generator():
+    """Like `isolated_rng`, and also restore the global generators of NumPy and Python afterwards."""
+    with isolated_rng():
         states = np.random.get_state(), random.getstate()
         try:
             yield
@@ -57,7 +57,7 @@ def own_global_generators() -> Iterator[None]:
 def seed_global_generators(seed: int) -> None:
     """Seed torch, NumPy and Python for a user's code. They use one algorithm, so each gets another seed."""
     low, high = seed & 0xFFFFFFFF, seed >> 32
-    seed_generator(torch_seed(seed))
+    seed_rng(torch_seed(seed))
     np.random.seed((low + high + 0x9E3779B9) & 0xFFFFFFFF)
     random.seed(seed)
 

@@ -39,7 +39,7 @@ class WithPersonalModels(MethodWrapper):
         return update
 
     def personalised_models(self, block: Block) -> Tensor:
-        return KeptRows(PERSONAL, HAS_PERSONAL).of(block, self.inner.personalised_models(block))
+        return KeptRows(PERSONAL, HAS_PERSONAL).read(block, self.inner.personalised_models(block))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -45,7 +45,7 @@ class Ditto(LocalSgd):
         return 2.0
 
     def personalised_models(self, block: Block) -> Tensor:
-        return PERSONAL.of(block, block.start)
+        return PERSONAL.read(block, block.start)
 
     @property
     def kept_rows(self) -> float:
@@ -58,4 +58,4 @@ class Ditto(LocalSgd):
         rest = self.strength * (personal - block.start)[:, self.layout.parameters]
         trainer = replace(self.learner.trainer, proximal=self.strength, keep_optimizer=False)
         trained = trainer.train(replace(block, start=personal), control=rest)
-        return replace(update, client_state={**update.client_state, **PERSONAL.keeping(trained.rows)})
+        return replace(update, client_state={**update.client_state, **PERSONAL.to_client_state(trained.rows)})

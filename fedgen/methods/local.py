@@ -51,14 +51,14 @@ class Local(LocalSgd):
         ]
 
     def personalised_models(self, block: Block) -> Tensor:
-        return OWN.of(block, block.start)
+        return OWN.read(block, block.start)
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         return Broadcast(state["model"], Layout({DONE: (1,)}), values=True, shared=0, local=frozenset({DONE}))
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         trained = self.learner.trainer.train(replace(block, start=self.personalised_models(block)))
-        state = {**trained.client_state, **OWN.keeping(trained.rows)}
+        state = {**trained.client_state, **OWN.to_client_state(trained.rows)}
         # 0, or NaN for a model that has diverged, which admission then rejects like any such update.
         done = 0 * trained.rows.sum(1, keepdim=True)
         return Update(done, block.counts.double(), state, trained.metrics, trained.extras)

@@ -25,13 +25,13 @@ class KeptRows:
     name: str
     holds: str
 
-    def of(self, block: Block, first: Tensor) -> Tensor:
-        """Return the clients' stored rows [n, p], or those of first[n, p] for clients without any."""
+    def read(self, block: Block, default: Tensor) -> Tensor:
+        """Return the clients' stored rows [n, p], or those of default[n, p] for clients without any."""
         if self.holds not in block.client_state:
-            return first
-        return torch.where(block.client_state[self.holds][:, None], block.client_state[self.name], first)
+            return default
+        return torch.where(block.client_state[self.holds][:, None], block.client_state[self.name], default)
 
-    def keeping(self, rows: Tensor) -> Tensors:
+    def to_client_state(self, rows: Tensor) -> Tensors:
         """Return the client state that stores rows[n, p]."""
         return {self.name: rows.contiguous(), self.holds: torch.ones(len(rows), dtype=torch.bool, device=rows.device)}
 
@@ -73,7 +73,7 @@ class LocalPart(LocalSgd):
         return torch.cat([self.own_columns, statistics.to(self.own_columns)])
 
     def personalised_models(self, block: Block) -> Tensor:
-        own = PART.of(block, block.start[:, self.kept_columns])
+        own = PART.read(block, block.start[:, self.kept_columns])
         return block.start.index_copy(1, self.kept_columns, own)
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
@@ -84,7 +84,7 @@ class LocalPart(LocalSgd):
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
         trained = self.trained(replace(block, start=self.personalised_models(block)))
-        state = {**trained.client_state, **PART.keeping(trained.rows[:, self.kept_columns])}
+        state = {**trained.client_state, **PART.to_client_state(trained.rows[:, self.kept_columns])}
         moved = trained.rows.sub_(block.start)
         own = moved[:, self.own_columns]
         rows = torch.cat([moved.index_fill_(1, self.own_columns, 0), own], dim=1)

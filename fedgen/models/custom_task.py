@@ -23,7 +23,7 @@ from fedgen.custom.moving import to_device, to_host
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, to_without_waiting, without_autocast
-from fedgen.machine.generator import own_global_generators, seed_generator, seed_global_generators, torch_seed
+from fedgen.machine.generator import own_global_generators, seed_global_generators, seed_rng, torch_seed
 from fedgen.models.functional import singular_vectors
 from fedgen.models.model import Model
 from fedgen.models.objectives import Call, TrainingObjective
@@ -213,7 +213,7 @@ class TaskModel(Model):
                 yield functional_call(measuring, {f"module.{name}": value for name, value in tensors.items()})
 
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
-        seed_generator(self.seed)
+        seed_rng(self.seed)
         size = self.task.batch_size
         if self.task.samples is not None:
             x = x.cpu()  # their numbers, at once

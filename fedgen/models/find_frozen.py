@@ -12,7 +12,7 @@ from torch.nn.utils.parametrize import is_parametrized
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.machine.generator import generator_state, own_generator, seed_generator
+from fedgen.machine.generator import generator_state, isolated_rng, seed_rng
 from fedgen.models.frozen import Compute, FrozenLayers, LayerCall
 from fedgen.models.graphs import nodes_up_to
 from fedgen.models.stand_ins import copy_module
@@ -33,7 +33,7 @@ def frozen_in(module: nn.Module, x: Tensor, still: bool = False, with_autograd: 
     if len(x) < 2 or is_parametrized(module) or (sum(weights.values()) < FEWEST and not still):
         return FrozenLayers()
     try:
-        with own_generator():
+        with isolated_rng():
             frozen = _trace_frozen(module, x, paths, still, with_autograd)
             frozen.still = still
             return frozen if _agrees(frozen, module, x, still) else FrozenLayers()
@@ -163,7 +163,7 @@ def _agrees(frozen: FrozenLayers, module: nn.Module, x: Tensor, still: bool) -> 
         for training in (False, *([] if frozen.draws else [True])):
             outputs = []
             for each in (plain, keeping):
-                seed_generator(round)
+                seed_rng(round)
                 with torch.no_grad():
                     outputs.append(each.train(training)(x.clone()))
             near = 1e-4 * float(outputs[0].abs().max())

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from fedgen.machine.device import gpu_model
-from fedgen.machine.generator import evaluating, own_generator
+from fedgen.machine.generator import evaluating, isolated_rng
 from fedgen.models.kept import FOR_LATER, Key, SampleCache, TensorForm, hollow, is_solid, key_of, keys_of
 from fedgen.parameters import canonical
 
@@ -172,7 +172,7 @@ class FrozenLayers:
             layers = [module.get_submodule(path) for path in dict.fromkeys(call.path for call in self.calls)]
             weights = (tensor for layer in layers for tensor in (*layer.parameters(), *layer.buffers()))
             self.weights_digest = _digest(repr([*self.calls.items()]), weights)
-        with torch.no_grad(), own_generator(), evaluating(module):
+        with torch.no_grad(), isolated_rng(), evaluating(module):
             module(x)
             cached = [self.kept.get(key) or () for key in keys_of(x)]
         origin = repr((self.weights_digest, x.device.type, gpu_model(x.device.type), precision))
@@ -191,7 +191,7 @@ class FrozenLayers:
                 tensors.extend((self.calls[call], leaf.detach().cpu()) for leaf in leaves if isinstance(leaf, Tensor))
             return outputs
 
-        with torch.no_grad(), own_generator(), evaluating(module), self.with_handler(record):
+        with torch.no_grad(), isolated_rng(), evaluating(module), self.with_handler(record):
             forward(canonical(x))  # as rows of a batch they lie anywhere
         return [  # contiguous, as they come from the cache: the layout decides the bits of what follows
             [

@@ -13,7 +13,7 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.stand_ins import fake_copy
 from fedgen.models.task_modules import LanguageModel
 from fedgen.models.tracing import tracing
@@ -88,7 +88,7 @@ def _trace_output(
             if [*layer.parameters()] and len([*layer.parameters()]) == len([*layer.parameters(recurse=False)]):
                 layer.register_forward_hook(make_hook(path))
         on_host = cuda_as_host(device == HOST and copy is not fake_copy)
-        with own_generator(), tracing(tried, with_autograd) as tracer, on_host:
+        with isolated_rng(), tracing(tried, with_autograd) as tracer, on_host:
             outputs = tried(x.to(device, copy=True))
     except Exception:  # other checks say what is wrong with it
         raise_if_bug()

@@ -14,7 +14,7 @@ from torch.nn import functional
 
 from fedgen.data.hub import HubSnapshot
 from fedgen.errors import SettingError
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.pretrained import from_folder
 from fedgen.models.pretrained_tokens import SavedTokenizer
 from fedgen.registry import register
@@ -48,7 +48,7 @@ class WordPieces(SavedTokenizer):
 
 def minilm_encoder(layers: Sequence[int] = ()) -> SentenceEncoder:
     still = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
-    with own_generator():  # a head's initial weights do not depend on what transformers draws
+    with isolated_rng():  # a head's initial weights do not depend on what transformers draws
         bert = from_folder("AutoModel", minilm_folder(), **still, attn_implementation="sdpa", use_safetensors=True)
     return SentenceEncoder(bert, layers)
 

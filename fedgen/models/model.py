@@ -19,7 +19,7 @@ from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.data.chat_format import Generate
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, ModelTooLarge, compute_loss_unrounded
-from fedgen.machine.generator import evaluating, own_generator, seed_generator
+from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.changing import BATCH_COUNTER, RowForm, StatePolicy, unsaved_buffers
 from fedgen.models.features import trace_last_layer
 from fedgen.models.frozen import FrozenLayers
@@ -280,8 +280,8 @@ class Model:
         yield self.fresh()
 
     def _build(self, seed: int, make: Callable[[], nn.Module] | None = None) -> nn.Module:
-        with own_generator():
-            seed_generator(seed)
+        with isolated_rng():
+            seed_rng(seed)
             return (make or self.make)()
 
     def _place_module(self, module: nn.Module) -> nn.Module:
@@ -521,7 +521,7 @@ class Model:
         if self.remembers:
             model = replace(self)  # with a module that remembers nothing yet
             vars(model)["first_kept"] = self.first_kept
-        with torch.no_grad(), own_generator(), evaluating(model.module):
+        with torch.no_grad(), isolated_rng(), evaluating(model.module):
             x = self.arrange(x)
             by_model = list(model._measure_rows(rows.reshape(-1, self.layout.size), x, y))
         stacked = {name: torch.stack([values[name] for values in by_model]) for name in by_model[0]}
@@ -530,18 +530,18 @@ class Model:
     def features(self, row: Tensor, x: Tensor) -> Tensor:
         """Compute the inputs [s, ...] of the last layer for samples x[s, ...], with the model row[d] in eval mode."""
         self.check_per_sample("Model.features")
-        with torch.no_grad(), own_generator(), evaluating(self.module):
+        with torch.no_grad(), isolated_rng(), evaluating(self.module):
             return trace_last_layer(partial(self.forward, self.layout.view(row), self.arrange(x)))[1]
 
     def evaluate_module(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
         """Return what `evaluate` does, for a module of this architecture that has its own weights."""
-        with torch.no_grad(), own_generator(), evaluating(module):
+        with torch.no_grad(), isolated_rng(), evaluating(module):
             return self._measure(module, lambda x, *more: module(self.own(x), *more), x, y)
 
     def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
         if len(rows) > 1 and takes(self.module, self.layout, x):
             for outputs in outputs_of_many(self.module, self.layout, rows, x):
-                seed_generator(self.seed)
+                seed_rng(self.seed)
                 yield self._of_outputs(outputs, y)
             return
         for row in rows:
@@ -551,7 +551,7 @@ class Model:
 
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
         at_once = samples_at_once(forward, x, bool(self.remembers))
-        seed_generator(self.seed)  # for a module that draws in evaluation too
+        seed_rng(self.seed)  # for a module that draws in evaluation too
         if self.answers is None:
             return measured_in_parts(forward, self._of_outputs, x, y, at_once)
         order = scored_lengths(y).argsort(stable=True)  # so that each part has little padding

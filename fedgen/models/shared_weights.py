@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from fedgen.basics.lazy import lazy_property
 from fedgen.custom.weight_copies import converted_weights, has_part_of, is_of, to_device_once
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import generator_state, own_generator, seed_generator
+from fedgen.machine.generator import generator_state, isolated_rng, seed_rng
 from fedgen.models.frozen_guard import FrozenChecksums
 from fedgen.models.stand_ins import copy_module
 
@@ -30,8 +30,8 @@ class SharedWeights:
     @lazy_property
     def original(self) -> nn.Module:
         """The module, with its frozen weights where `make` has put them, and the trained ones on the host."""
-        with own_generator():
-            seed_generator(self._seed)
+        with isolated_rng():
+            seed_rng(self._seed)
             before = generator_state(HOST)
             module = self._make()
             self._is_random = generator_state(HOST) != before

@@ -10,16 +10,17 @@ These files have the steps of algorithm 1 in E. Zelikman et al., Just One Byte (
    `by_triton`.
 2. Compute the losses at w + eps z and w - eps z: `Replica.measure` in `replica`, called by a probe of `probe`.
 3. Quantise the derivative: `codes`.
-4. Exchange the numbers: `method`, in the rounds of `star_loop`.
+4. Exchange the numbers: `Spsa.client_update` and `Spsa.relay` in `method`.
 5. Generate all directions again, and step along them: `Replica.apply`.
 
 The other files go beyond the paper:
 
-- `recipe` has the settings that all clients share. `default_eps` chooses eps, and `rounding_noise` checks it.
+- `parameters` has the settings, `recipe` those that all clients share, and `state` the tensors that a run stores.
+- `default_eps` chooses eps, and `rounding_noise` checks it.
 - `grid` makes every sum exact, so that replicas stay equal bit for bit, and `log` records the steps for a replay.
-- `replica_pool` and `replica_tasks` keep a replica on each worker, so that no weights are sent.
+- `star_loop`, `replica_pool` and `replica_tasks` keep a replica on each worker, so that no weights are sent.
 - `trust` excludes clients that fail audits. With `shared`, a robust rule combines the derivatives instead.
-- Without a server, `flooding_loop` runs the rounds, `flooding` delivers the messages, `commutative` applies them in any
-  order, and `shared_flooding` does so with a rule.
-- `exhibits` has the tables of the report.
+- Without a server, `flooding_loop` runs the rounds, `flooding` and `flooding_network` deliver the messages,
+  `commutative` applies them in any order, and `shared_flooding` does so with a rule.
+- `exhibits` and `flooding_report` have the tables of the report.
 """

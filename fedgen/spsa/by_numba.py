@@ -4,8 +4,10 @@ Each kernel computes weight = clamp(weight + table[index], -limit, limit), where
 random bits, and the table has the change for each index. `by_torch` explains the random generator Philox, and its
 counter and key. One Philox block is four words of 32 bits: the signs of 128 weights, or the bytes of 16.
 
-The loops use these indices: b for a block, q for a word of that block, i for a bit of that word, k for a byte of that
-word, r for a bit of that byte, and j for a direction. For vectorisation, word q of block b is stored as words[q, b].
+The weights are processed in *chunks* of `BLOCKS` blocks. The loops use these indices: b for a block of the chunk, q for
+a word of that block, i for a bit of that word, k for a byte of that word, r for a bit of that byte, and j for a
+direction. For vectorisation, word q of block b is stored as words[q, b]. Words are little-endian, so byte k has the
+bits 8 k to 8 k + 7.
 
 All compiled code stays in this file, because numba's cache ignores changes to other files.
 """
@@ -27,10 +29,15 @@ from fedgen.streams import Words, Words32
 F = TypeVar("F", bound=Callable[..., Any])
 
 BLOCKS = 64
-"""The number of Philox blocks generated at a time, small enough for the L1 cache."""
+"""The number of Philox blocks in a chunk, small enough for the L1 cache."""
 
 SIGNS_PER_BLOCK = 128
 BYTES_PER_BLOCK = 16
+
+# When the array words[..., q, b] is read as flat bytes, these are the steps for its indices.
+_BLOCK_STRIDE = 4
+_WORD_STRIDE = 4 * BLOCKS
+_OUTER_STRIDE = 16 * BLOCKS
 
 _WORD_MASK = np.uint64(0xFFFFFFFF)
 _WORD_BITS = np.uint64(32)
@@ -51,20 +58,25 @@ _NIBBLES = np.uint32(0x0F0F0F0F)
 def add_signs(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
     """Add up to eight directions of signs in place. Bit j of a weight's index is its sign in direction j."""
     add = _add_one if len(streams.numbers) == 1 else _add_several
-    for start, chunks in _split_into_chunks(weights, SIGNS_PER_BLOCK * BLOCKS):
-        add(chunks, start // SIGNS_PER_BLOCK, *_pack_counters(streams), on_host(table).numpy(), np.float32(limit))
+    philox_inputs, numbers = _pack_philox_inputs(streams)
+    changes = on_host(table).numpy()
+    for start, values in _pad_to_chunks(weights, SIGNS_PER_BLOCK * BLOCKS):
+        add(values, start // SIGNS_PER_BLOCK, philox_inputs, numbers, changes, np.float32(limit))
 
 
 def add_bytes(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
     """Add one normal direction in place. A weight's index is its random byte."""
-    for start, chunks in _split_into_chunks(weights, BYTES_PER_BLOCK * BLOCKS):
-        _add_bytes(
-            chunks, start // BYTES_PER_BLOCK, *_pack_counters(streams), on_host(table).numpy(), np.float32(limit)
-        )
+    philox_inputs, numbers = _pack_philox_inputs(streams)
+    changes = on_host(table).numpy()
+    for start, values in _pad_to_chunks(weights, BYTES_PER_BLOCK * BLOCKS):
+        _add_bytes(values, start // BYTES_PER_BLOCK, philox_inputs, numbers, changes, np.float32(limit))
 
 
-def _split_into_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]:
-    """Yield (start, weights) for all whole chunks in place, then for the rest in a padded copy that is written back."""
+def _pad_to_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]:
+    """Yield the vector as at most two arrays of whole chunks, each with its start position.
+
+    The first is a view. The second is a padded copy of the remaining values, which is written back afterwards.
+    """
     whole_length = len(vector) // size * size
     if whole_length:
         yield 0, vector[:whole_length].numpy()
@@ -76,8 +88,8 @@ def _split_into_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]
         rest[:] = chunk[: len(rest)]
 
 
-def _pack_counters(streams: DirectionStreams) -> tuple[Words, Words]:
-    """Return the shared counter words with the key, and the counter word of each direction."""
+def _pack_philox_inputs(streams: DirectionStreams) -> tuple[Words, Words]:
+    """Return the four inputs of Philox that all directions share, and the number of each direction."""
     return np.array([*streams.counter, *streams.key], np.uint64), np.array(streams.numbers, np.uint64)
 
 
@@ -91,9 +103,9 @@ def compile_cached(function: F) -> F:
 
 
 @compile_cached
-def _generate_words(words: Words32, first_block: int, number: np.uint64, common_words: Words) -> None:
+def _generate_words(words: Words32, first_block: int, number: np.uint64, philox_inputs: Words) -> None:
     """Fill words[4, BLOCKS] for one direction, from `first_block` on."""
-    stream_step, purpose, low_key, high_key = common_words
+    stream_step, purpose, low_key, high_key = philox_inputs
     for b in range(BLOCKS):
         word0 = np.uint64(first_block + b) & _WORD_MASK
         word1 = number
@@ -122,94 +134,99 @@ def _clamp(weight: np.float32, limit: np.float32) -> np.float32:
     return -limit if lowered < -limit else lowered
 
 
+# The kernels get whole chunks of weights, the first of which begins at Philox block `first_block`. Their `chunk_offset`
+# counts the blocks from there to the current chunk.
+
+
 @compile_cached
 def _add_one(
-    weights: Array, first_block: int, common_words: Words, numbers: Words, table: Array, limit: np.float32
+    weights: Array, first_block: int, philox_inputs: Words, numbers: Words, table: Array, limit: np.float32
 ) -> None:
     """Add a single direction, keeping both table entries in registers."""
     minus, plus = table
     words = np.empty((4, BLOCKS), np.uint32)
-    for block in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
-        chunk = weights[SIGNS_PER_BLOCK * block :]
-        _generate_words(words, first_block + block, numbers[0], common_words)
+    for chunk_offset in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
+        chunk = weights[SIGNS_PER_BLOCK * chunk_offset :]
+        _generate_words(words, first_block + chunk_offset, numbers[0], philox_inputs)
         for b in range(BLOCKS):
             for q in range(4):
                 word = words[q, b]
                 for i in range(32):
                     position = SIGNS_PER_BLOCK * b + 32 * q + i
-                    change = plus if word >> np.uint32(i) & _1 else minus
+                    change = plus if (word >> np.uint32(i)) & _1 else minus
                     chunk[position] = _clamp(chunk[position] + change, limit)
 
 
 @compile_cached
 def _add_several(
-    weights: Array, first_block: int, common_words: Words, numbers: Words, table: Array, limit: np.float32
+    weights: Array, first_block: int, philox_inputs: Words, numbers: Words, table: Array, limit: np.float32
 ) -> None:
     """Add up to eight directions, whose bits for a weight together form its index into the table."""
     words = np.zeros((8, 4, BLOCKS), np.uint32)
     indices = np.empty((8, 4, BLOCKS), np.uint32)
-    for block in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
+    for chunk_offset in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
         for j in range(len(numbers)):
-            _generate_words(words[j], first_block + block, numbers[j], common_words)
+            _generate_words(words[j], first_block + chunk_offset, numbers[j], philox_inputs)
         _transpose(words.reshape(8, 4 * BLOCKS), indices.reshape(8, 4 * BLOCKS))
-        _look_up(weights[SIGNS_PER_BLOCK * block :], table, indices.reshape(-1).view(np.uint8), limit)
+        index_bytes = indices.reshape(-1).view(np.uint8)
+        _look_up(weights[SIGNS_PER_BLOCK * chunk_offset :], table, index_bytes, limit)
 
 
 @compile_cached
-def _swap(high: np.uint32, low: np.uint32, shift: np.uint32, mask: np.uint32) -> tuple[np.uint32, np.uint32]:
+def _swap(first: np.uint32, second: np.uint32, shift: np.uint32, mask: np.uint32) -> tuple[np.uint32, np.uint32]:
     """Exchange the bits `mask << shift` of the first word with the bits `mask` of the second."""
-    differing = (high >> shift ^ low) & mask
-    return high ^ differing << shift, low ^ differing
+    differing = ((first >> shift) ^ second) & mask
+    return first ^ (differing << shift), second ^ differing
 
 
 @compile_cached
 def _transpose(words: Words32, indices: Words32) -> None:
     """Collect each weight's signs in the eight directions into one byte, by transposing 8 x 8 matrices of bits.
 
-    Bit j of byte k of indices[r, p] becomes bit 8 k + r of words[j, p], for every word p. The three stages exchange
-    groups of four, two and single bits (Warren, "Hacker's Delight", 2012, section 7-3).
+    Bit 8 k + r of words[j, p] becomes bit j of byte k of indices[r, p], where p = q * BLOCKS + b counts the words. The
+    three stages exchange groups of four, two and single bits (Warren, "Hacker's Delight", 2012, section 7-3).
     """
     for p in range(4 * BLOCKS):
-        a, b, c, d = words[0, p], words[1, p], words[2, p], words[3, p]
-        e, f, g, h = words[4, p], words[5, p], words[6, p], words[7, p]
-        a, e = _swap(a, e, _4, _NIBBLES)
-        b, f = _swap(b, f, _4, _NIBBLES)
-        c, g = _swap(c, g, _4, _NIBBLES)
-        d, h = _swap(d, h, _4, _NIBBLES)
-        a, c = _swap(a, c, _2, _PAIRS)
-        b, d = _swap(b, d, _2, _PAIRS)
-        e, g = _swap(e, g, _2, _PAIRS)
-        f, h = _swap(f, h, _2, _PAIRS)
-        indices[0, p], indices[1, p] = _swap(a, b, _1, _SINGLES)
-        indices[2, p], indices[3, p] = _swap(c, d, _1, _SINGLES)
-        indices[4, p], indices[5, p] = _swap(e, f, _1, _SINGLES)
-        indices[6, p], indices[7, p] = _swap(g, h, _1, _SINGLES)
+        w0, w4 = _swap(words[0, p], words[4, p], _4, _NIBBLES)
+        w1, w5 = _swap(words[1, p], words[5, p], _4, _NIBBLES)
+        w2, w6 = _swap(words[2, p], words[6, p], _4, _NIBBLES)
+        w3, w7 = _swap(words[3, p], words[7, p], _4, _NIBBLES)
+
+        w0, w2 = _swap(w0, w2, _2, _PAIRS)
+        w1, w3 = _swap(w1, w3, _2, _PAIRS)
+        w4, w6 = _swap(w4, w6, _2, _PAIRS)
+        w5, w7 = _swap(w5, w7, _2, _PAIRS)
+
+        indices[0, p], indices[1, p] = _swap(w0, w1, _1, _SINGLES)
+        indices[2, p], indices[3, p] = _swap(w2, w3, _1, _SINGLES)
+        indices[4, p], indices[5, p] = _swap(w4, w5, _1, _SINGLES)
+        indices[6, p], indices[7, p] = _swap(w6, w7, _1, _SINGLES)
 
 
 @compile_cached
 def _look_up(weights: Array, table: Array, indices: Array, limit: np.float32) -> None:
-    """Add table[indices[r, q, b, k]] to weights[b, q, k, r]. Both arrays are flat."""
+    """Add table[indices[r, q, b, k]] to weights[b, q, k, r], for one chunk. Both arrays are passed flat."""
     for b in range(BLOCKS):
         for q in range(4):
             for k in range(4):
                 for r in range(8):
                     position = SIGNS_PER_BLOCK * b + 32 * q + 8 * k + r
-                    index = indices[16 * BLOCKS * r + 4 * BLOCKS * q + 4 * b + k]
+                    index = indices[_OUTER_STRIDE * r + _WORD_STRIDE * q + _BLOCK_STRIDE * b + k]
                     weights[position] = _clamp(weights[position] + table[index], limit)
 
 
 @compile_cached
 def _add_bytes(
-    weights: Array, first_block: int, common_words: Words, numbers: Words, table: Array, limit: np.float32
+    weights: Array, first_block: int, philox_inputs: Words, numbers: Words, table: Array, limit: np.float32
 ) -> None:
     """Add one direction whose entries are looked up by random bytes."""
     words = np.empty((4, BLOCKS), np.uint32)
     indices = words.reshape(-1).view(np.uint8)
-    for block in range(0, len(weights) // BYTES_PER_BLOCK, BLOCKS):
-        _generate_words(words, first_block + block, numbers[0], common_words)
+    for chunk_offset in range(0, len(weights) // BYTES_PER_BLOCK, BLOCKS):
+        _generate_words(words, first_block + chunk_offset, numbers[0], philox_inputs)
         for b in range(BLOCKS):
             for q in range(4):
                 for k in range(4):
-                    position = BYTES_PER_BLOCK * (block + b) + 4 * q + k
-                    change = table[indices[4 * BLOCKS * q + 4 * b + k]]
+                    position = BYTES_PER_BLOCK * (chunk_offset + b) + 4 * q + k
+                    change = table[indices[_WORD_STRIDE * q + _BLOCK_STRIDE * b + k]]
                     weights[position] = _clamp(weights[position] + change, limit)

@@ -1,10 +1,16 @@
 """Reliable flooding of small messages: which peer knows which message, and the bytes that this costs on each link.
 
-A peer forwards every message once, in the hop after it first received it, to all neighbours but the one that it came
-from. Packets have sequence numbers. A receiver that has missed one, because it was lost, a peer was offline or the link
-is new, sends a bitmap of the messages that it has, and the neighbour replies with the others. In a *hop*, one packet
-crosses each link. The *origin* of a message is the peer that has measured it, and its step and origin are
-its *name*. Two messages *conflict* if they have the same name, because a Byzantine origin has signed both.
+In a *hop*, one packet crosses each link. A peer forwards every message once, in the hop after it first received it, to
+all neighbours but the one that it came from. Packets have sequence numbers. A receiver that has missed one, because it
+was lost, a peer was offline or the link is new, asks for a *repair*: it sends a bitmap of the messages that it has, and
+the neighbour replies with the others.
+
+A message is identified by its step and its *origin*, the peer that has measured it. Two messages *conflict* if a
+Byzantine origin has signed both for the same step. A peer's relation to a message has three stages:
+
+- It *knows* the message once that has arrived.
+- It *counts* a message that it knows, unless it also knows a conflicting one. Then it counts neither.
+- It has *applied* the messages that its weights contain. `Moves` take it from these to those that it counts.
 """
 
 from __future__ import annotations
@@ -53,33 +59,38 @@ class Moves:
         steps, origins: int64[m], the step and the origin of each message, which determine its directions.
         units: int64[m, s], the length of the move along each direction, in units of the grid (see `grid`). It is
             [N, m, s] if the peers move by different lengths.
-        times: [N, m], 1 if a peer applies the message, -1 if it undoes it, and otherwise 0.
+        signs: [N, m], 1 if a peer applies the message, -1 if it undoes it, and otherwise 0.
     """
 
     steps: Array
     origins: Array
     units: Array
-    times: Array
+    signs: Array
 
     def select_units(self, peers: Array) -> Array:
         """Return the units int64[k, m * s] that peers[k] add."""
         units = self.units[peers] if self.units.ndim == 3 else self.units
-        moves: Array = (self.times[peers, :, None] * units).reshape(len(peers), -1)
+        moves: Array = (self.signs[peers, :, None] * units).reshape(len(peers), -1)
         return moves
 
 
 @dataclass(frozen=True)
 class Flood:
-    """The m messages that some of the N peers still lack, named by `steps` and `origins`, and the state of all links.
+    """The m messages that are in flight between the N peers, and the state of all links.
+
+    Checkpoints store the fields by their names.
 
     Attributes:
-        partners: int64[m]. Conflicting messages are adjacent: message i conflicts with message i + partners[i], where
-            the offset is 1 or -1. It is 0 for a message without a conflict.
-        contents: [m, s], the grid units of a message's s directions, or its derivatives if a rule aggregates them.
+        steps, origins: int64[m], which identify the messages.
+        partners: int64[m], the offset from a message to the one that conflicts with it: 1 or -1, as the two are
+            adjacent, or 0 if there is none.
+        contents: [m, s], what a message says about its s directions: grid units to move, or derivatives if a rule
+            aggregates them.
         known: bool[N, m], whether a peer has a message.
-        sources: int32[N, m], the peer from which a message came if it is still to be forwarded, otherwise `NOBODY`.
-        complete: bool[N, N], whether receiver i has everything that sender j has forwarded so far.
-        sent: int64[N, N], the bytes that sender j has sent to receiver i since the run began.
+        sources: int32[N, m]. If a peer still has to forward a message, the neighbour from which it came, or the peer
+            itself for its own. Otherwise `NOBODY`.
+        complete: bool[receiver, sender], whether a link is in sync: the receiver has got all packets so far.
+        sent: int64[receiver, sender], the bytes that were sent on each link since the run began.
         arrived: int64[], how many of all these bytes have arrived.
     """
 
@@ -122,21 +133,34 @@ class Flood:
 
     @property
     def counted(self) -> Array:
-        """The mask bool[N, m] of the messages in each peer's model. Two conflicting ones cancel each other."""
+        """The mask bool[N, m] of the messages that each peer counts."""
         counted = self.known.copy()
-        conflicts = np.flatnonzero(self.partners)
-        counted[:, conflicts] &= ~self.known[:, conflicts + self.partners[conflicts]]
+        conflicting_messages = np.flatnonzero(self.partners)
+        knows_partner = self.known[:, self._partner_indices[conflicting_messages]]
+        counted[:, conflicting_messages] &= ~knows_partner
         return counted
 
+    @property
+    def _partner_indices(self) -> Array:
+        """The index int64[m] of the message that conflicts with each, or else its own."""
+        indices: Array = np.arange(len(self.partners)) + self.partners
+        return indices
+
+    @property
+    def _must_forward(self) -> Array:
+        """The mask bool[N, m] of the messages that each peer forwards in the next hop."""
+        mask: Array = self.sources != NOBODY
+        return mask
+
     def find_moves(self, applied: Array) -> Moves:
-        """Return the moves that bring each peer from the messages applied bool[N, m] to those that it counts."""
-        times = self.counted.astype(np.int8) - applied
-        changed = np.flatnonzero(times.any(0))
+        """Return the moves from the messages applied bool[N, m] to the counted ones, in a run without a rule."""
+        signs = self.counted.astype(np.int8) - applied
+        changed = np.flatnonzero(signs.any(0))
         return Moves(
             steps=self.steps[changed],
             origins=self.origins[changed],
             units=self.contents[changed],
-            times=times[:, changed],
+            signs=signs[:, changed],
         )
 
     def with_messages(self, step: int, origins: Array, partners: Array, contents: Array) -> Flood:
@@ -157,7 +181,8 @@ class Flood:
         receivers = hop.receivers
         senders = hop.senders
         # 1. A link carries the messages that its sender has just received, or else those that its receiver requests.
-        fresh_messages = np.flatnonzero((self.sources != NOBODY).any(0))
+        must_forward = self._must_forward
+        fresh_messages = np.flatnonzero(must_forward.any(0))
         needs_repair = ~self.complete[receivers, senders]
         is_pushed = self._mark_pushed_messages(hop, fresh_messages) & ~needs_repair[:, None]
         is_requested = self.known[senders[needs_repair]] & ~self.known[receivers[needs_repair]]
@@ -169,18 +194,19 @@ class Flood:
 
         # 3. Each pair of a link and a message is a transfer. Receivers forward in the next hop what is new to them.
         links, messages = _list_transfers(is_pushed, fresh_messages, is_requested, needs_repair)
-        is_delivered = ~(hop.fails | hop.forged)
-        is_new = is_delivered[links] & ~self.known[receivers[links], messages]
+        is_working = ~(hop.fails | hop.forged)  # for each link, whether or not it has a packet
+        is_new = is_working[links] & ~self.known[receivers[links], messages]
         new_links = links[is_new]
         sources = np.full_like(self.sources, NOBODY)
         # If several neighbours deliver the same message, the one with the highest number counts as its source.
         np.maximum.at(sources, (receivers[new_links], messages[is_new]), senders[new_links].astype(np.int32))
         known = self.known | (sources != NOBODY)
 
-        # 4. A receiver has missed something if its sender had messages to forward, and no packet was delivered.
-        had_nothing_to_forward = (self.sources[:, fresh_messages] == NOBODY).all(1)
-        complete = self.complete & had_nothing_to_forward[None, :]  # [receiver, sender]
-        complete[receivers[is_delivered], senders[is_delivered]] = True
+        # 4. All links of a sender with messages to forward fall out of sync, except those that have worked in this hop.
+        has_forwarded = must_forward[:, fresh_messages].any(1)
+        complete = self.complete.copy()
+        complete[:, has_forwarded] = False
+        complete[receivers[is_working], senders[is_working]] = True
         return replace(self, known=known, sources=sources, complete=complete, sent=sent, arrived=np.asarray(arrived))
 
     def _add_traffic(self, hop: Hop, message_counts: Array, needs_repair: Array) -> tuple[Array, Array]:
@@ -199,28 +225,46 @@ class Flood:
         """Return bool[e, k]: which of the fresh_messages[k] each link carries without a request."""
         sources = self.sources[:, fresh_messages][hop.senders]
         is_carried: Array = (sources != NOBODY) & (sources != hop.receivers[:, None])
-        # The origin of two conflicting messages gives them to alternate neighbours.
-        for column in np.flatnonzero(self.partners[fresh_messages]):
-            message = fresh_messages[column]
-            links = np.flatnonzero(hop.senders == self.origins[message])
-            if len(links) > 1:
-                first_withheld = 1 if self.partners[message] > 0 else 0
-                is_carried[links[first_withheld::2], column] = False
+        self._split_conflicting_messages(hop, fresh_messages, is_carried)
         return is_carried
 
-    def without_finished(self, is_served: Array, whole_steps: bool = False) -> Flood:
-        """Drop the messages that all peers in is_served bool[N] have, and that none of these has still to forward.
+    def _split_conflicting_messages(self, hop: Hop, fresh_messages: Array, is_carried: Array) -> None:
+        """Simulate the attack of an origin with two conflicting messages, by changing is_carried bool[e, k] in place.
 
-        `is_served` marks the peers that must get every message. With `whole_steps`, a message stays until
-        all messages of its step are finished.
+        Counting its links from 0, it sends the first message on the even ones, and the second on the odd ones.
         """
-        is_finished = self.known[is_served].all(0) & (self.sources[is_served] == NOBODY).all(0)
+        for column in np.flatnonzero(self.partners[fresh_messages]):
+            message = fresh_messages[column]
+            origin_links = np.flatnonzero(hop.senders == self.origins[message])
+            if len(origin_links) <= 1:
+                continue
+            is_first_of_pair = self.partners[message] > 0
+            links_without_it = origin_links[1::2] if is_first_of_pair else origin_links[0::2]
+            is_carried[links_without_it, column] = False
+
+    def without_finished(self, must_receive_all: Array, whole_steps: bool = False) -> Flood:
+        """Drop the messages that are no longer in flight.
+
+        Args:
+            must_receive_all: bool[N], the peers that matter: all but forgers. A message is finished when each of these
+                knows it and has forwarded it.
+            whole_steps: Whether a message stays until all messages of its step are finished.
+        """
+        is_known_to_all = self.known[must_receive_all].all(0)
+        is_finished = np.logical_and(is_known_to_all, ~self._must_forward[must_receive_all].any(0))
         if whole_steps:
             is_finished = ~np.isin(self.steps, self.steps[~is_finished])
-        is_partner_finished = is_finished[np.arange(len(is_finished)) + self.partners]
-        remaining = np.flatnonzero(~(is_finished & is_partner_finished))
-        by_message = {name: getattr(self, name)[remaining] for name in ("steps", "origins", "partners", "contents")}
-        return replace(self, **by_message, known=self.known[:, remaining], sources=self.sources[:, remaining])
+        is_dropped = is_finished & is_finished[self._partner_indices]  # conflicting messages must stay adjacent
+        remaining = np.flatnonzero(~is_dropped)
+        return replace(
+            self,
+            steps=self.steps[remaining],
+            origins=self.origins[remaining],
+            partners=self.partners[remaining],
+            contents=self.contents[remaining],
+            known=self.known[:, remaining],
+            sources=self.sources[:, remaining],
+        )
 
 
 def _list_transfers(

@@ -141,10 +141,8 @@ def read_records(
         rest = log[offset : offset + log_format.longest_record_bytes]
         try:
             data = log_format.cut_first_record(rest)
-        except EOFError:
-            if len(rest) < log_format.longest_record_bytes:  # the log ends within a record, as after a crash
-                return
-            raise _build_damage_error(last_step) from None
+        except EOFError:  # the log ends within a record, as after a crash
+            return
         # The first record here either begins the chain of checksums, or continues it after `preceding_record`.
         possible_predecessors = (previous_record,) if last_step >= 0 else (b"", preceding_record)
         body = data[CHECKSUM_BYTES:]

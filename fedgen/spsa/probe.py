@@ -1,14 +1,17 @@
 """The probes, which compute the perturbed losses of a block's clients: one by one, or at once for small models.
 
 Each of n clients measures s directions z, and needs two losses for each: at w + eps z and at w - eps z. A row is a flat
-model of d values.
+model of d values. These probes are unrelated to the trial of the model before a run, which has the same name.
+
+A large model must be in memory only once. A worker may therefore keep its replica's weights in the probe's own memory,
+which it gets from `reserve_row` (see `replica_tasks.py`). Any other use of that memory destroys the replica, so the
+probe counts such uses in `overwrite_count`, and the worker rebuilds its replica if the count has changed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from math import nan
 from typing import Protocol
 
@@ -20,18 +23,17 @@ from torch.nn import functional
 from fedgen.contracts import Block
 from fedgen.engines.stacked import leaves_of, network_of
 from fedgen.machine.device import HOST, computing_in
-from fedgen.machine.generator import evaluating, own_generator, seed_generator
+from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.models.saved import SavedModel
 from fedgen.parameters import Array
-from fedgen.rows import columns_of
 from fedgen.spsa.replica import Replica
 from fedgen.training.batches import Batches
 from fedgen.training.loader import client_batches, lockstep_batches
 from fedgen.training.trainer import Trainer
 
 ClientCheck = Callable[[int], None]
-"""A callback with the number of each client that has finished measuring."""
+"""Checks the replica's weights after a client has measured. It gets the client's number for its error message."""
 
 DIRECTIONS_AT_ONCE = 8
 """The directions that `GroupedProbe` evaluates at once. More are no faster, as activations then leave the cache."""
@@ -44,7 +46,7 @@ class Probe(Protocol):
     """The evaluator of perturbed losses in one process."""
 
     overwrite_count: int
-    """The number of times that the memory of `reserve_row` was overwritten."""
+    """How often the probe's memory was given out or filled with other weights."""
 
     def reserve_row(self) -> Tensor | None:
         """Return uninitialised memory [d] in which a replica is measured without a copy; None if copies are cheap."""
@@ -59,7 +61,10 @@ class Probe(Protocol):
 
 
 class ModuleProbe:
-    """A probe for any model, which perturbs the module's own parameters without copying them."""
+    """A probe for any model, which perturbs a module's own parameters without copying them.
+
+    The module is `Model.scratch`. Its parameters are views of the flat `Model.working_row`, the probe's memory.
+    """
 
     def __init__(self, trainer: Trainer) -> None:
         self._model = trainer.model
@@ -68,7 +73,8 @@ class ModuleProbe:
         self.overwrite_count = 0
 
     def reserve_row(self) -> Tensor | None:
-        if self._model.device == HOST and not isinstance(self._model, SavedModel):
+        is_copy_cheap = self._model.device == HOST and not isinstance(self._model, SavedModel)  # as those are large
+        if is_copy_cheap:
             return None
         self.overwrite_count += 1
         return self._model.working_row
@@ -86,29 +92,35 @@ class ModuleProbe:
         numbers = []
         losses = []
         autocast = computing_in(self._precision, self._model.device)
-        with torch.no_grad(), own_generator(), evaluating(self._model.scratch), autocast:
+        # Every loss seeds torch's random numbers, whose state is restored afterwards.
+        with torch.no_grad(), isolated_rng(), evaluating(self._model.scratch), autocast:
             for index, client in enumerate(block.clients.tolist()):
                 x, y = next(client_batches(block.samples, batches, index))
-                errors: list[Exception] = []
-                compute_loss = partial(self._compute_loss, self._model.arrange(x), y, errors)
-                client_numbers, loss = replica.measure(block.round, client, compute_loss)
-                if errors:
-                    raise errors.pop()
-                self._model.check_views()
+                client_numbers, loss = self._measure_client(replica, block.round, client, x, y)
+                self._model.check_views()  # raises if the module has replaced one of its parameters
                 check_client(client)
                 numbers.append(client_numbers)
                 losses.append(loss)
         return np.stack(numbers), np.array(losses)
 
-    def _compute_loss(self, x: Tensor, y: Tensor, errors: list[Exception]) -> Tensor:
-        """Return the mean loss with fixed random numbers. Errors are deferred until the perturbation is undone."""
-        if not errors:
-            seed_generator(self._model.seed)
-            try:
-                return self._compute_batch_loss(x, y)
-            except Exception as error:
-                errors.append(error)
-        return torch.full((), nan, device=y.device)
+    def _measure_client(self, replica: Replica, step: int, client: int, x: Tensor, y: Tensor) -> tuple[Array, float]:
+        """Measure on one batch. If the model raises an error, that is deferred until the perturbation is undone."""
+        x = self._model.arrange(x)  # into the module's memory format
+        errors: list[Exception] = []
+
+        def compute_loss() -> Tensor:
+            if not errors:
+                seed_rng(self._model.seed)  # all losses of a random module get the same random numbers
+                try:
+                    return self._compute_batch_loss(x, y)
+                except Exception as error:
+                    errors.append(error)
+            return torch.full((), nan, device=y.device)
+
+        numbers_and_loss = replica.measure(step, client, compute_loss)
+        if errors:
+            raise errors.pop()
+        return numbers_and_loss
 
     def _compute_batch_loss(self, x: Tensor, y: Tensor) -> Tensor:
         """Compute the loss of a batch, in forward passes of at most `micro_batch_size` samples."""
@@ -144,13 +156,14 @@ class StackedProbe:
         perturbed_rows = replica.copy_perturbed(block.round, block.clients.numpy())  # [n, s, 2, d]
         client_count, direction_count, sign_count, _ = perturbed_rows.shape
         x, y = next(lockstep_batches(block.samples, batches))
-        is_real = np.arange(y.shape[1]) < batches.sizes[:, :1]  # [n, batch], false for padding
+        first_batch_sizes = batches.sizes[:, 0]
+        is_real = np.arange(y.shape[1]) < first_batch_sizes[:, None]  # [n, batch], false for padding
         models_per_client = direction_count * sign_count
         batch_of_each_model = (np.repeat(array, models_per_client, axis=0) for array in (x.numpy(), y.numpy(), is_real))
         with np.errstate(all="ignore"):  # an overflow shows in the reported loss
             losses = self._network.losses(perturbed_rows.flatten(0, 2), *batch_of_each_model)
         losses = losses.reshape(client_count, direction_count, sign_count)
-        check_client(int(block.clients[0]))
+        check_client(int(block.clients[0]))  # only copies were perturbed, so one check serves all clients
         return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
 
 
@@ -180,19 +193,23 @@ class GroupedProbe(StackedProbe):
         weights = replica.weights.expand(len(directions), -1)
         x, y = next(lockstep_batches(block.samples, batches))
         losses = np.empty((*directions.shape, 2))
-        for chunk in columns_of(directions.shape[1], DIRECTIONS_AT_ONCE):
-            for index, batch_size in enumerate(batches.sizes[:, 0].tolist()):
-                # A client with the same directions as the previous one reuses its perturbations.
-                if index == 0 or (directions[index, chunk] != directions[index - 1, chunk]).any():
-                    changes = replica.build_perturbations(block.round, directions[index, chunk]).flatten(0, 1)
-                perturbed_rows = weights[index] + changes
+        first_batch_sizes = batches.sizes[:, 0].tolist()
+        for start in range(0, directions.shape[1], DIRECTIONS_AT_ONCE):
+            chunk = slice(start, start + DIRECTIONS_AT_ONCE)
+            # Consecutive clients usually have the same directions, whose perturbations are then built only once.
+            built_directions: Array | None = None
+            for index, batch_size in enumerate(first_batch_sizes):
+                if built_directions is None or not np.array_equal(directions[index, chunk], built_directions):
+                    built_directions = directions[index, chunk]
+                    perturbations = replica.build_perturbations(block.round, built_directions).flatten(0, 1)
+                perturbed_rows = weights[index] + perturbations
                 chunk_losses = self._compute_losses(perturbed_rows, x[index, :batch_size], y[index, :batch_size])
                 losses[index, chunk] = chunk_losses.reshape(-1, 2)
         check_client(int(block.clients[0]))
         return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
 
     def _compute_losses(self, rows: Tensor, x: Tensor, y: Tensor) -> Array:
-        """Return the mean losses float64[n] of the models rows[n, d] on one batch."""
+        """Return the mean losses float64[m] of the models rows[m, d] on one batch."""
         if self._leading_layers:
             inputs = self._convolve(rows, x).numpy()
         else:
@@ -202,13 +219,13 @@ class GroupedProbe(StackedProbe):
             return self._remaining_network.losses(rows, inputs, targets, np.ones(targets.shape[:2], bool))
 
     def _convolve(self, rows: Tensor, x: Tensor) -> Tensor:
-        """Return the outputs [n, b, c, h, w] of the leading layers of the models rows[n, d] for x[b, c, h, w]."""
-        # The output channels of all n models are concatenated, so that each model is a group of the convolution.
-        parameters = {
-            name: torch.from_numpy(value).flatten(0, 1)
-            for name, value in self._remaining_network.views(rows).items()
-            if name.startswith(tuple(prefix for prefix, _ in self._leading_layers))
-        }
+        """Return the outputs [m, b, c, h, w] of the leading layers of the models rows[m, d] for x[b, c, h, w]."""
+        # The output channels of all m models are concatenated, so that each model is a group of the convolution.
+        leading_prefixes = tuple(prefix for prefix, _ in self._leading_layers)
+        parameters = {}
+        for name, value in self._network.views(rows).items():
+            if name.startswith(leading_prefixes):
+                parameters[name] = torch.from_numpy(value).flatten(0, 1)
         x = torch.empty_like(x, memory_format=torch.channels_last).copy_(x)
         groups = 1  # all models share the inputs of the first convolution
         for prefix, layer in self._leading_layers:

@@ -186,9 +186,13 @@ class Replica:
             self.sums = self.sums.copy()
             np.add.at(self.sums, directions, units)
 
+    def is_near_limit(self) -> bool:
+        """Return whether the largest weight has reached half of the grid's limit."""
+        return 2 * _find_largest_magnitude(self.weights) >= self.grid.limit
+
     def _grow_grid_if_needed(self) -> None:
-        """Double the grid and round the weights to it, if the largest one has reached half of the limit."""
-        if 2 * _find_largest_magnitude(self.weights) < self.grid.limit:
+        """Double the grid and round the weights to it, if they are near its limit."""
+        if not self.is_near_limit():
             return
         self.grid = Grid(2 * self.grid.unit)
         _snap_in_place(self.weights, self.grid)

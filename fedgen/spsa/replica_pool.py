@@ -2,6 +2,10 @@
 
 A *version* names the model after some step, and a *snapshot* is the whole state of an earlier version. The pool here is
 that of the workers, not one of directions. `replica_tasks` has the workers' side.
+
+The coordinator's state still needs a tensor under "model". It gets a subclass of `Remote`: a tensor that has a shape
+and a dtype (its *form*), but no values. `Remote.blank` creates one. Its method `fetch` gets the values when this
+process reads them, and `defer` returns a function with arguments from which a worker can get them instead.
 """
 
 from __future__ import annotations
@@ -24,12 +28,12 @@ from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import BlockFailure, Item, Placed, Pool, PoolWrapper, Result, Shared, results_of
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.replica_tasks import (
-    OnReplica,
-    ReplicaBehind,
-    ReplicaCall,
-    ReplicaModel,
-    ReplicaStep,
+    LoggedStep,
+    ModelPlaceholder,
+    NeedsSnapshot,
     StateSnapshot,
+    TaskOnReplica,
+    VersionedCall,
     copy_model,
     report_changed_state,
 )
@@ -37,9 +41,12 @@ from fedgen.spsa.replica_tasks import (
 RECENT_STEPS = 2
 """The number of past steps sent with every call, for workers that missed the calls that applied them."""
 
+ANY_NODE = ""
+"""The node of a task that may run anywhere, as in a pool without workers."""
+
 
 class InitialModel(Remote):
-    """The initial model, built only in a process that needs its values."""
+    """The initial model, which is built only in a process that needs its values."""
 
     components: Components
 
@@ -47,7 +54,7 @@ class InitialModel(Remote):
         return on_host(_build_initial_model(self.components))
 
     def defer(self) -> TensorRecipe:
-        return TensorRecipe(_build_initial_model, ())
+        return TensorRecipe(function=_build_initial_model, arguments=())
 
 
 def _build_initial_model(components: Components) -> Tensor:
@@ -59,29 +66,30 @@ def build_lazy_state(components: Components) -> Tensors:
     method = components.method
     if not isinstance(method, Spsa):
         return method.initial_state(0)
-    model = InitialModel.blank(((method.layout.size,), method.layout.dtype))
+    shape = (method.layout.size,)
+    model = InitialModel.blank(form=(shape, method.layout.dtype))
     model.components = components
     return method.build_initial_state(model)
 
 
-class Replicated(Remote):
-    """A handle of the model that all workers hold, in one version.
+class ReplicatedModel(Remote):
+    """One version of the model whose replicas the workers hold.
 
     Attributes:
         pool: The workers.
         version: A random number that names this model.
         other_tensors: The state besides the model.
         snapshot: The earlier state from which a new worker catches up.
-        steps: The steps from the snapshot to this version.
-        recent_steps: The last steps, even if they precede the snapshot.
+        steps_since_snapshot: The steps from the snapshot to this version.
+        recent_steps: The last `RECENT_STEPS` steps, even if they precede the snapshot.
     """
 
     pool: Pool
     version: int
     other_tensors: Tensors
     snapshot: StateSnapshot
-    steps: tuple[ReplicaStep, ...]
-    recent_steps: tuple[ReplicaStep, ...]
+    steps_since_snapshot: tuple[LoggedStep, ...]
+    recent_steps: tuple[LoggedStep, ...]
 
     @classmethod
     def move_to_workers(cls, pool: Pool, state: Tensors, is_initial: bool) -> Tensors:
@@ -90,15 +98,16 @@ class Replicated(Remote):
         model.pool = pool
         model.version = randbits(63)  # workers may have served another run, or a round that was dropped
         model.other_tensors = {name: value for name, value in state.items() if name != "model"}
-        model.snapshot = StateSnapshot(model.version, None if is_initial else with_leaves(state, Tensor, on_host))
-        model.steps = ()
+        state_on_host = None if is_initial else with_leaves(state, Tensor, on_host)
+        model.snapshot = StateSnapshot(model.version, state_on_host)
+        model.steps_since_snapshot = ()
         model.recent_steps = ()
         return {**state, "model": model}
 
     def apply_step(self, inbox: Inbox, round: int) -> Tensors:
         """Apply the inbox to every worker's replica, and return the new state."""
         assert inbox.updates is not None
-        step = ReplicaStep(
+        step = LoggedStep(
             before=self.version,
             after=randbits(63),
             round=round,
@@ -106,32 +115,41 @@ class Replicated(Remote):
             weights=on_host(inbox.weights).numpy().copy(),
             rows=on_host(inbox.updates.collect()).numpy().copy(),
         )
+        next_model = self._build_successor(step)
+
+        # A worker catches up with the version that a task needs, so calling each of them makes all take the step.
+        worker_nodes = self.pool.nodes or [ANY_NODE]
+        is_report_wanted = [index == 0 for index in range(len(worker_nodes))]  # as all would report the same
+        results = self.pool.map(report_changed_state, Placed.of(is_report_wanted, worker_nodes), shared=next_model)
+        changed_tensors, *_ = results_of(results, "a replica could not take its step")
+        next_model.other_tensors = self.other_tensors | {
+            name: canonical(value) for name, value in changed_tensors.items()
+        }
+        return {"model": next_model, **next_model.other_tensors}
+
+    def _build_successor(self, step: LoggedStep) -> ReplicatedModel:
+        """Return the version after a step, still without its `other_tensors`."""
         model = self.blank(form_of(self))
         model.pool = self.pool
-        model.snapshot = self.snapshot
         model.version = step.after
-        model.steps = (*self.steps, step)
+        model.snapshot = self.snapshot
+        model.steps_since_snapshot = (*self.steps_since_snapshot, step)
         model.recent_steps = (*self.recent_steps, step)[-RECENT_STEPS:]
-        workers = self.pool.nodes or [""]
-        # Every worker takes the step, and only the first returns what it has changed.
-        is_first_worker = Placed.of([index == 0 for index in range(len(workers))], workers)
-        results = self.pool.map(report_changed_state, is_first_worker, model)
-        changed_tensors, *_ = results_of(results, "a replica could not take its step")
-        model.other_tensors = self.other_tensors | {name: canonical(value) for name, value in changed_tensors.items()}
-        return {"model": model, **model.other_tensors}
+        return model
 
     def fetch(self) -> Tensor:
         """Fetch the model from a worker. It becomes the snapshot from which new workers catch up."""
-        if self.steps or self.snapshot.state is None:
-            (model,) = results_of(self.pool.map(copy_model, [None], self), "the model could not be fetched")
+        if self.steps_since_snapshot or self.snapshot.state is None:
+            results = self.pool.map(copy_model, items=[None], shared=self)
+            (model,) = results_of(results, "the model could not be fetched")
             self.snapshot = StateSnapshot(self.version, {"model": canonical(model), **self.other_tensors})
-            self.steps = ()
+            self.steps_since_snapshot = ()
         assert self.snapshot.state is not None
         return on_host(self.snapshot.state["model"])
 
     def defer(self) -> TensorRecipe:
-        """Send the values, for a reader other than the tasks of a `ReplicaPool`."""
-        return TensorRecipe(_return_model, (self.fetch(),))
+        """Fetch the values and pass them on, for a worker that is not called through a `ReplicaPool`."""
+        return TensorRecipe(function=_return_model, arguments=(self.fetch(),))
 
 
 def _return_model(components: Components, model: Tensor) -> Tensor:
@@ -139,22 +157,30 @@ def _return_model(components: Components, model: Tensor) -> Tensor:
 
 
 class ReplicaPool(PoolWrapper):
-    """A pool that replaces a `Replicated` model in a call's shared arguments by each worker's replica."""
+    """A pool that replaces a `ReplicatedModel` model in a call's shared arguments by each worker's replica."""
 
     def map(
         self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
     ) -> Iterator[Result | BlockFailure]:
-        models: list[Replicated] = extract_leaves(shared, Replicated)[1]
+        """Run the tasks as `Pool.map` does, in up to two attempts.
+
+        The first sends only the recent steps. Workers for which these are not enough get their items again, with the
+        snapshot and all steps since.
+        """
+        models: list[ReplicatedModel]
+        _, models = extract_leaves(shared, ReplicatedModel)
         if not models:
             return self.pool.map(task, items, shared, keep)
         model = models[0]
-        call = ReplicaCall(with_leaves(shared, Replicated, lambda _: ReplicaModel()), model.version, model.recent_steps)
-        results: list[Any] = list(self.pool.map(OnReplica(task), items, call, keep))
-        lagging_indices = [index for index, result in enumerate(results) if isinstance(result, ReplicaBehind)]
-        if lagging_indices:  # these workers get their items again, with the snapshot
+        shared_without_model = with_leaves(shared, ReplicatedModel, lambda _: ModelPlaceholder())
+        call = VersionedCall(shared=shared_without_model, version=model.version, steps=model.recent_steps)
+        results: list[Any] = list(self.pool.map(TaskOnReplica(task), items, call, keep))
+
+        lagging_indices = [index for index, result in enumerate(results) if isinstance(result, NeedsSnapshot)]
+        if lagging_indices:
             repeated_items = _select_items(items, lagging_indices)
-            call = replace(call, steps=model.steps, snapshot=model.snapshot)
-            repeated_results = self.pool.map(OnReplica(task), repeated_items, call, keep)
+            call = replace(call, steps=model.steps_since_snapshot, snapshot=model.snapshot)
+            repeated_results = self.pool.map(TaskOnReplica(task), repeated_items, call, keep)
             for index, result in zip(lagging_indices, repeated_results, strict=True):
                 results[index] = result
         return cast("Iterator[Result | BlockFailure]", iter(results))
@@ -165,4 +191,4 @@ def _select_items(items: Sequence[Item], indices: list[int]) -> Placed[Item]:
     nodes: Sequence[str] = ()
     if isinstance(items, Placed) and items.nodes:
         nodes = [items.nodes[index] for index in indices]
-    return Placed(len(indices), lambda position: items[indices[position]], nodes)
+    return Placed(count=len(indices), make=lambda position: items[indices[position]], nodes=nodes)

@@ -1,7 +1,9 @@
 """A worker's own copy of the state, for methods such as SPSA whose clients apply the messages of all clients.
 
-A call names the version of the state that it needs, with the last steps that lead there. A worker that is further
-behind says so, and is called again with a snapshot and all steps since.
+The coordinator (`replica_pool.py`) wraps every task that takes the model in a `TaskOnReplica`. Its `VersionedCall`
+names the version of the model that the task needs, with the last steps that lead there. The worker then applies the
+steps that it has missed. If it is further behind, it returns `NeedsSnapshot`, and is called again with an earlier state
+and all steps since.
 
 To hold a large model only once, a replica keeps its weights in the memory of SPSA's *probe*, the module with which
 losses are measured. Other work, such as an evaluation, can overwrite that memory, and the replica is then rebuilt.
@@ -10,7 +12,7 @@ losses are measured. Other work, such as an evaluation, can overwrite that memor
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
@@ -27,7 +29,7 @@ from fedgen.spsa.method import Spsa
 
 
 @dataclass(frozen=True)
-class ReplicaStep:
+class LoggedStep:
     """The messages of a round, which lead from version `before` to version `after`.
 
     `clients`[n] are the admitted senders, `weights`[n] their aggregation weights, and `rows`[n, ...] what they sent.
@@ -50,96 +52,102 @@ class StateSnapshot:
 
 
 @dataclass(frozen=True)
-class ReplicaModel:
+class ModelPlaceholder:
     """The placeholder for the worker's model in a call's shared arguments."""
 
 
 @dataclass(frozen=True)
-class ReplicaBehind:
+class NeedsSnapshot:
     """The result of a worker whose replica cannot reach the version by the steps that it was sent."""
 
 
 @dataclass(frozen=True)
-class ReplicaCall:
+class VersionedCall:
     """What all tasks of a call to the workers receive.
 
     Attributes:
-        shared: The arguments that the tasks share, with a `ReplicaModel` in place of the model.
+        shared: The arguments that the tasks share, with a `ModelPlaceholder` in place of the model.
         version: The version of the model that they need.
         steps: The last steps that lead to it.
-        snapshot: The state before these steps, for a worker that has reported `ReplicaBehind`.
+        snapshot: The state before these steps, for a worker that has reported `NeedsSnapshot`.
     """
 
     shared: Any
     version: int
-    steps: tuple[ReplicaStep, ...]
+    steps: tuple[LoggedStep, ...]
     snapshot: StateSnapshot | None = None
 
 
-# A worker moves no field of a call to its GPU, as the replica copies the snapshot there itself.
-ON_DEVICE[ReplicaCall] = ()
+# `ON_DEVICE` maps the type of a task's argument to the fields that a worker moves to its GPU beforehand. Here these are
+# none, as the replica copies the snapshot there itself.
+ON_DEVICE[VersionedCall] = ()
 
 
 @dataclass
-class WorkerReplica:
+class WorkerState:
     """A worker's copy of the state.
 
     Attributes:
         version: The version of the model.
         state: The tensors.
         changed: The names of those that the last step has replaced.
-        overwrite_count: If the model is in the probe's memory, the probe's count when it was put there; otherwise None.
+        probe_count_at_load: The probe's `overwrite_count` when the model was put into its memory. It is None if the
+            model has memory of its own.
     """
 
     version: int
     state: Tensors
     changed: frozenset[str] = frozenset()
-    overwrite_count: int | None = None
+    probe_count_at_load: int | None = None
 
 
-_REPLICAS = WeakKeyDictionary[Federation, WorkerReplica]()
+_REPLICAS = WeakKeyDictionary[Federation, WorkerState]()
 
 
 @dataclass(frozen=True)
-class OnReplica:
+class TaskOnReplica:
     """A task that runs on the worker's replica."""
 
     task: Callable[[Federation, Any, Any], Any]
 
-    def __call__(self, federation: Federation, call: ReplicaCall, item: Any) -> Any:
+    def __call__(self, federation: Federation, call: VersionedCall, item: Any) -> Any:
         replica = _catch_up(federation, call)
         if replica is None:
-            return ReplicaBehind()
-        return self.task(federation, with_leaves(call.shared, ReplicaModel, lambda _: replica.state["model"]), item)
+            return NeedsSnapshot()
+        shared_with_model = with_leaves(call.shared, ModelPlaceholder, lambda _: replica.state["model"])
+        return self.task(federation, shared_with_model, item)
 
 
-def _catch_up(federation: Federation, call: ReplicaCall) -> WorkerReplica | None:
+def _catch_up(federation: Federation, call: VersionedCall) -> WorkerState | None:
     """Advance the replica to the call's version, or return None if the steps and snapshot do not suffice."""
     step_from_version = {step.before: step for step in call.steps}
-    replica = _find_intact_replica(federation)
-    if replica is not None and replica.version == call.version:
-        return replica
-    if replica is None or replica.version not in step_from_version:
-        if call.snapshot is None:
-            return None
-        # The old replica is freed before the next one needs memory.
-        del replica
-        _REPLICAS.pop(federation, None)
-        replica = _restore_replica(federation, call.snapshot)
+    current_version = _find_intact_version(federation)
+    if current_version == call.version:
+        return _REPLICAS[federation]
+
     # The replica is unregistered while it changes, so that an exception leaves no half-updated one.
-    _REPLICAS.pop(federation, None)
+    if current_version in step_from_version:
+        replica = _REPLICAS.pop(federation)
+    elif call.snapshot is not None:
+        _REPLICAS.pop(federation, None)  # frees the old replica before the new one needs memory
+        replica = _restore_replica(federation, call.snapshot)
+    else:
+        return None
     while replica.version != call.version:
         replica = _step_replica(federation, replica, step_from_version[replica.version])
     _REPLICAS[federation] = replica
     return replica
 
 
-def _find_intact_replica(federation: Federation) -> WorkerReplica | None:
-    """Return this worker's replica, unless it has none or other work has overwritten its weights."""
+def _find_intact_version(federation: Federation) -> int | None:
+    """Return the version of this worker's replica; None if it has none, or if other work has overwritten it."""
     replica = _REPLICAS.get(federation)
-    if replica is None or replica.overwrite_count is None:
-        return replica
-    return replica if replica.overwrite_count == _count_overwrites(federation) else None
+    if replica is None:
+        return None
+    is_in_probe_memory = replica.probe_count_at_load is not None
+    if is_in_probe_memory and replica.probe_count_at_load != _count_overwrites(federation):
+        return None
+    return replica.version
 
 
 def _count_overwrites(federation: Federation) -> int:
@@ -147,40 +155,50 @@ def _count_overwrites(federation: Federation) -> int:
     return federation.method.probe.overwrite_count if isinstance(federation.method, Spsa) else 0
 
 
-def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerReplica:
-    """Build a replica from a snapshot, if possible in the module's parameters, so that weights are held once."""
-    method = federation.method
-    model_memory = method.probe.reserve_row() if isinstance(method, Spsa) else None
-    state = _copy_state(federation, snapshot.state, model_memory)
-    overwrite_count = None if model_memory is None else _count_overwrites(federation)
-    return WorkerReplica(version=snapshot.version, state=state, overwrite_count=overwrite_count)
+def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerState:
+    """Build a replica from a snapshot, if possible in the probe's memory."""
+    probe_memory = _reserve_probe_memory(federation)
+    if snapshot.state is None:
+        state = _build_initial_state(federation, probe_memory)
+    else:
+        state = _copy_to_device(federation, snapshot.state, probe_memory)
+    probe_count = None if probe_memory is None else _count_overwrites(federation)
+    return WorkerState(version=snapshot.version, state=state, probe_count_at_load=probe_count)
 
 
 def borrow_initial_state(federation: Federation) -> Tensors:
-    """Return the initial state for use within one task, if possible in the module's parameters."""
+    """Return the initial state for one task. It may take the memory of the replica, which is then rebuilt."""
     if federation.run_info.gossip:  # a peer's initial weights must be rounded to the grid, so it builds its own
         return federation.method.initial_state(0)
-    return _restore_replica(federation, StateSnapshot(0, None)).state
+    return _build_initial_state(federation, _reserve_probe_memory(federation))
 
 
-def _copy_state(federation: Federation, state: Tensors | None, model_memory: Tensor | None) -> Tensors:
-    """Copy a state to the device, or build the initial one. The model goes into `model_memory`, if that is given."""
+def _reserve_probe_memory(federation: Federation) -> Tensor | None:
+    """Return the memory [d] of SPSA's probe, or None if the model should have its own."""
     method = federation.method
-    learner = federation.learner
-    if state is not None:
-        copied_state = {}
-        for name, value in state.items():
-            if name == "model" and model_memory is not None:
-                copied_state[name] = model_memory.copy_(value)
-            else:
-                copied_state[name] = canonical(value.to(learner.device, copy=True))
-        return copied_state
-    if model_memory is None or not isinstance(method, Spsa):
+    return method.probe.reserve_row() if isinstance(method, Spsa) else None
+
+
+def _build_initial_state(federation: Federation, probe_memory: Tensor | None) -> Tensors:
+    method = federation.method
+    if probe_memory is None:
         return method.initial_state(0)
-    return method.build_initial_state(learner.model.initial(federation.streams, 0, out=model_memory))
+    assert isinstance(method, Spsa)
+    model = federation.learner.model.initial(federation.streams, 0, out=probe_memory)
+    return method.build_initial_state(model)
 
 
-def _step_replica(federation: Federation, replica: WorkerReplica, step: ReplicaStep) -> WorkerReplica:
+def _copy_to_device(federation: Federation, state: Tensors, probe_memory: Tensor | None) -> Tensors:
+    copied_state = {}
+    for name, value in state.items():
+        if name == "model" and probe_memory is not None:
+            copied_state[name] = probe_memory.copy_(value)
+        else:
+            copied_state[name] = canonical(value.to(federation.learner.device, copy=True))
+    return copied_state
+
+
+def _step_replica(federation: Federation, replica: WorkerState, step: LoggedStep) -> WorkerState:
     """Apply a step's messages to the replica, in place if the method can do so."""
 
     def combine() -> NoReturn:
@@ -189,18 +207,25 @@ def _step_replica(federation: Federation, replica: WorkerReplica, step: ReplicaS
     rows = LocalRows(torch.tensor(step.rows), federation.slice_width)
     inbox = Inbox(clients=torch.tensor(step.clients), weights=torch.tensor(step.weights), updates=rows, combine=combine)
     log = federation.method.log()
-    update_in_place = None if log is None else log.stepped
-    update = update_in_place or federation.method.server_update
-    state = update(replica.state, inbox, step.round)
+    if log is not None and log.stepped is not None:  # the method's form of `server_update` that works in place
+        state = log.stepped(replica.state, inbox, step.round)
+    else:
+        state = federation.method.server_update(replica.state, inbox, step.round)
     changed = frozenset(name for name in state if state[name] is not replica.state.get(name))
-    return WorkerReplica(version=step.after, state=state, changed=changed, overwrite_count=replica.overwrite_count)
+    return replace(replica, version=step.after, state=state, changed=changed)
+
+
+# Two tasks for `TaskOnReplica`. As they take the model, the replica has caught up before they run.
 
 
 def report_changed_state(federation: Federation, model: Tensor, is_wanted: bool) -> Tensors:
     """Return the tensors other than the model that the last step changed; nothing unless they are wanted."""
+    if not is_wanted:
+        return {}
     replica = _REPLICAS[federation]
-    return {name: replica.state[name] for name in sorted(replica.changed - {"model"})} if is_wanted else {}
+    return {name: replica.state[name] for name in sorted(replica.changed - {"model"})}
 
 
 def copy_model(federation: Federation, model: Tensor, item: None) -> Tensor:
+    """Return a copy of the replica's model for the coordinator."""
     return model.to("cpu", copy=True)

@@ -1,4 +1,4 @@
-"""SPSA with shared directions: all clients measure the same k directions, so a rule can compare their k derivatives.
+"""SPSA with shared directions: all clients measure the same s directions, so a rule can compare their s derivatives.
 
 The aggregate takes the place of the clients' messages. Replicas and the log treat it as the message of a single sender.
 """
@@ -21,18 +21,18 @@ def build_derivatives_layout(recipe: Recipe) -> Layout:
 
 
 def encode(recipe: Recipe, derivatives: Tensor) -> Array:
-    """Quantise derivatives[..., k]. The scale is fixed, and values beyond its range become the largest number."""
+    """Quantise derivatives[..., s]. The scale is fixed, and values beyond its range become the largest number."""
     values = on_host(derivatives).nan_to_num().double().numpy()
     return recipe.code.encode(values, recipe.code.choose_first_level(recipe.typical))
 
 
 def decode(recipe: Recipe, numbers: Array) -> Array:
-    """Convert numbers[..., k] to derivatives float32[..., k]."""
+    """Convert numbers[..., s] to derivatives float32[..., s]."""
     return recipe.code.decode(numbers, recipe.code.choose_first_level(recipe.typical)).astype(np.float32)
 
 
 def convert_to_numbers(recipe: Recipe, rows: Tensor) -> Array:
-    """Return the numbers[n, k] that the wire carries for rows[n, k].
+    """Return the numbers[n, s] that the wire carries for rows[n, s].
 
     Simulated clients with shared directions send derivatives, so that an attack scales or shifts these and not their
     logarithms. Its result is quantised here. All other rows are quantised already.
@@ -43,12 +43,12 @@ def convert_to_numbers(recipe: Recipe, rows: Tensor) -> Array:
 
 
 def read_derivatives(recipe: Recipe, rows: Tensor) -> Tensor:
-    """Return the derivatives float32[n, k] that a receiver reads from rows[n, k]."""
+    """Return the derivatives float32[n, s] that a receiver reads from rows[n, s]."""
     return torch.from_numpy(decode(recipe, convert_to_numbers(recipe, rows))).to(rows.device)
 
 
 def encode_aggregate(recipe: Recipe, aggregate: Tensor, share: float) -> SpsaMessages:
-    """Quantise the aggregate[k] of clients that have this share of the weight of all clients.
+    """Quantise the aggregate[s] of clients that have this share of the weight of all clients.
 
     Commutative steps are scaled by the share, so that a peer with few of a round's messages takes a short step.
     """

@@ -1,11 +1,15 @@
-"""Aggregation rules without a server: a round's step is a function of the set of its messages that a peer counts.
+"""Aggregation rules for SPSA without a server, where the messages of a round reach a peer one after another.
 
-A peer counts a message once it has received it, unless a conflicting message of the same origin has cancelled it.
-When its set changes, the peer subtracts the step of the old set and adds that of the new one. Both steps are whole
-units of the weights' fixed-point grid, so peers with the same sets have the same bits.
+A peer does not wait for all of them. It applies the rule to those that it counts so far (see `flooding.py`), and moves
+its weights by the result. When that set changes, the peer undoes the move of the old set, and makes that of the new
+one. Both moves are whole units of the weights' grid, so peers with the same sets have the same bits.
+
+There are N peers and m messages in flight. Each message has the derivatives along the s directions of its round.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 import numpy as np
 import torch
@@ -28,7 +32,7 @@ def check_quorum(components: Components) -> None:
     """Refuse a bound f with which f silent peers would stop all training."""
     peers = components.run_info.clients
     section = components.experiment.aggregation
-    needed = components.quorum(0).needed
+    needed = components.quorum(rows=0).needed
     if peers - section.f < needed:
         raise SettingError(
             f"aggregation.rule {within(section.rule, section.wrappers)} needs {needed} messages of a round to tolerate "
@@ -38,9 +42,14 @@ def check_quorum(components: Components) -> None:
 
 
 def decide_round(components: Components, recipe: Recipe, round: int, origins: Array, derivatives: Array) -> Decision:
-    """Admit the derivatives[n, k] of origins[n], which are in ascending order, and prepare their aggregation."""
+    """Apply admission and the quorum to the derivatives[n, s] of origins[n], which are in ascending order.
+
+    The rule runs when the result's `aggregation` is first read.
+    """
     senders = torch.from_numpy(origins)
-    context = components.context(torch.zeros(recipe.samples), build_derivatives_layout(recipe), senders, round)
+    context = components.context(
+        reference=torch.zeros(recipe.samples), layout=build_derivatives_layout(recipe), clients=senders, round=round
+    )
     rows = LocalRows(torch.tensor(derivatives, dtype=torch.float32), components.slice_width)
     return decide(components.rule, rows, components.run_info.weights[senders], context, components.limits())
 
@@ -58,7 +67,7 @@ def build_round_message(components: Components, recipe: Recipe, decision: Decisi
     return encode_aggregate(recipe, decision.aggregation.aggregate, share)
 
 
-def find_replacing_moves(components: Components, recipe: Recipe, grid: Grid, flood: Flood, applied: Array) -> Moves:
+def find_moves_with_rule(components: Components, recipe: Recipe, grid: Grid, flood: Flood, applied: Array) -> Moves:
     """Return the moves that take each peer from the messages that it has applied to those that it now counts.
 
     Args:
@@ -66,41 +75,64 @@ def find_replacing_moves(components: Components, recipe: Recipe, grid: Grid, flo
         recipe: The settings of SPSA.
         grid: The fixed-point grid of the weights.
         flood: The m messages in the network, and which peer has which.
-        applied: bool[N, m], the messages from which each peer has computed its steps so far.
+        applied: bool[N, m], the messages from which each peer has computed its moves so far.
     """
     counted = flood.counted
     peer_count = len(counted)
     is_message_changed = (counted != applied).any(0)
     rounds = np.unique(flood.steps[is_message_changed])
-    units = np.zeros((peer_count, len(rounds), 2, recipe.samples), np.int64)  # [peer, round, old or new, direction]
+
+    # Each round becomes two moves, which are not merged into their difference: a normal direction z is rounded to the
+    # grid after scaling, and round(new z) - round(old z) differs from round((new - old) z).
+    units = np.zeros((peer_count, 2 * len(rounds), recipe.samples), np.int64)
+    signs = np.zeros((peer_count, 2 * len(rounds)), np.int64)
     for index, round in enumerate(rounds.tolist()):
         messages = np.flatnonzero(flood.steps == round)
-        old_and_new_sets = np.stack([applied[:, messages], counted[:, messages]], axis=1)  # [peer, 2, message]
-        has_changed = (old_and_new_sets[:, 0] != old_and_new_sets[:, 1]).any(1)
-        # Many peers have the same set, and the rule runs only once for each.
-        changed_sets = old_and_new_sets[has_changed].reshape(-1, len(messages))
-        distinct_sets, set_indices = np.unique(changed_sets, axis=0, return_inverse=True)
-        units_by_set = np.stack(
-            [_compute_step(components, recipe, grid, flood, round, messages[is_in_set]) for is_in_set in distinct_sets]
-        )
-        units[has_changed, index] = units_by_set[set_indices.reshape(-1, 2)]
-    # The old and the new step stay apart, because normal directions are rounded to the grid after scaling.
-    signs = np.tile([-1, 1], (peer_count, len(rounds)))  # subtracts each old step, and adds each new one
+        old_sets = applied[:, messages]
+        new_sets = counted[:, messages]
+        changed_peers = np.flatnonzero((old_sets != new_sets).any(1))
+        compute_set_units = _cache_units_by_set(components, recipe, grid, flood, round, messages)
+        undo = 2 * index
+        redo = undo + 1
+        signs[:, undo] = -1
+        signs[:, redo] = 1
+        for peer in changed_peers.tolist():
+            units[peer, undo] = compute_set_units(old_sets[peer])
+            units[peer, redo] = compute_set_units(new_sets[peer])
     return Moves(
         steps=rounds.repeat(2),
         origins=np.zeros(2 * len(rounds), np.int64),  # an aggregate counts as the message of client 0
-        units=units.reshape(*signs.shape, recipe.samples),
-        times=signs,
+        units=units,
+        signs=signs,
     )
 
 
-def _compute_step(
+def _cache_units_by_set(
+    components: Components, recipe: Recipe, grid: Grid, flood: Flood, round: int, messages: Array
+) -> Callable[[Array], Array]:
+    """Return a function from a set of the round's messages[k], as bool[k], to the grid units int64[s] of its move.
+
+    Many peers have the same set, and the rule runs only once for each.
+    """
+    units_by_set: dict[bytes, Array] = {}
+
+    def compute_set_units(is_in_set: Array) -> Array:
+        key = is_in_set.tobytes()
+        if key not in units_by_set:
+            units_by_set[key] = _compute_move(components, recipe, grid, flood, round, messages[is_in_set])
+        return units_by_set[key]
+
+    return compute_set_units
+
+
+def _compute_move(
     components: Components, recipe: Recipe, grid: Grid, flood: Flood, round: int, messages: Array
 ) -> Array:
-    """Return the grid units int64[s] of the step that these messages of a round lead to."""
+    """Return the grid units int64[s] by which these messages of a round move a peer; zeros without a quorum."""
     if not len(messages):
         return np.zeros(recipe.samples, np.int64)
     decision = decide_round(components, recipe, round, flood.origins[messages], flood.contents[messages])
     aggregate = build_round_message(components, recipe, decision)
-    units: Array = compute_units(recipe, grid, round, aggregate.clients, aggregate.numbers).sum(0)
+    units_by_message = compute_units(recipe, grid, round, aggregate.clients, aggregate.numbers)  # [0 or 1, s]
+    units: Array = units_by_message.sum(0)
     return units

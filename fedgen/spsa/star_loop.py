@@ -1,4 +1,9 @@
-"""SPSA with a server: every worker steps its own replica of the model."""
+"""SPSA with a server. The round is that of `StarLoop`; this file only decides where the model is kept.
+
+Usually the coordinator keeps the model, and sends it to the workers in every round. With SPSA, a few bytes determine
+each step. So every worker keeps a replica instead and steps it, and the coordinator has only a `ReplicatedModel`, a
+tensor whose values it fetches when it needs them. A serial run on the CPU sends nothing anyway, and has no replicas.
+"""
 
 from __future__ import annotations
 
@@ -10,54 +15,65 @@ from fedgen.server.pools.pool import Interrupt, Pool, SerialPool
 from fedgen.server.rounds.loop import Control, Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.spsa.method import Spsa
-from fedgen.spsa.replica_pool import ReplicaPool, Replicated, build_lazy_state
+from fedgen.spsa.replica_pool import ReplicaPool, ReplicatedModel, build_lazy_state
 from fedgen.spsa.rounding_noise import describe_rounding_noise, needs_noise_trial
 
 
-class ReplicatedStar(StarLoop):
-    """The server-based loop of a method whose clients apply the messages of all clients."""
+class ReplicatedStarLoop(StarLoop):
+    """The server-based loop of a method whose clients apply the messages of all clients.
+
+    Its methods are in the order in which a run calls them.
+    """
 
     def initial_state(self, federation: Federation) -> Tensors:
+        """Create the state of a run on this machine. On a GPU, the model is left for the replica to build."""
         if federation.learner.device == HOST:
             return super().initial_state(federation)
         return build_lazy_state(federation)
 
     def initial_handles(self, federation: Federation) -> Tensors:
+        """Create the state of a run on a cluster, whose workers build the model themselves."""
         return build_lazy_state(federation)
 
     def wrap_pool(self, pool: Pool) -> Pool:
+        """Make the pool pass each worker's own replica to the tasks that take the model."""
         return ReplicaPool(pool)
 
     def resident_state(self, session: Session) -> Tensors:
-        """Every rank steps and reads its own replica, without the others."""
-        if not _has_replicas(session):
+        """Prepare the state of a worker of the collective transport, which runs the whole loop itself."""
+        if not _uses_replicas(session):
             return super().resident_state(session)
-        return _move_to_replicas(session, ReplicaPool(SerialPool(session.federation, Interrupt())))
+        # It steps and reads its replica without the other workers, so it acts as a pool that has only itself.
+        own_pool = ReplicaPool(SerialPool(session.federation, Interrupt()))
+        return _move_to_replicas(session, own_pool)
 
     def run(self, session: Session, control: Control) -> None:
         note_rounding_noise(session, control)
         super().run(session, control)
 
     def before_round(self, session: Session) -> None:
+        """Hand the model over to the workers, if this is the first round after a start or a resume."""
         run_state = session.run_state
-        if _has_replicas(session) and not isinstance(run_state.state["model"], Replicated):
+        if _uses_replicas(session) and not isinstance(run_state.state["model"], ReplicatedModel):
             run_state.state = _move_to_replicas(session, session.pool)
         super().before_round(session)
 
     def update_state(self, session: Session, inbox: Inbox) -> Tensors:
+        """Send the round's messages to the replicas, instead of calling `server_update` in this process."""
         model = session.run_state.state["model"]
-        if isinstance(model, Replicated):
-            method = session.federation.method
-            relayed_inbox = method.relay(inbox) if isinstance(method, Spsa) else inbox
-            return model.apply_step(relayed_inbox, session.run_state.round)
-        return super().update_state(session, inbox)
+        if not isinstance(model, ReplicatedModel):
+            return super().update_state(session, inbox)
+        method = session.federation.method
+        relayed_inbox = method.relay(inbox) if isinstance(method, Spsa) else inbox
+        return model.apply_step(relayed_inbox, session.run_state.round)
 
 
 def note_rounding_noise(session: Session, control: Control) -> None:
     """Before the first exchange, let a worker find out whether rounding drowns the derivatives."""
     federation = session.federation
-    if session.run_state.round == -federation.method.setup_rounds and needs_noise_trial(federation):
-        (note,) = session.evaluated(describe_rounding_noise, [None], None)
+    is_first_exchange = session.run_state.round == -federation.method.setup_rounds
+    if is_first_exchange and needs_noise_trial(federation):
+        (note,) = session.evaluated(describe_rounding_noise, parts=[None], shared=None)  # one task without arguments
         if note:
             control.note(note)
 
@@ -65,11 +81,16 @@ def note_rounding_noise(session: Session, control: Control) -> None:
 def _move_to_replicas(session: Session, pool: Pool) -> Tensors:
     """Return the session's state with its model kept by the workers of the pool."""
     is_initial = session.run_state.round == 0 and session.federation.method.setup_rounds == 0
-    return Replicated.move_to_workers(pool, session.run_state.state, is_initial)
+    return ReplicatedModel.move_to_workers(pool, session.run_state.state, is_initial)
 
 
-def _has_replicas(session: Session) -> bool:
-    """Return whether the workers keep the model. A method wrapper could update it differently from the log."""
+def _uses_replicas(session: Session) -> bool:
+    """Return whether the workers keep the model."""
     federation = session.federation
-    saves_copies = bool(session.pool.nodes) or federation.learner.device != HOST
-    return not federation.experiment.training.wrappers and isinstance(session.pool, ReplicaPool) and saves_copies
+    if federation.experiment.training.wrappers:  # a wrapper could change the model in a way that is not in the log
+        return False
+    if not isinstance(session.pool, ReplicaPool):  # the session was built without `wrap_pool`
+        return False
+    has_workers = bool(session.pool.nodes)
+    is_on_gpu = federation.learner.device != HOST  # where a second copy of the model may not fit
+    return has_workers or is_on_gpu

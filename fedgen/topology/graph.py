@@ -32,6 +32,11 @@ def with_data(matrix: Matrix, data: Array) -> Matrix:
     return sparse.csr_array((data, matrix.indices, matrix.indptr), shape=matrix.shape)
 
 
+def list_edges(matrix: Matrix) -> tuple[Array, Array]:
+    """Return the receivers[e] and senders[e] of the entries of csr[receiver, sender], in the order of its `data`."""
+    return by_row(matrix, np.arange(matrix.shape[0])), matrix.indices
+
+
 def by_row(matrix: Matrix, values: Array) -> Array:
     """Repeat values[k] once for each stored entry of the rows of csr[k, N]."""
     return np.repeat(values, np.diff(matrix.indptr))

@@ -13,7 +13,7 @@ from fedgen.basics.leaves import with_leaves
 from fedgen.contracts import Samples
 from fedgen.custom.origin import is_custom
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import seed_generator
+from fedgen.machine.generator import seed_rng
 from fedgen.models.model import Model
 from fedgen.models.objectives import ObjectiveDraws, TrainingObjective
 from fedgen.parameters import Array, Tensors
@@ -165,9 +165,9 @@ class Task:
         )
 
     def seed(self, client: int) -> None:
-        """Seed the client's own random numbers. Engines call this inside `own_generator`."""
+        """Seed the client's own random numbers. Engines call this inside `isolated_rng`."""
         if self.seeds is not None:
-            seed_generator(int(self.seeds[client]))
+            seed_rng(int(self.seeds[client]))
 
 
 @dataclass(frozen=True)

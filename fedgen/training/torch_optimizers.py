@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.parameters import Layout, Tensors
 
 STARTED = "started"
@@ -167,7 +167,7 @@ def for_parameters(
     parameters = [nn.Parameter(torch.ones(shape, device=device)) for shape in layout.shapes.values()]
     example = "such as lambda parameters: torch.optim.Adam(parameters, lr=0.001)"
     try:
-        with own_generator():
+        with isolated_rng():
             trial = optimizer.create(list(parameters))
     except Exception as error:
         raise SettingError(
@@ -219,7 +219,7 @@ def _find_slots(start: str, trial: torch.optim.Optimizer, parameters: list[nn.Pa
         for parameter in parameters:
             parameter.grad = torch.ones_like(parameter)
         try:
-            with own_generator():
+            with isolated_rng():
                 trial.step()
         except Exception as error:
             raise SettingError(f"{start} cannot step on a gradient ({format_exception(error)}); {OWN_LOOP}") from error

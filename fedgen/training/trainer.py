@@ -57,6 +57,10 @@ from fedgen.training.upcoming import expect_clients
 OPTIMIZER_PREFIX = "optimizer."
 """The prefix of the names under which an optimiser's state is stored in the client state."""
 
+MODULE_STREAM = "module"
+INPUT_STREAM = "turns"
+"""The names of the random streams for a module's own randomness, such as dropout, and for an objective's inputs."""
+
 
 @with_old_members
 @dataclass(frozen=True)
@@ -67,8 +71,8 @@ class Trainer:
         model, engine: What is trained, and the implementation of the steps.
         optimizer, batch_size, epochs, steps, keep_optimizer, schedule, proximal, clip_norm, precision,
             micro_batch_size, drop_last: The settings of these names.
-        stack: The number of clients that are trained at once. It is halved if the GPU runs out of memory.
-        noisy: The DP-SGD implementation, if the samples are private.
+        stack: Its `most` limits the number of clients that train at once. It is halved if the GPU runs out of memory.
+        noisy: The engine of DP-SGD, which replaces `engine` if the samples are private; otherwise None.
         fit: The user's training loop, which replaces the engine and the optimiser.
         augmenter: The augmentation of the batches, if samples differ from step to step.
         paces: The learning rate and frequency of the steps of each network of a GAN, by the name of its objective.
@@ -150,41 +154,64 @@ class Trainer:
             return self.fit(self, block)
         task = self._build_task(block, control, objectives)
         if extra_loss:
-            self.model.check_per_sample("extra_loss")
-            with_term = [replace(each, objective=add_term(each.objective, extra_loss)) for each in task.optimizer_steps]
-            task = replace(task, optimizer_steps=tuple(with_term))
-
+            task = self._add_loss_term(task, extra_loss)
         if self.noisy is None:
-            if isinstance(self.engine, ClientByClient):  # the order of the samples is known, so they can be read ahead
-                expect_clients(block, lambda block: [self.batches(block)], self._list_custom_requests)
+            self._announce_reads(block)
             trained = self._run_engine(task)
         else:
-            max_clients = min(self.stack.most, len(block.clients))
-            with computing_in(self.precision, self.model.device), gpu_errors(max_clients):
-                trained = self.noisy.train(task, block.counts, self.noisy_steps, max_clients)
+            trained = self._run_dp_sgd(self.noisy, task, block.counts)
+        return replace(
+            trained,
+            steps=to_without_waiting(trained.steps, trained.rows.device),
+            client_state=self._build_client_state(block, trained),
+            metrics=_name_losses(task.optimizer_steps, trained.losses),
+        )
 
+    def _add_loss_term(self, task: Task, term: LossTerm) -> Task:
+        self.model.check_per_sample("extra_loss")
+        optimizer_steps = [replace(step, objective=add_term(step.objective, term)) for step in task.optimizer_steps]
+        return replace(task, optimizer_steps=tuple(optimizer_steps))
+
+    def _announce_reads(self, block: Block) -> None:
+        """Let samples on disk be loaded ahead. That needs their order, which only some engines keep."""
+        if not isinstance(self.engine, ClientByClient):
+            return
+
+        def list_passes(upcoming_block: Block) -> list[Batches]:
+            return [self.batches(upcoming_block)]
+
+        expect_clients(block, list_passes, self._list_custom_requests)
+
+    def _list_custom_requests(self, block: Block, index: int, batches: Iterable[Tensor]) -> Iterator[SampleRequest]:
+        """List the reads of one client of the block. This is called only for the samples of `training.compute_loss`."""
+        assert isinstance(self.model, TaskModel)
+        seed = _derive_seeds(replace(block, clients=block.clients[index : index + 1]), MODULE_STREAM)
+        return self.model.task.requests_of_calls(batches, int(seed))
+
+    def _run_dp_sgd(self, engine: PrivateEngine, task: Task, sample_counts: Tensor) -> Trained:
+        max_clients = min(self.stack.most, len(sample_counts))
+        with computing_in(self.precision, self.model.device), gpu_errors(max_clients):
+            return engine.train(task, sample_counts, self.noisy_steps, max_clients)
+
+    def _build_client_state(self, block: Block, trained: Trained) -> Tensors:
+        """Return what the clients keep for their next round: their buffers, and perhaps the optimiser's state."""
         client_state = {}
         if self.keep_optimizer:
             for name, value in trained.optimizer_state.items():
                 client_state[OPTIMIZER_PREFIX + name] = value.to(self.model.device)
-        client_state |= as_client_state(trained.buffers, block.client_state)
-        metrics = _name_losses(task.optimizer_steps, trained.losses)
-        steps = to_without_waiting(trained.steps, trained.rows.device)
-        return replace(trained, steps=steps, client_state=client_state, metrics=metrics)
+        return client_state | as_client_state(trained.buffers, block.client_state)
 
-    def _list_custom_requests(self, block: Block, index: int, batches: Iterable[Tensor]) -> Iterator[SampleRequest]:
-        """Yield the reads that one client of the block will make, for the samples of `training.compute_loss`."""
-        assert isinstance(self.model, TaskModel)
-        seed = self._draw_seeds(replace(block, clients=block.clients[index : index + 1]), "module")
-        return self.model.task.requests_of_calls(batches, int(seed))
+    # Faster training, if only the weighted sum of a block's updates is needed
 
     @lazy_property
     def adds(self) -> bool:
-        """Whether the engine can sum updates without materialising them, and clients keep no state."""
-        return isinstance(self.engine, SummingEngine) and not (self.noisy or self.keep_optimizer or self.model.kept)
+        """Whether `add` can be used: the engine can sum updates without storing them, and clients keep no state."""
+        has_local_buffers = bool(self.model.kept)
+        keeps_state = self.keep_optimizer or has_local_buffers
+        return isinstance(self.engine, SummingEngine) and self.noisy is None and not keeps_state
 
     def add(self, block: Block, weights: Tensor) -> WeightedSum | None:
-        """Train and return weights[n] @ updates, or None if the rows are needed."""
+        """Train, and return the sum weights[n] @ updates. Return None if `train` has to be used."""
         if not self.adds:
             return None
         task = self._build_task(block, control=None, objectives=None)
@@ -194,21 +221,23 @@ class Trainer:
         metrics = _name_losses(task.optimizer_steps, summed.losses)
         return WeightedSum(total=summed.total, norms=summed.norms, weights=weights, metrics=metrics)
 
+    # Tasks for the engine
+
     def _build_task(self, block: Block, control: Tensor | None, objectives: Collection[str] | None) -> Task:
         optimizer_steps = optimizer_steps_of(self.model, self.optimizer_of(block.round), objectives, self.paces)
         initial_state: Tensors = {}
         for optimizer_step in optimizer_steps:
             initial_state |= optimizer_step.create_state(block.start)
-        objectives_are_random = any(each.objective.normals or each.objective.uniforms for each in optimizer_steps)
+        # `normals` and `uniforms` count the random inputs that an objective needs, such as a generator's noise.
+        has_random_inputs = any(step.objective.normals or step.objective.uniforms for step in optimizer_steps)
         if self.noisy is None:
             needs_seeds = self.engine.needs_seeds(self.model)
             batches = self.batches(block)
-        else:  # DP-SGD draws its own batches
+        else:  # DP-SGD draws its own batches, so these are placeholders that carry only the augmentation
             needs_seeds = self.noisy.repeatable
             batches = all_at_once(len(block.clients), 1)
             if self.augmenter is not None:
                 batches = batches.with_draws(block, self.augmenter)
-        # `seeds` are for the module's own randomness, such as dropout, and `draw_seeds` for an objective's inputs.
         return Task(
             model=self.model,
             start=block.start,
@@ -217,9 +246,9 @@ class Trainer:
             optimizer_steps=optimizer_steps,
             optimizer_state=self._load_optimizer_state(block, initial_state),
             adjustment=Adjustment(self.proximal, self.clip_norm, control),
-            seeds=self._draw_seeds(block, "module") if needs_seeds else None,
+            seeds=_derive_seeds(block, MODULE_STREAM) if needs_seeds else None,
             buffers=self.buffers_of(block),
-            draw_seeds=self._draw_seeds(block, "turns") if objectives_are_random else None,
+            draw_seeds=_derive_seeds(block, INPUT_STREAM) if has_random_inputs else None,
             micro_batch_size=self.micro_batch_size,
         )
 
@@ -232,7 +261,7 @@ class Trainer:
             samples: The batch of each model.
             draw_seeds: int64[n], the seeds of the objective's random inputs, such as a generator's noise.
         """
-        # This optimiser takes no step, and keeps the gradient as its state.
+        # The optimiser `Standstill` takes no step, and stores the gradient in its state under the key `SLOPE`.
         (optimizer_step,) = optimizer_steps_of(self.model, Standstill(), {objective})
         n, batch_size = samples.index.shape
         trained = self._run_engine(
@@ -244,7 +273,7 @@ class Trainer:
                 optimizer_steps=(optimizer_step,),
                 optimizer_state=optimizer_step.create_state(start),
                 seeds=draw_seeds if self.engine.needs_seeds(self.model) else None,
-                buffers={name: value.expand(n, *value.shape) for name, value in self.model.first_kept.items()},
+                buffers=self._repeat_initial_buffers(n),
                 draw_seeds=draw_seeds,
                 micro_batch_size=self.micro_batch_size,
             )
@@ -272,16 +301,18 @@ class Trainer:
         return stored_state or initial_state
 
     def buffers_of(self, block: Block) -> Tensors:
-        """Return each client's copy {name: [n, ...]} of the buffers that training changes; at first, replica 0's."""
-        n = len(block.clients)
-        initial = {name: value.expand(n, *value.shape) for name, value in self.model.first_kept.items()}
-        return from_client_state(block.client_state, initial)
+        """Return each client's copy {name: [n, ...]} of the buffers that training changes and that are never sent."""
+        return from_client_state(block.client_state, self._repeat_initial_buffers(len(block.clients)))
 
-    @staticmethod
-    def _draw_seeds(block: Block, purpose: str) -> Tensor:
-        """Return one seed per client, int64[n], from the random stream of this name."""
-        words = block.streams.words(purpose, block.round, block.clients, 1)[:, 0]
-        return torch.from_numpy(words.astype("int64"))
+    def _repeat_initial_buffers(self, n: int) -> Tensors:
+        """Return these buffers as the initial model has them, for n clients."""
+        return {name: value.expand(n, *value.shape) for name, value in self.model.first_kept.items()}
+
+
+def _derive_seeds(block: Block, stream: str) -> Tensor:
+    """Return one seed per client, int64[n], from the random stream of this name."""
+    words = block.streams.words(stream, block.round, block.clients, 1)[:, 0]
+    return torch.from_numpy(words.astype("int64"))
 
 
 def _name_losses(optimizer_steps: Sequence[OptimizerStep], losses: Tensor) -> Tensors:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy
 
 from fedgen.basics.scaling import channel_axis
-from fedgen.machine.generator import DeviceNoise, evaluating, own_generator, seed_generator
+from fedgen.machine.generator import DeviceNoise, evaluating, isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.training.fit import module_at
 
@@ -162,10 +162,10 @@ def unlearn_backdoors(model: Model, row: Tensor, x: Tensor, y: Tensor, classes: 
 
         return classify
 
-    with own_generator(), torch.enable_grad():
+    with isolated_rng(), torch.enable_grad():
         student, original = module_at(model, row), module_at(model, row).eval()
         classify, teacher = classifier(student), classifier(original)
-        seed_generator(seed ^ 1)  # for dropout
+        seed_rng(seed ^ 1)  # for dropout
         noise = DeviceNoise(seed, row.device)
         parameters = [parameter for parameter in student.parameters() if parameter.requires_grad]
         optimizer = torch.optim.SGD(parameters, lr, momentum=0.9)

@@ -25,7 +25,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.input_trial import has_own_model
 from fedgen.federation.learning import maker_of
 from fedgen.files.atomic import write_files
-from fedgen.machine.generator import seed_generator
+from fedgen.machine.generator import seed_rng
 from fedgen.models.model import Model
 from fedgen.models.peft_adapters import adapter_of
 from fedgen.models.pretrained import from_folder, saved_quantisation
@@ -98,7 +98,7 @@ def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Mo
     config, tensors = custom_adapter(experiment.model, model, module)
 
     def verify(folder: Path) -> None:
-        seed_generator(model.seed)
+        seed_rng(model.seed)
         untrained = without_wrapper(maker_of(experiment, preparation.example_data)())
         verify_custom_adapter(folder, untrained, model.state_dict(row))
 

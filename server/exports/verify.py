@@ -22,7 +22,7 @@ from fedgen.data.text_pairs import TokenPairs
 from fedgen.data.texts import PretrainedTokenizer, Tokens
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.hub.model import ImageOutputs
 from fedgen.models.pretrained import from_folder
 from fedgen.models.task_modules import LanguageModel, Pretrained
@@ -40,7 +40,7 @@ TOLERANCE = 2e-3
 def verifying(folder: Path) -> Iterator[None]:
     """Run checks of a complete export. If they raise anything, delete its files and raise SettingError."""
     try:
-        with torch.no_grad(), own_generator(), warnings.catch_warnings(action="ignore"):
+        with torch.no_grad(), isolated_rng(), warnings.catch_warnings(action="ignore"):
             yield
     except Exception as error:  # other libraries raise errors of many types
         for name in (*read_object(folder / CARD)["files"], README, CARD):
@@ -84,7 +84,7 @@ def _inputs(module: object, preparation: Preparation) -> Tensor:
 
 
 def _call_seeded(call: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:
-    seed_generator(0)  # for a module that draws in evaluation too
+    seed_rng(0)  # for a module that draws in evaluation too
     return call(x.clone())
 
 
@@ -123,7 +123,7 @@ def verify_pretrained(folder: Path, module: Pretrained, preparation: Preparation
     else:  # the data were token numbers
         x = x.fill_(int(module.padding == 0))
         inputs = {"input_ids": x}
-    seed_generator(0)
+    seed_rng(0)
     found = module.ordered(model.eval()(**inputs).logits)
     compare("the outputs of transformers", found, _call_seeded(module.eval(), x))
 

@@ -34,7 +34,7 @@ from fedgen.privacy.dp_sgd import PrivateSteps, computed_at_once
 from fedgen.rows import GPU_WIDE, columns_of
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, PLAN_BYTES, PLANS_PER_WORKER
 from fedgen.server.rounds.measures import PEERS
-from fedgen.server.rounds.peer_storage import homes
+from fedgen.server.rounds.node_storage import assign_home_nodes
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 
 PERTURBED_BYTES = 1 << 24
@@ -86,7 +86,7 @@ def kept_rows(federation: Federation) -> float:
 
 def foreign_neighbours(federation: Federation, workers: Sequence[str]) -> int:
     """The most peers of other nodes from which one node receives models, given the node of each worker."""
-    home = np.array(homes(federation, workers))
+    home = np.array(assign_home_nodes(federation, workers))
     edges = federation.network.graph(0).in_weights.tocoo()
     crossing = home[edges.row] != home[edges.col]
     received = set(zip(home[edges.row[crossing]].tolist(), edges.col[crossing].tolist(), strict=True))

@@ -45,7 +45,7 @@ from fedgen.server.pools.pool import (
     Usage,
 )
 from fedgen.server.pools.process_worker import Done, MapCall, serve, tensor_bytes
-from fedgen.server.pools.shared_memory import Window, is_common
+from fedgen.server.pools.shared_memory import Window, is_in_shared_memory
 from fedgen.server.pools.shared_messages import SharedMessage, receive, send
 from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, SHARED_DATA_BYTES, MapJob, setup_of
 from fedgen.server.words import format_count
@@ -243,7 +243,7 @@ class ProcessPool:
         first = 0
         workers = min(self._workers(), len(items))
         if self._costs is not None and (self._costs[task].times or not self._slots):
-            new = sum(leaf.nbytes for leaf in leaves if id(leaf) not in self._apart and not is_common(leaf))
+            new = sum(leaf.nbytes for leaf in leaves if id(leaf) not in self._apart and not is_in_shared_memory(leaf))
             first = yield from self._while_cheaper_here(task, items, shared, self._costs[task], workers, new)
         if first == len(items):
             return
@@ -294,10 +294,16 @@ class ProcessPool:
 
     def _share(self, leaves: Sequence[Tensor]) -> Iterator[Tensor | SharedMessage | Window]:
         """Put large tensors into shared memory, reusing that of the last call, and refer to those already there."""
-        large = {id(leaf): leaf for leaf in leaves if leaf.nbytes >= APART and not is_common(leaf)}
+        large = {id(leaf): leaf for leaf in leaves if leaf.nbytes >= APART and not is_in_shared_memory(leaf)}
         self._apart = {key: self._apart.get(key) or (leaf, SharedMessage.of(leaf)) for key, leaf in large.items()}
         for leaf in leaves:
-            yield self._apart[id(leaf)][1] if id(leaf) in large else Window.of(leaf) if is_common(leaf) else leaf
+            yield (
+                self._apart[id(leaf)][1]
+                if id(leaf) in large
+                else Window.of(leaf)
+                if is_in_shared_memory(leaf)
+                else leaf
+            )
 
     def fetch(self, ref: RemoteRef[Kept]) -> Kept:
         value: Any = ref.value

@@ -63,7 +63,7 @@ class Spare:
                 os.ftruncate(message.file, 0)
 
 
-def is_common(tensor: Tensor) -> bool:
+def is_in_shared_memory(tensor: Tensor) -> bool:
     """Whether workers get this tensor itself, and no copy."""
     return tensor.device == HOST and tensor.untyped_storage().data_ptr() in _COMMON
 

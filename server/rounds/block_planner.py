@@ -19,7 +19,7 @@ from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.groups import (
     Group,
     GroupTraining,
-    TrainedGroup,
+    TrainedPlan,
     train_group,
 )
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging
@@ -56,7 +56,7 @@ class BlockPlanner:
         self._has_small_results = inputs.summed or self._has_tiny_rows  # a plan then returns no more than a block
         self._subtree_by_block: dict[int, Subtree] = {}
 
-    def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedGroup | BlockFailure]]:
+    def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
         """Train all blocks but the skipped ones, and yield each plan with its result."""
         block_nodes = self._find_nodes_with_state()
         max_plan_size = self._limit_plan_size(is_state_on_nodes=all(block_nodes))
@@ -139,7 +139,7 @@ class BlockPlanner:
             return Paging(rows=1, pages=max(self._block_sizes, default=1))
         return None
 
-    def _send_plans(self, block_nodes: list[str], plans: list[Plan]) -> Iterator[TrainedGroup | BlockFailure]:
+    def _send_plans(self, block_nodes: list[str], plans: list[Plan]) -> Iterator[TrainedPlan | BlockFailure]:
         """Send each plan to a node, and yield the results in the order of the plans."""
         session = self._session
         training = GroupTraining(
@@ -152,7 +152,7 @@ class BlockPlanner:
         )
 
         def build_group(plan_index: int) -> Group:
-            return Group({number: session.members_of(self._blocks[number]) for number in plans[plan_index]})
+            return Group({number: session.build_block_inputs(self._blocks[number]) for number in plans[plan_index]})
 
         client_counts = [sum(self._block_sizes[number] for number in plan) for plan in plans]
         groups = Placed(len(plans), build_group, self._choose_plan_nodes(plans, block_nodes), client_counts)
@@ -170,11 +170,11 @@ class BlockPlanner:
 
     def _count_stripes(self) -> int:
         """Return the number of ranges of columns into which kept updates are cut. A plan has one chunk in each."""
-        return len(columns_of(self._layout.size, self._inputs.stripe))
+        return len(columns_of(self._layout.size, self._inputs.stripe_width))
 
     def _prefetch_large_chunks(self, groups: Placed[Group]) -> None:
         """Let each finished chunk travel to the node that will aggregate its columns, while other plans still train."""
-        chunk_bytes = groups.sizes[0] * self._inputs.stripe * torch.float32.itemsize
+        chunk_bytes = groups.sizes[0] * self._inputs.stripe_width * torch.float32.itemsize
         if chunk_bytes >= OWN_PAGE_BYTES:
             stripe_nodes = round_robin(self._count_stripes(), self._session.pool.nodes)
             groups.readers = lambda result: zip(result.chunks, stripe_nodes, strict=True)

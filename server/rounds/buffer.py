@@ -140,7 +140,9 @@ class BufferedRound(ScheduledRound):
         used = {versions[int(block[0])] for block in work}
         shared = {version: ExchangeInputs(version, self.broadcast_of(version)) for version in used}
         nodes = in_ranges(np.ones(len(work)), pool.nodes, [*map(session.node_of, work)]) if pool.remote else ()
-        items = Placed.of_blocks(work, lambda block: (versions[int(block[0])], session.members_of(block)), nodes)
+        items = Placed.of_blocks(
+            work, lambda block: (versions[int(block[0])], session.build_block_inputs(block)), nodes
+        )
         for number, result in enumerate(pool.map(train_on_version, items, shared, keep=1) if work else ()):
             if not isinstance(result, BlockFailure):
                 update = StaleUpdate.of(*result, pool.fetch)
@@ -194,9 +196,9 @@ class Arrived(Session):
 
     updates: dict[int, StaleUpdate] = field(default_factory=dict)
 
-    def members_of(self, clients: Tensor) -> BlockClients:
+    def build_block_inputs(self, clients: Tensor) -> BlockClients:
         update = self.updates.get(int(clients[0]))
-        return super().members_of(clients) if update is None else BlockClients(clients, {}, sent=update)
+        return super().build_block_inputs(clients) if update is None else BlockClients(clients, {}, sent=update)
 
     def node_of(self, clients: Tensor) -> str:
         update = self.updates.get(int(clients[0]))

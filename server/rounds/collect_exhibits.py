@@ -13,7 +13,7 @@ from fedgen.custom.bugs import raise_unless_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.evaluation.measure import exhibits_of
 from fedgen.exhibits import KINDS, ReportItem
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import honest_participants
@@ -69,7 +69,7 @@ def _tally_exhibits(measure: object, tally: Tensor, context: ReportContext) -> S
 def _ask_exhibits(part: str, ask: Ask, context: ReportContext) -> Iterator[ReportItem | str]:
     """The exhibits of a part, or a message for each that is invalid."""
     try:
-        with own_generator():  # random numbers drawn for a plot must not change those of training
+        with isolated_rng():  # random numbers drawn for a plot must not change those of training
             exhibits: object = ask(context)
     except WorkLost:
         raise

@@ -1,9 +1,14 @@
 """Trains the blocks of an exchange on the pool, and collects their reports and their updates or sums.
 
-A worker gets several blocks in one call, which is a *plan*; `block_planner.py` makes the plans. If the updates are
-summed, the blocks are the leaves of a fixed binary tree, and each plan is a subtree. The sum is therefore the same for
-any number of workers. If the updates are kept, their columns are cut into *stripes*, and a *chunk* is the part of a
-plan's updates that lies in one stripe. On a cluster, sums and chunks can stay on the nodes.
+Without workers, the blocks train one after the other in this process. A worker, whether a local process or on a
+cluster, gets a *plan* of several blocks in one call; `block_planner.py` makes the plans. There are two kinds of result:
+
+- If only the sum of the updates is needed, the blocks are the leaves of a fixed binary tree, and each plan adds up a
+  subtree. The sum therefore has the same bits for any number of workers.
+- Otherwise the updates are kept. Their columns are cut into *stripes*, and a *chunk* is the part of a plan's updates
+  that lies in one stripe.
+
+On a cluster, sums, chunks and client state can stay on the nodes, and this process gets a `RemoteRef` to each.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, tra
 from fedgen.clients.groups import (
     StripeSums,
     Summation,
-    TrainedGroup,
+    TrainedPlan,
     summand,
 )
 from fedgen.clients.reduction import Sum
@@ -39,7 +44,8 @@ from fedgen.server.rounds.plans import Plan
 from fedgen.server.words import round_name
 
 NO_CLIENTS = torch.empty(0, dtype=torch.int64)
-"""The clients of a round in which all are away."""
+NO_WEIGHTS = torch.empty(0, dtype=torch.float64)
+"""These begin a concatenation, which then also works in a round without any blocks."""
 
 
 @dataclass(frozen=True)
@@ -68,16 +74,17 @@ def collect_results(session: Session, inputs: ExchangeInputs, blocks: list[Tenso
     """Train the clients of `blocks`. Raises FedgenError if every client failed."""
     row_size = inputs.broadcast.reply_layout.size
     stripe_width = session.transport.chunk_width(row_size, session.federation.slice_width)
-    if session.pool.nodes:
-        collector = ResultCollector(session, replace(inputs, stripe=stripe_width), blocks)
+    has_workers = bool(session.pool.nodes)
+    if has_workers:
+        collector = ResultCollector(session, replace(inputs, stripe_width=stripe_width), blocks)
         collector.train_in_plans()
     else:
-        collector = ResultCollector(session, replace(inputs, stripe=0), blocks)
+        collector = ResultCollector(session, replace(inputs, stripe_width=0), blocks)  # one stripe with all columns
         collector.train_block_by_block()
     results = [collector.results[number] for number in range(len(blocks))]
     failed_count = note_failures(session, blocks, results)
     reports = [result for result in results if isinstance(result, BlockReport)]
-    weights = torch.cat([NO_CLIENTS.double(), *(report.weights for report in reports)])
+    weights = torch.cat([NO_WEIGHTS, *(report.weights for report in reports)])
     return ExchangeResults(
         reports=reports,
         clients=torch.cat([NO_CLIENTS, *(report.clients for report in reports)]),
@@ -91,6 +98,8 @@ def collect_results(session: Session, inputs: ExchangeInputs, blocks: list[Tenso
 
 class ResultCollector:
     """Trains the blocks of one exchange, and keeps their results as they arrive.
+
+    Sums that reach this process are added at once. Those that stay on the nodes are added there in `complete_sum`.
 
     Attributes:
         results: The number of a block -> its report, or its failure.
@@ -109,14 +118,15 @@ class ResultCollector:
     def train_block_by_block(self) -> None:
         """Train on a pool without workers, adding each sum as it arrives."""
         session = self._session
-        results = map_blocks(session, train_block, self._inputs, self._blocks, session.members_of)
+        results = map_blocks(session, train_block, self._inputs, self._blocks, session.build_block_inputs)
         for number in range(len(self._blocks)):
             result = next(results)
             if isinstance(result, BlockFailure):
                 self.results[number] = result
             else:
                 self.results[number] = result.report
-                self._local_sum.add(Subtree(level=0, position=number), summand(self._inputs, result))
+                leaf = Subtree(level=0, position=number)
+                self._local_sum.add(leaf, summand(self._inputs, result))
                 self._chunks_by_plan.append(([number], result.chunks))
             del result  # frees its sum before the next block is computed
 
@@ -130,11 +140,14 @@ class ResultCollector:
             else:
                 self._store_result(plan, planner.find_subtree(plan), result)
 
-    def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedGroup) -> None:
+    def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedPlan) -> None:
         """Keep a plan's reports and chunks, and its sum if the plan is a subtree of the summation."""
         for number, report in result.reports.items():
-            client_state = join_pages(result.client_state.get(number, ()), self._session.pool.fetch)
-            self.results[number] = replace(report, client_state=client_state) if client_state else report
+            if result.client_state.get(number):  # it has stayed on the node, in pages of a few clients
+                client_state = join_pages(result.client_state[number], self._session.pool.fetch)
+                self.results[number] = replace(report, client_state=client_state)
+            else:
+                self.results[number] = report
         self._chunks_by_plan.append((plan, result.chunks))
         if subtree is None:
             return
@@ -149,22 +162,28 @@ class ResultCollector:
         chunks_by_plan = sorted((plan, chunks) for plan, chunks in self._chunks_by_plan if chunks)
         if not chunks_by_plan:
             return LocalRows(torch.empty(0, self._layout.size, dtype=self._layout.dtype), slice_width)
-        block_of_each_row = []
-        for plan, _ in chunks_by_plan:
-            for number in plan:
-                report = self.results[number]
-                if isinstance(report, BlockReport):
-                    block_of_each_row += [number] * len(report.clients)
+        # The rows come plan by plan, but the blocks of a plan need not be consecutive. `order` sorts them by block.
+        block_of_each_row = self._list_block_of_each_row([plan for plan, _ in chunks_by_plan])
         order = torch.tensor(block_of_each_row, dtype=torch.int64).argsort(stable=True)
-        chunks_by_stripe = tuple(zip(*(chunks for _, chunks in chunks_by_plan), strict=True))
+        chunks_by_stripe = tuple(zip(*(chunks for _, chunks in chunks_by_plan), strict=True))  # [stripe][plan]
+
         are_on_nodes = isinstance(chunks_by_stripe[0][0], RemoteRef)
         if not are_on_nodes:
             stripes = [torch.cat(chunks) for chunks in chunks_by_stripe]
             return LocalRows(torch.cat(stripes, dim=1)[order], slice_width)
         rows = self._session.transport.transpose(chunks_by_stripe, self._layout.size, slice_width, stripe_width)
-        if block_of_each_row == sorted(block_of_each_row):
-            return rows
-        return rows.map(Reorder(order))
+        is_in_order = block_of_each_row == sorted(block_of_each_row)
+        return rows if is_in_order else rows.map(Reorder(order))
+
+    def _list_block_of_each_row(self, plans: list[Plan]) -> list[int]:
+        """Return the number of the block of each admitted update, in the order of these plans."""
+        block_numbers = []
+        for plan in plans:
+            for number in plan:
+                report = self.results[number]
+                if isinstance(report, BlockReport):
+                    block_numbers += [number] * len(report.clients)
+        return block_numbers
 
     def complete_sum(self, weights: Tensor) -> StripeSums | None:
         """Add the sums of all plans, given the admitted weights[n]. Return None if there is no sum."""
@@ -196,9 +215,9 @@ def map_blocks(
     shared: Shared,
     blocks: list[Tensor],
     item_of: Callable[[Tensor], BlockClients],
-    keep: int = 0,
+    max_references: int = 0,
 ) -> Iterator[Result | BlockFailure]:
-    """Run a task for each block on a pool without nodes, and yield the results in the order of the blocks.
+    """Run a task for each block without making plans, and yield the results in the order of the blocks.
 
     Args:
         session: The running federation.
@@ -206,7 +225,7 @@ def map_blocks(
         shared: The inputs that are the same for all blocks.
         blocks: The clients of each block.
         item_of: Builds the inputs of one block from its clients.
-        keep: The number of values in a result that stay with the worker.
+        max_references: The number of `RemoteRef` objects that a result may have.
     """
     earlier_failures = find_earlier_failures(session, blocks)
     pending_blocks = [clients for number, clients in enumerate(blocks) if number not in earlier_failures]
@@ -218,14 +237,21 @@ def map_blocks(
         return replace(item, following=tuple(pending_blocks[index + 1].tolist()))
 
     items = Placed(len(pending_blocks), build_item, sizes=[len(clients) for clients in pending_blocks])
-    results = session.pool.map(task, items, shared, keep)
-    return (earlier_failures.get(number) or next(results) for number in range(len(blocks)))
+    results = session.pool.map(task, items, shared, keep=max_references)
+    for number in range(len(blocks)):
+        if number in earlier_failures:
+            yield earlier_failures[number]
+        else:
+            yield next(results)
 
 
 def note_failures(
-    session: Session, blocks: list[Tensor], results: Sequence[BlockReport | BlockFailure], fatal: bool = True
+    session: Session,
+    blocks: list[Tensor],
+    results: Sequence[BlockReport | BlockFailure],
+    raise_if_all_fail: bool = True,
 ) -> int:
-    """Log failed and rejected clients, and count the failed ones. If `fatal`, raise FedgenError when all failed."""
+    """Log failed and rejected clients, and count the failed ones. By default, raise FedgenError if all failed."""
     journal = session.journal
     round = session.run_state.round
     failed: dict[int, str] = {}
@@ -239,10 +265,11 @@ def note_failures(
             journal.event("failed", round, client=client, reason=reason)
         for client, reason in result.rejected.items():
             journal.event("rejected", round, client=client, reason=reason)
-    if fatal and failed and len(failed) == sum(map(len, blocks)):
+    if raise_if_all_fail and failed and len(failed) == sum(map(len, blocks)):
         client, reason = next(iter(failed.items()))
+        plural_noun = session.members  # "clients" or "peers"
         raise FedgenError(
-            f"{round_name(round)}: all {len(failed)} {session.members} failed; {session.members.removesuffix('s')} "
-            f"{client}: {reason}{session.custom_code_hint(reason)}"
+            f"{round_name(round)}: all {len(failed)} {plural_noun} failed; {plural_noun.removesuffix('s')} {client}: "
+            f"{reason}{session.custom_code_hint(reason)}"
         )
     return len(failed)

@@ -71,7 +71,7 @@ class RowDerivation:
         rows = LocalRows(apply_to_sent(self.privacy_mechanism, derived.rows, mechanism_context), self.slice_width)
         decision = decide(self.rule, rows, self.weights, context, self.limits, self.rejected)
         assert decision.admission is not None
-        reasons = decision.admission.of(self.context.clients)
+        reasons = decision.admission.reasons_by_client(self.context.clients)
         self._refuse(reasons)
         self.quorum = decision.quorum
         self.honest = self.find_honest_mean(decision)
@@ -129,7 +129,7 @@ def context_of(session: Session, broadcast: Broadcast, clients: Tensor, weights:
     )
 
 
-def with_release(
+def with_privacy_mechanism(
     session: Session, broadcast: Broadcast, clients: Tensor, weights: Tensor, combine: Callable[[], Aggregation]
 ) -> Callable[[], Aggregation]:
     """Wrap `combine` so that the privacy mechanism is applied to its aggregate."""
@@ -169,7 +169,7 @@ def empty_inbox(session: Session, broadcast: Broadcast) -> Inbox:
     clients = torch.empty(0, dtype=torch.int64)
     weights = torch.empty(0, dtype=torch.float64)
     nothing = torch.zeros_like(broadcast.reference)
-    combine = with_release(session, broadcast, clients, weights, lambda: Aggregation(nothing))
+    combine = with_privacy_mechanism(session, broadcast, clients, weights, lambda: Aggregation(nothing))
     derivation = None
     if broadcast.reduce == "derive":
         context = federation.context(broadcast.reference, broadcast.reply_layout, clients, session.run_state.round)

@@ -5,6 +5,10 @@ The result has an `Inbox` for the method. The rule runs only when the method ask
 A *row* is one client's update as a flat vector. The *quorum* says whether enough rows were admitted for the rule to
 tolerate f Byzantine ones. An *omniscient* attack sees all honest rows. The *root* update is the one that the server
 computes on trusted samples of its own, for rules such as FLTrust.
+
+Most methods let the rule combine the rows as they arrive. Some first *derive* other rows from them: the server of
+`servergen` receives discriminators, and lets the rule combine the generator's gradients against these. The inbox then
+has a `RowDerivation` (`derived.py`), which admits and aggregates such rows, and keeps the last result for the log.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ from fedgen.server.rounds.derived import (
     derivation_of,
     empty_inbox,
     note_rejected,
-    with_release,
+    with_privacy_mechanism,
 )
 from fedgen.server.rounds.loop import PendingState, Session, commit_clients
 from fedgen.server.store.checkpoint import RunState
@@ -64,7 +68,7 @@ class Outcome:
         attack_memory: The attack's new memory, or None if it keeps the one that it has.
         root: The server's own update, if its client state is to be kept.
         honest: The mean of the admitted honest updates, if there are Byzantine clients and a rule.
-        crafted: Client -> the bytes of the compressed message that an omniscient attack has sent for it.
+        crafted_sizes: Client -> the bytes of the compressed message that an omniscient attack has sent for it.
     """
 
     inbox: Inbox
@@ -77,13 +81,13 @@ class Outcome:
     attack_memory: Tensors | None = None
     root: RootUpdate | None = None
     honest: HonestMean | None = None
-    crafted: dict[int, int] = field(default_factory=dict)
+    crafted_sizes: dict[int, int] = field(default_factory=dict)
 
     @property
     def sizes(self) -> dict[int, int]:
         """Client -> the bytes of its message; empty without compression."""
         sizes = {client: size for report in self.reports for client, size in report.sizes.items()}
-        return sizes | self.crafted
+        return sizes | self.crafted_sizes
 
     @property
     def extras(self) -> dict[int, bytes]:
@@ -102,7 +106,7 @@ class Outcome:
 
     @property
     def _derivation(self) -> RowDerivation | None:
-        """Set if the method applies the rule to rows that it derives from the updates, rather than to the updates."""
+        """The record of the derived rows, if the rule runs on such. The next three properties then describe these."""
         derive = self.inbox.derive
         return derive if isinstance(derive, RowDerivation) else None
 
@@ -111,7 +115,7 @@ class Outcome:
         """The last result of the rule in this round, or None if it has not run."""
         if self._derivation is not None:
             return self._derivation.last
-        return self.inbox.outcome
+        return self.inbox.outcome  # unlike `Inbox.aggregation`, this does not run the rule
 
     @property
     def deviation(self) -> dict[str, float]:
@@ -154,8 +158,9 @@ def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Ou
     _check_protections(session, broadcast)
     inputs = ExchangeInputs(session.run_state.round, broadcast, reduction_of(federation, broadcast))
     results = collect_results(session, inputs, blocks)
-    has_central_noise = federation.privacy_mechanism.fixed_divisor is not None
-    if has_central_noise and not len(results.clients):
+    # Central noise with a fixed divisor hides how many clients took part, so it is added even if none did.
+    always_adds_noise = federation.privacy_mechanism.fixed_divisor is not None
+    if always_adds_noise and not len(results.clients):
         outcome = _build_empty_outcome(session, broadcast, results)
     elif inputs.summed:
         outcome = _add_extras(_build_outcome_from_sums(session, inputs, results))
@@ -171,7 +176,8 @@ def _check_protections(session: Session, broadcast: Broadcast) -> None:
     """Raise FedgenError if the broadcast asks for updates that bypass central noise or a robust rule."""
     federation = session.federation
     is_training_round = session.run_state.round >= 0
-    if broadcast.reduce == "gather" and federation.privacy_mechanism.linear and is_training_round:
+    protects_only_aggregates = federation.privacy_mechanism.linear
+    if broadcast.reduce == "gather" and protects_only_aggregates and is_training_round:
         raise FedgenError(
             "[privacy] adds noise to aggregates, and training.method asks for the updates of individual clients; set "
             "privacy.epsilon with unit = 'sample', or privacy.release = 'local'"
@@ -197,7 +203,7 @@ def _build_empty_outcome(session: Session, broadcast: Broadcast, results: Exchan
     """Build the outcome of an exchange without updates, which central noise treats like any other."""
     return Outcome(
         inbox=empty_inbox(session, broadcast),
-        quorum=Quorum(rows=0, f=0, needed=0, rejected=len(results.rejected), asked=0),
+        quorum=Quorum(rows=0, f=0, needed=0, rejected=len(results.rejected), configured_f=0),
         reports=results.reports,
         rejected=results.rejected,
         failed=results.failed,
@@ -210,10 +216,11 @@ def _build_outcome_from_sums(session: Session, inputs: ExchangeInputs, results: 
 
     def aggregate() -> Aggregation:
         if results.sums is None:
+            # Secure aggregation cannot remove its masks from the sum if too many clients have dropped out.
             raise TooFewRows("the sum of the updates could not be unmasked")
         return Aggregation(results.sums.aggregate)
 
-    combine = with_release(session, inputs.broadcast, results.clients, results.weights, aggregate)
+    combine = with_privacy_mechanism(session, inputs.broadcast, results.clients, results.weights, aggregate)
     quorum = _relax_quorum_without_rule(inputs, federation.quorum(len(results.clients), len(results.rejected)))
     inbox = Inbox(
         clients=results.clients,
@@ -263,16 +270,17 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
     # 1. An omniscient attack replaces updates, which then have to be admitted again.
     rows = results.updates
     weights = results.weights
-    limits = None  # the blocks have checked the updates already
+    limits = None  # without limits, there is no second admission: the blocks have checked the updates already
     crafted_sizes: dict[int, int] = {}
-    expected_f = federation.quorum(len(weights), len(results.rejected)).f
-    attack_context = build_attack_context(federation, replace(context, f=expected_f), weights, memory=attack_memory)
+    # The attack is told the f that the rule will use, which rejections in the blocks may have lowered.
+    effective_f = federation.quorum(len(weights), len(results.rejected)).f
+    attack_context = build_attack_context(federation, replace(context, f=effective_f), weights, memory=attack_memory)
     if federation.attack.omniscient and bool(attack_context.byzantine.any()):
         rows, weights, attack_memory = apply_attack(federation, rows, attack_context)
         rows, crafted_sizes = _encode_attacked_rows(session, broadcast, results, rows, attack_context.byzantine)
         limits = federation.limits(broadcast.changes)
 
-    # 2. The network loses or delays messages.
+    # 2. The network loses or delays messages. Only SPSA simulates that here, and its rows are never summed.
     is_lost = federation.participants.lost(results.clients, run_state.round)
     is_late = federation.participants.late(results.clients, run_state.round) & ~is_lost
     is_received = ~(is_lost | is_late)
@@ -281,9 +289,9 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
         weights = weights[is_received]
         context = replace(context, clients=results.clients[is_received])
 
-    # 3. The server admits what has arrived.
-    decision = decide(federation.rule, rows, weights, context, limits, len(results.rejected))
-    rejected = {} if decision.admission is None else decision.admission.of(context.clients)
+    # 3. The server admits what has arrived, and checks the quorum.
+    decision = decide(federation.rule, rows, weights, context, limits=limits, rejected=len(results.rejected))
+    rejected = {} if decision.admission is None else decision.admission.reasons_by_client(context.clients)
     for client, reason in rejected.items():
         note_rejected(session, client, reason)
     return Outcome(
@@ -297,7 +305,7 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
         attack_memory=attack_memory if has_memories else None,
         root=root if broadcast.reduce == "derive" else None,
         honest=find_honest_mean(federation, decision) if broadcast.uses_aggregator else None,
-        crafted=crafted_sizes,
+        crafted_sizes=crafted_sizes,
     )
 
 
@@ -308,13 +316,15 @@ def _encode_attacked_rows(
     updates = updates.map(AsSent(broadcast.reply_layout.dtype))
     if not session.federation.channel(broadcast.reply_layout, broadcast.local, broadcast.phase):
         return updates, {}
-    storage = session.tables
+    # A message is compressed as a whole row, which the storage of gossip can assemble on any backend. It compares the
+    # rows before and after the attack, because those that have not changed are compressed already.
+    storage = session.peer_storage
     attackers = results.clients[is_byzantine]
-    rows_before_attack = storage.table(results.updates.map(Select(is_byzantine)), attackers)
-    rows_after_attack = storage.table(updates.map(Select(is_byzantine)), attackers)
+    rows_before_attack = storage.to_table(results.updates.map(Select(is_byzantine)), attackers)
+    rows_after_attack = storage.to_table(updates.map(Select(is_byzantine)), attackers)
     compress = Resend(broadcast.reply_layout, broadcast.local, session.run_state.round)
-    compressed = storage.compute(compress, attackers, rows_before_attack, rows_after_attack)
-    updates = storage.put(updates, is_byzantine.nonzero().flatten(), compressed[ROWS])
+    compressed = storage.transform(compress, attackers, rows_before_attack, rows_after_attack)
+    updates = storage.replace_rows(updates, is_byzantine.nonzero().flatten(), compressed[ROWS])
     return updates, resent_sizes(attackers, compressed)
 
 
@@ -322,7 +332,7 @@ def _relax_quorum_without_rule(inputs: ExchangeInputs, quorum: Quorum) -> Quorum
     """Return the quorum of an exchange. One row is enough if no rule is applied."""
     if inputs.broadcast.uses_aggregator:
         return quorum
-    return replace(quorum, f=quorum.asked, needed=1)
+    return replace(quorum, f=quorum.configured_f, needed=1)
 
 
 def _build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:
@@ -332,9 +342,12 @@ def _build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> 
     weights = decision.weights
     context = decision.context
     derivation = None
+    once = partial(run_once, collect=rows.collect)
     if broadcast.reduce == "derive":
-        context_with_configured_f = replace(context, f=decision.quorum.asked)
+        # Derived rows are admitted again, which decides on their own f.
+        context_with_configured_f = replace(context, f=decision.quorum.configured_f)
         derivation = derivation_of(session, broadcast, context_with_configured_f, weights, decision.quorum.rejected)
+        once = partial(derivation.run_once, collect=rows.collect)
 
     def aggregate() -> Aggregation:
         if broadcast.reduce == "sum":
@@ -345,12 +358,12 @@ def _build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> 
         clients=context.clients,
         weights=weights,
         updates=rows,
-        combine=with_release(session, broadcast, context.clients, weights, aggregate),
+        combine=with_privacy_mechanism(session, broadcast, context.clients, weights, aggregate),
         f=context.f,
         derive=derivation,
         root=context.root,
         expected=federation.privacy_mechanism.fixed_divisor,
-        once=partial(run_once if derivation is None else derivation.run_once, collect=rows.collect),
+        once=once,
     )
 
 

@@ -14,15 +14,15 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.remote import InitialTensor, move_tensor
-from fedgen.clients.sharded import Sharded, as_sharded, form_of
+from fedgen.clients.sharded import Sharded, as_sharded
 from fedgen.contracts import Broadcast
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.diffusion import check_diffusion
-from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
+from fedgen.server.rounds.deliveries import deliver_messages
 from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.late_messages import LateMessages
@@ -50,7 +50,6 @@ from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import format_count
 from fedgen.settings.choice import within
-from fedgen.topology.graph import Matrix, by_row
 from fedgen.tracking.record import RoundRecord, Traffic
 
 CHECKED_ROUNDS = 20
@@ -69,29 +68,31 @@ class Gossip(Loop):
         round = run_state.round
         stopwatch = Stopwatch()
 
-        # 1. Peers that come back pull a neighbour's model. Absent ones take no part.
-        offline = federation.network.find_absent(round)
-        state = pull_models(session.tables, run_state.state, round)
+        # 1. Peers may be away because of churn. Those that come back pull a neighbour's model.
+        is_away = federation.network.find_absent(round)
+        state = pull_models(session.peer_storage, run_state.state, round)
         broadcast = federation.method.broadcast(state, round)
-        is_setup = broadcast.reduce != "aggregate"
+        is_setup = broadcast.reduce != "aggregate"  # in gossip, only exchanges before round 0 do without the rule
         simulated_clock = PeerClock(session)
-        absent = offline if is_setup else simulated_clock.absent_from_round(offline)
-        blocks = remove_absent_peers(federation.cohort(round, everyone=True), absent)
+        # With simulated time, peers that are offline or too slow are absent too.
+        is_absent = is_away if is_setup else simulated_clock.begin_round(is_away)
+        blocks = remove_absent_peers(federation.cohort(round, everyone=True), is_absent)
         log_resampled_attackers(session, blocks)
         if is_setup:
             return run_setup_exchange(session, broadcast, blocks, evaluate, stopwatch)
 
-        # 2. They train and send. Attacks change what Byzantine peers send.
+        # 2. The present peers train and send. Attacks change what Byzantine peers send.
         trained = train_and_send(session, broadcast, blocks)
         stopwatch.lap("train")
 
         # 3. The network delivers this round's messages, and the late ones of the previous round.
-        deliveries = _deliver_messages(session, trained, absent, simulated_clock)
+        deliveries = deliver_messages(session, trained, is_absent, simulated_clock)
         messages = trained.sent
         received = deliveries.received
-        if run_state.loop_state:
-            earlier = LateMessages.from_tensors(run_state.loop_state, broadcast.start.device)
-            messages, received = earlier.append_to(messages, received, federation.network.weights(round), absent)
+        stored_late_messages = run_state.loop_state
+        if stored_late_messages:
+            earlier = LateMessages.from_tensors(stored_late_messages, broadcast.start.device)
+            messages, received = earlier.append_to(messages, received, federation.network.weights(round), is_absent)
         note_inboxes(session, received, messages.senders)
 
         # 4. Every peer merges its inbox and runs `server_update`.
@@ -102,7 +103,7 @@ class Gossip(Loop):
             own_models=trained.own,
             messages=messages,
             received=received,
-            own_seen=None if trained.failed else trained.own_seen,
+            own_seen=None if trained.failed else trained.own_seen,  # failed peers merge too, but lack statistics
             public=trained.public_models(session),
         )
         present_count = sum(len(block) for block in blocks)
@@ -116,7 +117,15 @@ class Gossip(Loop):
         links = deliveries.links
         counts = MessageCounts(sent=len(links.senders), arrived=received.nnz, merged=received.nnz, links=links)
         record = finish_gossip_round(
-            session, broadcast, trained, merged, counts, evaluate, stopwatch, late.to_tensors(), offline
+            session,
+            broadcast,
+            trained,
+            merged,
+            message_counts=counts,
+            in_flight=late.to_tensors(),
+            is_away=is_away,
+            evaluate=evaluate,
+            stopwatch=stopwatch,
         )
         return simulated_clock.commit(replace(record, skipped=is_skipped))
 
@@ -144,20 +153,21 @@ class Gossip(Loop):
         return state
 
     def initial_handles(self, federation: Federation) -> Tensors:
-        """Describe the initial state for a cluster, where each node builds the rows of its own peers."""
-        peers = federation.experiment.data.clients
-        # Each distinct initial model is a page of one row.
-        page_of_peer = np.zeros(peers, np.int64) if federation.experiment.gossip.seed_agreement else np.arange(peers)
+        """Return the initial state for a cluster, without its values: each node builds the rows of its own peers."""
+        peer_count = federation.experiment.data.clients
+        if federation.experiment.gossip.seed_agreement:  # all start from the model of peer 0
+            model_of_peer = np.zeros(peer_count, np.int64)
+        else:
+            model_of_peer = np.arange(peer_count)
+        distinct_models = np.unique(model_of_peer).tolist()
         state = federation.method.initial_state(0)
         for name in state.keys() - federation.common_state:
-            rows = [InitialTensor.of(federation, peer, name, state[name]) for peer in range(page_of_peer[-1] + 1)]
-            pages = [(row, 0) for row in rows]
-            state[name] = Sharded.of(form_of(rows[0]), pages, page_of_peer.copy(), np.zeros(peers, np.int64))
+            lazy_rows = [InitialTensor.of(federation, number, name, state[name]) for number in distinct_models]
+            state[name] = Sharded.of_single_rows(lazy_rows, choices=model_of_peer)
         return state
 
     def adopt(self, federation: Federation, state: Tensors) -> Tensors:
-        """Convert a state to the form for a cluster, in which the peers' rows may lie on different nodes."""
-        return {name: value if name in federation.common_state else as_sharded(value) for name, value in state.items()}
+        return shard_state(federation, state)
 
     def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
         """Return the mean model of the peers that are honest in this round."""
@@ -167,60 +177,19 @@ class Gossip(Loop):
         models = session.federation.for_evaluation(session.run_state.state)["model"]
         if not isinstance(models, Sharded):
             return super().current_model(session, round)
-        honest_models = session.tables.rows(models, honest_participants(session.federation, round))
+        honest_models = session.peer_storage.to_rows(models, honest_participants(session.federation, round))
         return honest_models.map(mean_row).collect()[0]
 
 
-def remove_absent_peers(blocks: list[Tensor], absent: Array) -> list[Tensor]:
+def shard_state(federation: Federation, state: Tensors) -> Tensors:
+    """Convert a state to the form for a cluster, in which the peers' rows may lie on different nodes."""
+    return {name: value if name in federation.common_state else as_sharded(value) for name, value in state.items()}
+
+
+def remove_absent_peers(blocks: list[Tensor], is_absent: Array) -> list[Tensor]:
     """Remove the absent peers, bool[N], from the blocks, and drop blocks that become empty."""
-    remaining = [block[torch.from_numpy(~absent[block.numpy()])] for block in blocks]
+    remaining = [block[torch.from_numpy(~is_absent[block.numpy()])] for block in blocks]
     return [block for block in remaining if len(block)]
-
-
-@dataclass(frozen=True)
-class Deliveries:
-    """What the network has done with the messages of a round.
-
-    Attributes:
-        received: CSR [N, N], the mixing weights of the messages that arrive in this round.
-        late_receivers, late_senders: [l], the edges on which a message arrives in the next round.
-        links: All messages that were sent, with their sizes.
-    """
-
-    received: Matrix
-    late_receivers: Array
-    late_senders: Array
-    links: Links
-
-
-def _deliver_messages(
-    session: Session, trained: PeersAfterTraining, absent: Array, simulated_clock: PeerClock
-) -> Deliveries:
-    """Decide for every edge of the graph whether its message is sent, is lost, is late or arrives."""
-    network = session.federation.network
-    round = session.run_state.round
-    weights = network.weights(round)
-    # These arrays have one entry per edge.
-    senders = weights.indices
-    receivers = by_row(weights, np.arange(network.peers))
-    is_sent = ~absent[senders]
-    if trained.silent:
-        is_sent &= ~np.isin(senders, trained.silent)
-    is_under_way = is_sent & ~network.draw_lost(round, receivers, senders)
-    has_receiver = ~absent[receivers]
-
-    # `links` has only the edges on which a message is sent. One that misses the simulated deadline is lost.
-    links = Links.of(session, trained, receivers[is_sent], senders[is_sent], (is_under_way & has_receiver)[is_sent])
-    timely_links = simulated_clock.in_time(links)
-    misses_deadline = links.arrive & ~timely_links.arrive
-    is_under_way[np.flatnonzero(is_sent)[misses_deadline]] = False
-
-    is_late = is_under_way & network.draw_late(round, receivers, senders)
-    arrives = is_under_way & ~is_late & has_receiver
-    received = weights
-    if not arrives.all():
-        received = sparse.csr_array((weights.data[arrives], (receivers[arrives], senders[arrives])), weights.shape)
-    return Deliveries(received, receivers[is_late], senders[is_late], timely_links)
 
 
 @dataclass(frozen=True)
@@ -238,21 +207,24 @@ def finish_gossip_round(
     broadcast: Broadcast,
     trained: PeersAfterTraining,
     merged: PeersAfterMerge,
-    messages: MessageCounts,
+    *,
+    message_counts: MessageCounts,
+    in_flight: Tensors,
+    is_away: Array,
     evaluate: bool,
     stopwatch: Stopwatch,
-    loop_state: Tensors,
-    offline: Array,
 ) -> RoundRecord:
     """Evaluate and commit a round, or a tick of asynchronous gossip.
 
-    `loop_state` has the messages in flight, and `offline`, bool[N], marks the peers that are away.
+    `in_flight` has the messages that arrive in later rounds, and `is_away`, bool[N], marks the peers that are away.
     """
     state = merged.state
     client_metrics = own_metrics(session, trained.reports, weighted=False)
     evaluated_models = state["model"] if evaluate else None
-    means = honest_means(session.tables, session.run_state.round, evaluated_models, merged.diagnostics)
-    schedule = messages.links.state(session, offline)
+    # The rule's diagnostics, such as the factors of variance correction, and the variances of the models.
+    means = honest_means(session.peer_storage, session.run_state.round, evaluated_models, merged.diagnostics)
+    # With compression, the next round has to know which receivers have missed a message.
+    link_state = message_counts.links.state(session, is_away)
 
     def measure() -> tuple[Metrics, Tensors]:
         by_peer = evaluate_all_peers(session, state, trained.kept) | assess_peers(session, state, trained.kept)
@@ -262,8 +234,8 @@ def finish_gossip_round(
         trained.commit(run_state)
         run_state.rule_memory = merged.batched_memory
         run_state.memories = merged.memories
-        run_state.loop_state = loop_state
-        run_state.schedule = schedule
+        run_state.loop_state = in_flight
+        run_state.schedule = link_state
 
     result = RoundResult(
         state=state,
@@ -276,17 +248,17 @@ def finish_gossip_round(
         commit=commit,
     )
     if session.federation.experiment.compresses:
-        traffic = messages.links.traffic
+        traffic = message_counts.links.traffic
     else:
         message_bytes = trained.sent.models.shape[1] * broadcast.reply_layout.dtype.itemsize
-        traffic = Traffic(up=message_bytes * messages.sent, down=message_bytes * messages.arrived)
+        traffic = Traffic(up=message_bytes * message_counts.sent, down=message_bytes * message_counts.arrived)
     return finish_round(
         session,
         result,
         measure if evaluate else None,
         stopwatch,
         bytes=traffic,
-        messages=messages.merged,
+        messages=message_counts.merged,
         alone=len(merged.alone),
         aggregation=means.aggregation,
         factor=means.factor,
@@ -298,7 +270,9 @@ def finish_gossip_round(
 def summarise_peers(session: Session, state: Tensors, by_peer: Tensors, kept: Sequence[PendingState]) -> Metrics:
     """Return the metrics over the honest peers, given {metric: float64[N]} of every peer."""
     metrics = summary(session, by_peer) | evaluate_clients(session, state, kept)
-    return metrics | {"consensus_distance": consensus_distance(session.tables, state["model"], session.run_state.round)}
+    return metrics | {
+        "consensus_distance": consensus_distance(session.peer_storage, state["model"], session.run_state.round)
+    }
 
 
 def run_setup_exchange(
@@ -310,9 +284,10 @@ def run_setup_exchange(
     outcome = exchange(session, replace(broadcast, start=broadcast.start[0]), blocks)
     stopwatch.lap("train")
     updated = federation.method.server_update(run_state.state, outcome.inbox, run_state.round)
+    # The tensors stay on their devices, and only get the standard memory layout.
     state = {name: move_tensor(value, value.device) for name, value in updated.items()}
     if session.pool.remote:
-        state = Gossip().adopt(federation, state)
+        state = shard_state(federation, state)
     stopwatch.lap("aggregate")
 
     def measure() -> tuple[Metrics, Tensors]:
@@ -336,7 +311,7 @@ def run_setup_exchange(
     traffic = Traffic(up=reply_bytes * messages, down=reply_bytes * messages)
     record = finish_round(session, result, measure if evaluate else None, stopwatch, bytes=traffic, messages=messages)
     simulated_clock = PeerClock(session)
-    simulated_clock.flood(reply_bytes * replies)
+    simulated_clock.wait_for_setup(reply_bytes * replies)
     return simulated_clock.commit(record)
 
 
@@ -352,7 +327,7 @@ def _check_inbox_sizes(federation: Federation) -> None:
     """Refuse a static graph in which any peer cannot merge, and a changing graph in which none can at first."""
     experiment = federation.experiment
     network = federation.network
-    quorum = federation.quorum(0)
+    quorum = federation.quorum(rows=0)  # for its `needed` and f, which do not depend on the rows
     if network.static:
         sizes = count_awaited_messages(federation, network.graph(0).degrees)
         short_peers = np.flatnonzero(sizes < quorum.needed)

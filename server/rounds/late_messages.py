@@ -10,7 +10,6 @@ import torch
 from fedgen.clients.peers import Messages
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Tensors
-from fedgen.server.rounds.peers import pack_messages, unpack_messages
 from fedgen.topology.graph import Matrix, by_row, entries
 
 
@@ -36,12 +35,12 @@ class LateMessages:
     def to_tensors(self) -> Tensors:
         if not len(self.edges):
             return {}
-        return {"edges": torch.from_numpy(self.edges), **pack_messages(self.messages)}
+        return {"edges": torch.from_numpy(self.edges), **self.messages.to_tensors()}
 
     @classmethod
     def from_tensors(cls, tensors: Tensors, device: torch.device) -> LateMessages:
         """Rebuild late messages from the result of `to_tensors`, which must not be empty."""
-        return cls(tensors["edges"].numpy(), unpack_messages(tensors, device))
+        return cls(tensors["edges"].numpy(), Messages.from_tensors(tensors, device))
 
     def append_to(self, current: Messages, received: Matrix, mixing: Matrix, absent: Array) -> tuple[Messages, Matrix]:
         """Add the late messages to the next round's.

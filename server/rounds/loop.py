@@ -30,7 +30,8 @@ from fedgen.server.pools.placement import most_common
 from fedgen.server.pools.pool import Item, Pool, Result, Shared, results_of
 from fedgen.server.pools.shared_memory import Spare
 from fedgen.server.pools.transport import Transport
-from fedgen.server.rounds.peer_storage import LocalTables, NodeTables
+from fedgen.server.rounds.node_storage import NodePeerStorage
+from fedgen.server.rounds.peer_storage import LocalPeerStorage, PeerStorage
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal
 from fedgen.server.store.model_file import write_model
@@ -82,14 +83,14 @@ class Session:
         return torch.tensor([len(numbers) for numbers in self.federation.client_tests], dtype=torch.int64)
 
     @lazy_property
-    def tables(self) -> LocalTables:
+    def peer_storage(self) -> PeerStorage:
         """The storage of the gossip peers' models."""
         if self.pool.remote:
-            return NodeTables(self.federation, self.transport)
-        return LocalTables(self.federation, self.spare)
+            return NodePeerStorage(self.federation, self.transport)
+        return LocalPeerStorage(self.federation, self.spare)
 
-    def members_of(self, clients: Tensor) -> BlockClients:
-        """A block with the state that its clients keep, and with their own models if they flood their messages."""
+    def build_block_inputs(self, clients: Tensor) -> BlockClients:
+        """Return a block's client state, and its own models if it consists of SPSA's gossip peers."""
         floods = self.federation.run_info.gossip and not self.federation.experiment.merges_models
         models = {"model": select_rows(self.run_state.state["model"], clients)} if floods else None
         return BlockClients(clients, self.run_state.clients.handles(clients), models)
@@ -105,7 +106,7 @@ class Session:
     def node_of(self, clients: Tensor) -> str:
         """The node that has the models or the state of these clients."""
         if self.federation.experiment.federation.mode == "gossip":
-            return self.tables.node_of(clients)
+            return self.peer_storage.node_of(clients)
         return most_common(self.run_state.clients.nodes(clients))
 
     @property

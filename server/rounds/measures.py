@@ -39,7 +39,7 @@ from fedgen.rows import columns_of, inside
 from fedgen.server.metric_directions import directions, spread
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.loop import PendingState, Session, state_after
-from fedgen.server.rounds.peer_storage import LocalTables
+from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.store.client_store import PIECE_BYTES
 from fedgen.topology.graph import Matrix
 from fedgen.tracking.record import Metrics as Metrics
@@ -129,20 +129,27 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
     for part, measured in zip(parts, session.evaluated(evaluate_state, parts, state), strict=True):
         blocks[part.number].append(measured)
     measures = session.federation.learner.model.measures
+    values_by_set = [_join_blocks(set_blocks) for set_blocks in blocks]
     session.tallies = {}
-    for name, values in _join_blocks(blocks[0]).items():  # only the test set has tallies
+    for name, values in values_by_set[0].items():  # only the test set has tallies
         tally = tally_of(measures.get(name), values)
         if tally is not None:
             session.tallies[name] = tally
-    return reduce_to_metrics(session.federation, lambda number, _: blocks[number])
+    return _finish_metrics(session.federation, values_by_set)
 
 
 def reduce_to_metrics(federation: Federation, measure: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
     """Compute the metrics of all held-out sets. measure(number, set) gives the values per sample, in blocks."""
+    numbered_sets = enumerate(federation.evaluations)
+    return _finish_metrics(federation, (_join_blocks(list(measure(*numbered_set))) for numbered_set in numbered_sets))
+
+
+def _finish_metrics(federation: Federation, values_by_set: Iterable[Tensors]) -> Metrics:
+    """Reduce the values {measure: [samples, ...]} of each held-out set to its metrics."""
     measures = federation.learner.model.measures
     metrics: dict[str, float] = {}
-    for number, evaluation in enumerate(federation.evaluations):
-        for name, values in _join_blocks(list(measure(number, evaluation))).items():
+    for evaluation, values_by_measure in zip(federation.evaluations, values_by_set, strict=True):
+        for name, values in values_by_measure.items():
             metrics[evaluation.report_name(name)] = finish_metric(measures.get(name), values, evaluation.y)
     return {**with_domain_means(federation.evaluations, metrics)}
 
@@ -254,11 +261,11 @@ def summary(session: Session, values_of: Tensors, peers: Tensor | None = None) -
     return {**with_domain_means(session.federation.evaluations, metrics)}
 
 
-def consensus_distance(tables: LocalTables, models: Tensor, round: int) -> float:
+def consensus_distance(storage: PeerStorage, models: Tensor, round: int) -> float:
     """Root mean squared distance of the honest peers' models[N, d] from their mean, without statistics."""
-    peers = honest_participants(tables.components, round)
-    deviations = Deviations(tables.components.method.layout.parameters)
-    return float((on_host(tables.rows(models, peers).map(deviations).collect()).sum() / len(peers)) ** 0.5)
+    peers = honest_participants(storage.components, round)
+    deviations = Deviations(storage.components.method.layout.parameters)
+    return float((on_host(storage.to_rows(models, peers).map(deviations).collect()).sum() / len(peers)) ** 0.5)
 
 
 @dataclass(frozen=True)
@@ -303,10 +310,10 @@ class HonestMeans:
     variance: Metrics
 
 
-def honest_means(tables: LocalTables, round: int, models: Tensor | None, diagnostics: Diagnostics) -> HonestMeans:
+def honest_means(storage: PeerStorage, round: int, models: Tensor | None, diagnostics: Diagnostics) -> HonestMeans:
     """Average the diagnostics, and the variances of models[N, d] if given, over the honest peers."""
-    peers = honest_participants(tables.components, round)
-    layout = tables.components.method.layout
+    peers = honest_participants(storage.components, round)
+    layout = storage.components.method.layout
     # NaN marks peers that did not merge; a mean over no peers is None.
     by_weight = {
         name: dict(zip(layout.weights, map(_none_if_nan, value[peers].nanmean(0).tolist()), strict=True))
@@ -314,7 +321,7 @@ def honest_means(tables: LocalTables, round: int, models: Tensor | None, diagnos
     }
     variance: Metrics = {}
     if models is not None:
-        of_all = tables.measured(_variances, torch.arange(len(models)), models)[VARIANCE]
+        of_all = storage.summarise(_variances, torch.arange(len(models)), models)[VARIANCE]
         measured = of_all[peers].numpy().mean(0).tolist()
         variance = dict(zip(layout.weights, measured, strict=True))
     return HonestMeans(

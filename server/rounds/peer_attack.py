@@ -1,4 +1,7 @@
-"""Applies an omniscient attack to the messages of a gossip round, once all peers have trained."""
+"""Applies an omniscient attack to the messages of a gossip round, once all peers have trained.
+
+Of the N peers, n have trained in this round, and k of these are attackers. A message has d values.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,12 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
 from fedgen.clients.attacking import apply_attack, build_attack_context
-from fedgen.clients.compressing import PUBLIC, ROWS, SIZES, Resend, resent_sizes
+from fedgen.clients.compressing import PUBLIC, ROWS, Resend, resent_sizes
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.compression.channel import DecodedRows
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peers import widen_rows
+from fedgen.server.rounds.peers import extend_to_messages
 
 
 @dataclass(frozen=True)
@@ -22,7 +25,7 @@ class AttackedMessages:
     """The messages after the attack.
 
     Attributes:
-        models: [n, d], the messages of the n peers that have trained, honest or not.
+        models: [n, d], the messages of the peers that have trained, honest or not.
         weights: [N], the weights that all peers report.
         memory: The attack's memory for the next round.
         compressed: With compression, the attackers' messages as their receivers decode them.
@@ -35,50 +38,71 @@ class AttackedMessages:
 
 
 def attack_all_messages(
-    session: Session, layout: Layout, start: Tensor, sent: Tensor, weights: Array, peers: Tensor
+    session: Session, layout: Layout, start: Tensor, messages: Tensor, weights: Array, trained_peers: Tensor
 ) -> AttackedMessages:
-    """Attack the messages sent[N, d] of peers[n], which began the round with the models start[N, ...]."""
+    """Let the attack see the messages of trained_peers[n], and replace those of the attackers.
+
+    Args:
+        session: The running federation.
+        layout: The layout of a message.
+        start: [N, ...], the models before training.
+        messages: [N, d], the messages before the attack.
+        weights: [N], the weights that the peers would honestly report.
+        trained_peers: [n], the peers that send a message.
+    """
     federation = session.federation
     run_state = session.run_state
-    tables = session.tables
+    storage = session.peer_storage
     # The attack sees whole models, that is, differences from zero.
     zeros = start.new_zeros(layout.size)
-    context = federation.context(zeros, layout, peers, run_state.round, memory=run_state.rule_memory)
+    context = federation.context(zeros, layout, trained_peers, run_state.round, memory=run_state.rule_memory)
     attack_context = build_attack_context(
         federation,
         context,
-        torch.from_numpy(weights)[peers],
+        torch.from_numpy(weights)[trained_peers],
         memory=run_state.attack_memory,
-        start=widen_rows(tables, start, peers, layout.size),
+        start=extend_to_messages(storage, start, trained_peers, layout.size),
     )
-    rows, claimed_weights, memory = apply_attack(federation, tables.rows(sent, peers), attack_context)
-    models = tables.table(rows.map(AsSent(layout.dtype)), peers)
+    rows, claimed_weights, memory = apply_attack(federation, storage.to_rows(messages, trained_peers), attack_context)
+    models = storage.to_table(rows.map(AsSent(layout.dtype)), trained_peers)
     weights = weights.copy()
-    weights[peers.numpy()] = claimed_weights.numpy()
+    weights[trained_peers.numpy()] = claimed_weights.numpy()
+
     compressed = None
     if federation.channel(layout) is not None:
-        models, compressed = _compress_crafted(session, layout, start, sent, models, peers)
+        attacker_positions = federation.byzantine_among(trained_peers, run_state.round).nonzero().flatten()
+        crafted = select_rows(models, attacker_positions)
+        compressed = _compress_crafted(session, layout, start, messages, trained_peers[attacker_positions], crafted)
+    if compressed is not None:
+        is_replaced = torch.isin(trained_peers, torch.tensor(list(compressed.sizes)))
+        models = replace_rows(models, is_replaced.nonzero().flatten(), compressed.rows)
     return AttackedMessages(models=models, weights=weights, memory=memory, compressed=compressed)
 
 
 def _compress_crafted(
-    session: Session, layout: Layout, start: Tensor, sent: Tensor, models: Tensor, peers: Tensor
-) -> tuple[Tensor, DecodedRows | None]:
-    """Limit each crafted model among the models[n, d] of peers[n] to what one compressed message can convey."""
-    round = session.run_state.round
-    positions = session.federation.byzantine_among(peers, round).nonzero().flatten()
-    attackers = peers[positions]
-    honest_messages = select_rows(sent, attackers)
-    crafted_messages = select_rows(models, positions)
-    start_models = widen_rows(session.tables, start, attackers, layout.size)
-    public_models = session.run_state.clients.handles(attackers, {PUBLIC}).get(PUBLIC, start_models)
-    resent = session.tables.compute(
-        Resend(layout, frozenset(), round), attackers, honest_messages, crafted_messages, public_models, start_models
+    session: Session, layout: Layout, start: Tensor, messages: Tensor, attackers: Tensor, crafted: Tensor
+) -> DecodedRows | None:
+    """Return what receivers decode of the models crafted[k, d] of attackers[k]; None if the attack has changed none.
+
+    With compression, neighbours hold a *public* copy of a peer's model, and a message is the compressed difference from
+    that copy (CHOCO-SGD). An attacker has to use the same encoding, so its model arrives only approximately. The result
+    omits attackers whose message is still the one in messages[N, d].
+    """
+    storage = session.peer_storage
+    messages_before_attack = select_rows(messages, attackers)
+    start_models = extend_to_messages(storage, start, attackers, layout.size)
+    client_state = session.run_state.clients.handles(attackers, {PUBLIC})
+    public_models = client_state.get(PUBLIC, start_models)  # there are no copies before the first message
+
+    compress = Resend(layout, local=frozenset(), round=session.run_state.round)
+    results = storage.transform(compress, attackers, messages_before_attack, crafted, public_models, start_models)
+    bytes_by_sender = resent_sizes(attackers, results)
+    if not bytes_by_sender:
+        return None
+    sender_positions = torch.isin(attackers, torch.tensor(list(bytes_by_sender))).nonzero().flatten()
+    return DecodedRows(
+        rows=select_rows(results[ROWS], sender_positions),
+        sizes=bytes_by_sender,
+        malformed={},
+        state={PUBLIC: select_rows(results[PUBLIC], sender_positions)},
     )
-    sizes = resent_sizes(attackers, resent)
-    if not sizes:
-        return models, None
-    changed = (resent[SIZES] >= 0).nonzero().flatten()  # the attack has left the others as they were
-    new_public = {PUBLIC: select_rows(resent[PUBLIC], changed)}
-    decoded = DecodedRows(select_rows(resent[ROWS], changed), sizes, {}, new_public)
-    return replace_rows(models, positions[changed], decoded.rows), decoded

@@ -1,4 +1,7 @@
-"""Simulated time in gossip, from the same devices as with a server."""
+"""Simulated time in gossip, from the same simulated devices as with a server.
+
+Names that end in `_s` are times in seconds. There are N peers.
+"""
 
 from __future__ import annotations
 
@@ -13,79 +16,119 @@ from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Session
 from fedgen.tracking.record import RoundRecord
 
+MIN_ONLINE_PEERS = 2
+"""A round begins only when so many peers are online, as one alone has nobody to talk to."""
+
 
 class PeerClock:
-    """The time of one round or tick. In an experiment without simulated time, it changes nothing."""
+    """Measures how long one round takes. In an experiment without simulated time, it changes nothing.
+
+    A loop creates a clock for each round, makes the following calls in this order, and then calls `commit`:
+
+    - synchronous gossip: `begin_round`, `wait_for_messages`.
+    - SPSA without a server: `begin_round`, then `wait_for_hop` each time that messages are forwarded.
+    - asynchronous gossip, whose rounds are *ticks* of a fixed length: `begin_tick`, `remove_dropouts`.
+    - an exchange before round 0: `wait_for_setup`.
+    """
 
     def __init__(self, session: Session) -> None:
-        self._session, self._federation = session, session.federation
-        self._section = session.federation.experiment.virtual_time
-        self._timed = session.federation.experiment.timed
-        self._start = clock_of(session)
-        if self._timed and (size := self._federation.download_bytes(session.run_state.round)):
-            self._start += size * float(self._federation.devices.down_s.max())
-        self._seconds = 0.0
-        self._late = self._lost = 0
+        federation = session.federation
+        self._session = session
+        self._federation = federation
+        self._round = session.run_state.round
+        self._is_simulated = federation.experiment.timed
+        self._deadline_s = federation.experiment.virtual_time.deadline_s or inf
+        self._start_s = clock_of(session)
+        self._duration_s = 0.0
+        self._late_count = 0
+        self._dropout_count = 0
+        if self._is_simulated:
+            self._wait_for_generator()
 
-    def absent_from_round(self, gone: Array) -> Array:
-        """Add to gone bool[N] the peers that are offline, drop out, or cannot finish training before the deadline."""
-        if not self._timed:
-            return gone
-        devices, deadline_s = self._federation.devices, self._section.deadline_s or inf
-        self._start = devices.when_online(self._start, ~gone, 2)
-        peers = np.flatnonzero(~gone & (devices.online_s(self._start) > 0))
-        interrupted = devices.interrupted_s(
-            peers, self._session.run_state.round, self._start, devices.training_s[peers]
-        )
-        seconds = np.minimum(devices.training_s[peers], interrupted)
-        late = seconds > deadline_s
-        lost = (interrupted < inf) & ~late
-        self._late, self._lost = int(late.sum()), int(lost.sum())
-        self._seconds = min(deadline_s, float(seconds.max(initial=0)))
-        return ~np.isin(np.arange(len(gone)), peers[~late & ~lost])
+    def _wait_for_generator(self) -> None:
+        """Delay the start until the slowest peer has the generator of `data.synthetic`, if one is sent now."""
+        size_bytes = self._federation.download_bytes(self._round)
+        if size_bytes:
+            seconds_per_byte = float(self._federation.devices.down_s.max())
+            self._start_s += size_bytes * seconds_per_byte
 
-    def in_time(self, links: Links) -> Links:
-        """Wait for the messages of a synchronous round. Those that miss the deadline do not arrive."""
-        if not self._timed:
+    def begin_round(self, is_away: Array) -> Array:
+        """Wait for the local training, and return bool[N], the peers that take no part in this round.
+
+        These are the peers of is_away bool[N], and those that are offline, drop out or miss the deadline.
+        """
+        if not self._is_simulated:
+            return is_away
+        devices = self._federation.devices
+        self._start_s = devices.when_online(self._start_s, wanted=~is_away, count=MIN_ONLINE_PEERS)
+        is_online = devices.online_s(self._start_s) > 0
+        training_peers = np.flatnonzero(is_online & ~is_away)
+
+        # These arrays have one entry for each of the training peers. `interrupted_s` is infinite for most.
+        training_s = devices.training_s[training_peers]
+        interrupted_s = devices.interrupted_s(training_peers, self._round, self._start_s, training_s)
+        working_s = np.minimum(training_s, interrupted_s)
+        misses_deadline = working_s > self._deadline_s
+        drops_out = (interrupted_s < inf) & ~misses_deadline
+
+        self._late_count = int(misses_deadline.sum())
+        self._dropout_count = int(drops_out.sum())
+        self._duration_s = min(self._deadline_s, float(working_s.max(initial=0)))
+        is_absent = np.ones(len(is_away), bool)
+        is_absent[training_peers] = misses_deadline | drops_out
+        return is_absent
+
+    def wait_for_messages(self, links: Links) -> Links:
+        """Extend the round until its last message arrives. Return the links, without arrivals after the deadline."""
+        if not self._is_simulated:
             return links
-        devices, deadline_s = self._federation.devices, self._section.deadline_s or inf
-        seconds = devices.training_s[links.senders] + devices.transfer_s(links.receivers, links.senders, links.sizes)
-        self._seconds = min(deadline_s, float(seconds[links.arrive].max(initial=self._seconds)))
-        return replace(links, arrive=links.arrive & (seconds <= deadline_s))
+        devices = self._federation.devices
+        arrival_s = devices.training_s[links.senders] + devices.transfer_s(links.receivers, links.senders, links.sizes)
+        last_arrival_s = float(arrival_s[links.arrive].max(initial=0))
+        self._duration_s = min(self._deadline_s, max(self._duration_s, last_arrival_s))
+        return replace(links, arrive=links.arrive & (arrival_s <= self._deadline_s))
 
-    def flood(self, size_bytes: int) -> None:
-        """Wait for a setup exchange, which takes one step and sends `size_bytes` over every edge."""
-        if self._timed:
-            devices, edges = self._federation.devices, self._federation.network.graph(0).in_weights.tocoo()
-            transfer_s = devices.transfer_s(edges.row, edges.col, np.full(edges.nnz, size_bytes))
-            self._seconds = float(devices.step_s.max() + transfer_s.max(initial=0))
+    def wait_for_hop(self, link_bytes: Array) -> None:
+        """Extend the round by the slowest of simultaneous transfers, given as link_bytes[receiver, sender]."""
+        if not self._is_simulated:
+            return
+        receivers, senders = np.nonzero(link_bytes)
+        transfer_s = self._federation.devices.transfer_s(receivers, senders, link_bytes[receivers, senders])
+        self._duration_s += float(transfer_s.max(initial=0))
 
-    def hop(self, before: Array, after: Array) -> None:
-        """Wait for one hop of flooding, given the bytes [receiver, sender] that have been sent before and after it."""
-        if self._timed:
-            sizes = after - before
-            receivers, senders = np.nonzero(sizes)
-            transfer_s = self._federation.devices.transfer_s(receivers, senders, sizes[receivers, senders])
-            self._seconds += float(transfer_s.max(initial=0))
+    def wait_for_setup(self, size_bytes: int) -> None:
+        """Wait until every peer has taken one local step, and has sent `size_bytes` to each neighbour."""
+        if not self._is_simulated:
+            return
+        devices = self._federation.devices
+        edges = self._federation.network.graph(0).in_weights.tocoo()
+        transfer_s = devices.transfer_s(edges.row, edges.col, np.full(edges.nnz, size_bytes))
+        self._duration_s = float(devices.step_s.max() + transfer_s.max(initial=0))
 
-    def absent_from_tick(self, gone: Array) -> Array:
-        """Let one tick pass, and add the peers that are offline in it to gone bool[N]."""
-        self._seconds = self._section.tick_s or 1.0
-        return gone | (self._federation.devices.online_s(self._start) == 0) if self._timed else gone
+    def begin_tick(self, is_away: Array) -> Array:
+        """Let one tick pass, and return bool[N]: the peers of is_away bool[N], and those that are offline."""
+        if not self._is_simulated:
+            return is_away
+        self._duration_s = self._federation.experiment.virtual_time.tick_s or 1.0
+        is_offline = self._federation.devices.online_s(self._start_s) == 0
+        is_absent: Array = is_away | is_offline
+        return is_absent
 
-    def finishing(self, peers: Array) -> Array:
-        """Return those of the peers whose training ends in this tick that have not dropped out."""
-        if not self._timed:
+    def remove_dropouts(self, peers: Array) -> Array:
+        """Given the peers whose training ends in this tick, return those that have not dropped out."""
+        if not self._is_simulated:
             return peers
-        tick = self._session.run_state.round
-        lost = self._federation.devices.interrupted_s(peers, tick, self._start, np.zeros(len(peers))) < inf
-        self._lost = int(lost.sum())
-        return np.extract(~lost, peers)
+        no_remaining_work_s = np.zeros(len(peers))
+        interrupted_s = self._federation.devices.interrupted_s(peers, self._round, self._start_s, no_remaining_work_s)
+        drops_out = interrupted_s < inf
+        self._dropout_count = int(drops_out.sum())
+        return np.extract(~drops_out, peers)
 
     def commit(self, record: RoundRecord) -> RoundRecord:
-        """Advance the run's clock, and add it to the record."""
-        if not self._timed:
+        """Store the time at the end of the round in the run state's `schedule`, and add it to the record."""
+        if not self._is_simulated:
             return record
-        run_state, now = self._session.run_state, self._start + self._seconds
-        run_state.schedule = {**run_state.schedule, NOW: scalar(now)}
-        return with_time(record, now, self._late, self._lost)
+        end_s = self._start_s + self._duration_s
+        run_state = self._session.run_state
+        run_state.schedule = {**run_state.schedule, NOW: scalar(end_s)}
+        return with_time(record, end_s, self._late_count, self._dropout_count)

@@ -30,9 +30,9 @@ from fedgen.contracts import Broadcast, Diagnostics
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure, Placed
-from fedgen.server.pools.shared_memory import is_common
+from fedgen.server.pools.shared_memory import is_in_shared_memory
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peers import PeerTables, copy_table, place_plans, run_blocks
+from fedgen.server.rounds.peers import TableBuilder, copy_table, place_plans, run_blocks
 from fedgen.server.rounds.plans import Plan
 from fedgen.server.words import round_name
 from fedgen.topology.graph import Matrix
@@ -102,9 +102,9 @@ def merge_inboxes(
     # The new tables start as copies, unless every row will be overwritten.
     old_tables = {"model": columns(own_models, 0, broadcast.start.shape[1]), **other_state}
     if sum(len(block) for block in blocks) == peer_count:
-        new_tables = {name: session.tables.blank(table) for name, table in old_tables.items()}
+        new_tables = {name: session.peer_storage.create_table(table) for name, table in old_tables.items()}
     else:
-        new_tables = {name: copy_table(session.tables, table) for name, table in old_tables.items()}
+        new_tables = {name: copy_table(session.peer_storage, table) for name, table in old_tables.items()}
     collector = _MergeCollector(session, peer_count, new_tables)
     for report in _merge_blocks(session, inputs, blocks, received, new_tables):
         if isinstance(report, BlockFailure):
@@ -120,10 +120,10 @@ class _MergeCollector:
         self._session = session
         self._new_tables = new_tables
         earlier_memory = session.run_state.rule_memory if session.federation.merges_batched else None
-        self._batched_memory = PeerTables(peer_count, earlier_memory)
+        self._batched_memory = TableBuilder(peer_count, earlier_memory)
         self._inbox_memories: list[Memories] = []
-        self._scalar_diagnostics = PeerTables(peer_count, fill_value=torch.nan)
-        self._diagnostics_by_weight = PeerTables(peer_count, fill_value=torch.nan)
+        self._scalar_diagnostics = TableBuilder(peer_count, fill_value=torch.nan)
+        self._diagnostics_by_weight = TableBuilder(peer_count, fill_value=torch.nan)
         self._refused: Refused = {}
         self._unmerged_peers: list[int] = []
         self._lowered_f: dict[int, int] = {}
@@ -172,7 +172,7 @@ def _merge_blocks(
     if session.pool.remote:
         return _merge_on_nodes(session, inputs, blocks, all_inboxes)
     deliveries = Placed.of_blocks(blocks, all_inboxes.select)
-    in_shared_memory = {name: table for name, table in new_tables.items() if is_common(table)}
+    in_shared_memory = {name: table for name, table in new_tables.items() if is_in_shared_memory(table)}
     if in_shared_memory:
         return session.pool.map(merge_in_place, deliveries, MergeInPlace(inputs, into=in_shared_memory))
     return session.pool.map(merge_peers, deliveries, inputs)
@@ -190,13 +190,14 @@ def _merge_on_nodes(
         pages_per_block += 1  # for the memories of single inboxes
 
     def make_input(peers: Tensor, block_sizes: list[int]) -> MergePlan:
-        return *restrict_inputs(inputs, all_inboxes, peers), block_sizes
+        plan_inputs, plan_inboxes = restrict_inputs(inputs, all_inboxes, peers)
+        return plan_inputs, plan_inboxes, block_sizes
 
     def run(plans: list[Plan]) -> Iterator[list[PagedMerge] | BlockFailure]:
         max_pages = pages_per_block * max(len(plan) for plan in plans)
         return session.pool.map(merge_on_node, place_plans(session, plans, blocks, make_input), paging, max_pages)
 
-    results = run_blocks(session.tables.plans(dict(enumerate(blocks)), row_bytes), run)
+    results = run_blocks(session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes), run)
     for _, result in sorted(results.items()):
         yield result if isinstance(result, BlockFailure) else result.join(session.pool.fetch)
 

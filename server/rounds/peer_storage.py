@@ -1,239 +1,139 @@
-"""Stores the tables [N, ...] of all gossip peers, in this machine's memory or in pages on the nodes.
+"""Where the models of all gossip peers are stored: the interface, and the storage in this machine's memory.
 
-Both kinds compute the same functions on the same blocks of rows, so that their results have the same bits.
+A *table* is a tensor [N, ...] with one row for each peer, such as all models. On a cluster, the rows stay on the nodes
+(`node_storage.py`), so the loops create tables and compute on them only through a `PeerStorage`. Both storages give
+results with the same bits. Server-based rounds borrow the storage to compress the updates of attackers.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.compressing import Put
-from fedgen.clients.peer_tasks import MODEL
-from fedgen.clients.remote import Page, fetch_remote
-from fedgen.clients.row_tasks import RowFunction, summarise_rows, transform_rows
-from fedgen.clients.sharded import Paging, Sharded, as_sharded, concat_rows, join_pages, select_rows
-from fedgen.contracts import ChunkFunction, Columns, Rows
+from fedgen.clients.remote import fetch_remote
+from fedgen.clients.row_tasks import RowFunction
+from fedgen.clients.sharded import concat_rows, select_rows
+from fedgen.contracts import Rows
 from fedgen.federation.components import Components
-from fedgen.machine.device import on_host
-from fedgen.machine.libraries import sparse
-from fedgen.machine.memory import BLOCK_BYTES_MOST
 from fedgen.parameters import Tensors
-from fedgen.rows import LocalRows, apply, columns_of
-from fedgen.server.pools.placement import PLAN_BYTES, most_common, partition_graph, plans_of
-from fedgen.server.pools.pool import Placed, results_of
+from fedgen.rows import LocalRows
+from fedgen.server.pools.pool import Placed
 from fedgen.server.pools.shared_memory import Spare
-from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, reduce_stripe
-from fedgen.server.pools.transport import Transport
 from fedgen.server.rounds.plans import Plan
 
-FAILED = "the models of the peers could not be processed"
+
+class PeerStorage(ABC):
+    """Creates tables, and computes on them where their rows are."""
+
+    def __init__(self, components: Components) -> None:
+        self.components = components
+
+    @abstractmethod
+    def convert(self, table: Tensor) -> Tensor:
+        """Convert a table to the form that this storage uses."""
+
+    @abstractmethod
+    def create_table(self, like: Tensor, column_count: int | None = None) -> Tensor:
+        """Create a table that is still to be filled, with the shape of `like` or with this number of columns."""
+
+    @abstractmethod
+    def node_of(self, peers: Tensor) -> str:
+        """Return the node on which these peers should be computed, or "" if any will do."""
+
+    @abstractmethod
+    def make_plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
+        """Group {number: peers of the block} into plans, each of which a worker computes in one call."""
+
+    @abstractmethod
+    def to_rows(self, table: Tensor, peers: Tensor) -> Rows:
+        """Return table[peers] as `Rows`, the form on which rules and attacks work."""
+
+    @abstractmethod
+    def to_table(self, rows: Rows, peers: Tensor) -> Tensor:
+        """Convert the `Rows` of peers[n] back to a table [n, d]."""
+
+    def replace_rows(self, rows: Rows, positions: Tensor, replacements: Tensor) -> Rows:
+        """Return the rows with the table replacements[k, d] at positions[k]."""
+        return rows.map(Put(positions, fetch_remote(replacements)))
+
+    @abstractmethod
+    def summarise(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
+        """Call function(components, peers, *tables) on blocks of the n rows, and join the results {name: [n, ...]}.
+
+        The results come to this process, so they should be small, such as the variances of models.
+        """
+
+    @abstractmethod
+    def transform(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
+        """Call a function as `summarise` does, but keep its results in the storage, as tables such as new models.
+
+        Each row of a result must depend on that peer's rows alone.
+        """
+
+    def _split_into_blocks(self, row_count: int) -> Sequence[Tensor]:
+        """Split the positions of so many rows into blocks of the size `training.block`."""
+        if not row_count:
+            return ()
+        block_size = int(self.components.experiment.training.block)
+        blocks: Sequence[Tensor] = torch.arange(row_count).split(block_size)
+        return blocks
+
+    def _place_arguments(
+        self, peers: Tensor, tables: Sequence[Tensor], groups: Sequence[Tensor]
+    ) -> Placed[tuple[Tensor, ...]]:
+        """Return the arguments of a `RowFunction` for each group of row positions, with the node of its peers."""
+
+        def select_arguments(index: int) -> tuple[Tensor, ...]:
+            positions = groups[index]
+            selected_tables = [select_rows(table, positions) for table in tables]
+            return (peers[positions], *selected_tables)
+
+        nodes = [self.node_of(peers[positions]) for positions in groups]
+        return Placed(count=len(groups), make=select_arguments, nodes=nodes)
 
 
-class LocalTables:
-    """Ordinary tensors, which local workers may share."""
+class LocalPeerStorage(PeerStorage):
+    """Stores tables as ordinary tensors. `spare` allocates them, in shared memory if there are worker processes."""
 
     def __init__(self, components: Components, spare: Spare | None = None) -> None:
-        self.components = components
+        super().__init__(components)
         self._spare = spare or Spare()
 
-    def adopt(self, table: Tensor) -> Tensor:
-        """Convert a table to the form that this storage uses."""
+    def convert(self, table: Tensor) -> Tensor:
         return table
 
-    def blank(self, like: Tensor, columns: int | None = None) -> Tensor:
-        """Create a table to fill with `place`, with the shape of `like` or with this number of columns."""
-        return self._spare.empty_like(like, columns)
+    def create_table(self, like: Tensor, column_count: int | None = None) -> Tensor:
+        return self._spare.empty_like(like, column_count)
 
     def node_of(self, peers: Tensor) -> str:
-        """The node on which these peers should be computed."""
         return ""
 
-    def plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
-        """Group numbered blocks of peers into plans, each of one node."""
+    def make_plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
         return [[number] for number in blocks]
 
-    def rows(self, table: Tensor, peers: Tensor) -> Rows:
-        """table[peers[n]] as rows that are computed slice by slice."""
-        whole = torch.equal(peers, torch.arange(len(table)))
-        return LocalRows(table if whole else select_rows(table, peers), self.components.slice_width)
+    def to_rows(self, table: Tensor, peers: Tensor) -> Rows:
+        is_whole_table = torch.equal(peers, torch.arange(len(table)))
+        if not is_whole_table:
+            table = select_rows(table, peers)
+        return LocalRows(table, self.components.slice_width)
 
-    def table(self, updates: Rows, peers: Tensor) -> Tensor:
-        """The inverse of `rows`: [n, d] of peers[n]."""
-        return updates.collect()
+    def to_table(self, rows: Rows, peers: Tensor) -> Tensor:
+        return rows.collect()
 
-    def put(self, updates: Rows, places: Tensor, table: Tensor) -> Rows:
-        """The rows with table[k, d] in place of those at places[k]."""
-        return updates.map(Put(places, fetch_remote(table)))
+    def summarise(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
+        arguments_by_block = self._place_arguments(peers, tables, self._split_into_blocks(len(peers)))
+        return concatenate_tables([function(self.components, *arguments) for arguments in arguments_by_block])
 
-    def measured(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
-        """Apply a function to peers[n] and their rows[n, ...] of tables, block by block; gives {name: [n, ...]}."""
-        return _in_order([function(self.components, *item) for item in self._items(peers, tables)])
-
-    def compute(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
-        """Apply a function like `measured`, for results that are tables themselves."""
-        return self.measured(function, peers, *tables)
-
-    def blocks(self, count: int) -> Sequence[Tensor]:
-        """The places 0 .. count in blocks of the experiment's size."""
-        return torch.arange(count).split(int(self.components.experiment.training.block)) if count else ()
-
-    def _items(self, peers: Tensor, tables: Sequence[Tensor]) -> Placed[tuple[Tensor, ...]]:
-        blocks = self.blocks(len(peers))
-        return Placed(
-            len(blocks),
-            lambda number: (peers[blocks[number]], *(select_rows(table, blocks[number]) for table in tables)),
-            [self.node_of(peers[block]) for block in blocks],
-        )
+    def transform(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
+        return self.summarise(function, peers, *tables)  # this process is the storage
 
 
-def _in_order(blocks: Sequence[Tensors]) -> Tensors:
-    return {name: concat_rows([block[name] for block in blocks]) for name in (blocks[0] if blocks else ())}
-
-
-class NodeTables(LocalTables):
-    """Sharded tensors. Every peer has a home node, which it shares with as many of its neighbours as possible."""
-
-    def __init__(self, components: Components, transport: Transport) -> None:
-        super().__init__(components)
-        self._transport, self._pool = transport, transport.pool
-        self._homes: dict[tuple[str, ...], list[str]] = {}
-
-    def adopt(self, table: Tensor) -> Tensor:
-        return as_sharded(table)
-
-    def blank(self, like: Tensor, columns: int | None = None) -> Tensor:
-        return Sharded.zeros((tuple(like.shape) if columns is None else (len(like), columns), like.dtype))
-
-    def node_of(self, peers: Tensor) -> str:
-        nodes = self.nodes
-        return most_common(nodes[peer] for peer in peers.tolist())
-
-    @property
-    def nodes(self) -> list[str]:
-        workers = tuple(self._pool.nodes)
-        if workers not in self._homes:
-            self._homes[workers] = homes(self.components, workers)
-        return self._homes[workers]
-
-    def plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
-        nodes = {number: self.node_of(peers) for number, peers in blocks.items()}
-        block_bytes = row_bytes * max(map(len, blocks.values()), default=1)
-        costs = np.ones(max(blocks, default=0) + 1)
-        return plans_of(nodes, costs, self._pool.nodes, PLAN_BYTES // max(1, block_bytes))
-
-    def rows(self, table: Tensor, peers: Tensor) -> Rows:
-        width = self._transport.chunk_width(table.shape[1], self.components.slice_width)
-        return self._cut_stripes(select_rows(as_sharded(table), peers), width, to_host=False)
-
-    def put(self, updates: Rows, places: Tensor, table: Tensor) -> Rows:
-        """The new rows are cut into the same stripes, and follow the old ones in every chunk."""
-        if not isinstance(updates, SlicedRows):
-            return super().put(updates, places, table)
-        new = self._cut_stripes(as_sharded(table), updates.chunk_width, to_host=not self._transport.resident)
-        parts = tuple(old + more for old, more in zip(updates.parts, new.parts, strict=True))
-        return replace(updates, parts=parts, functions=(Overlay(updates.functions, places, new.functions),))
-
-    def _cut_stripes(self, chosen: Tensor, width: int, to_host: bool) -> SlicedRows:
-        assert isinstance(chosen, Sharded)
-        by_node = defaultdict(list)
-        for position, node in enumerate(chosen.nodes):
-            by_node[node].append(position)
-        size = chosen.shape[1]
-        most = max(1, BLOCK_BYTES_MOST // (size * chosen.itemsize))
-        chunks = [(node, chunk) for node, places in by_node.items() for chunk in torch.tensor(places).split(most)]
-        stripes = columns_of(size, width)
-        items = Placed(len(chunks), lambda number: select_rows(chosen, chunks[number][1]), [node for node, _ in chunks])
-        column_chunks = results_of(self._pool.map(cut_into_stripes, items, (stripes, to_host), len(stripes)), FAILED)
-        rows = self._transport.transpose(
-            tuple(zip(*column_chunks, strict=True)), size, self.components.slice_width, width
-        )
-        return rows.map(Reorder(torch.cat([chunk for _, chunk in chunks]).argsort()))
-
-    def table(self, updates: Rows, peers: Tensor) -> Tensor:
-        """Each stripe is cut into blocks of rows, which their home nodes put together."""
-        if not isinstance(updates, SlicedRows):
-            return as_sharded(updates.collect())
-        blocks = self.blocks(len(peers))
-        shared = SliceComputation(Tensor.contiguous, updates.functions, updates.slice), len(blocks[0])
-        chunks = results_of(self._pool.map(cut_into_blocks, updates.stripes, shared, len(blocks)), FAILED)
-        items = Placed.of(list(zip(*chunks, strict=True)), [self.node_of(peers[block]) for block in blocks])
-        paging = Paging.of(blocks, 4 * updates.size)
-        pages = results_of(self._pool.map(join_stripes, items, paging, paging.pages), FAILED)
-        return _in_order([join_pages(block, self._pool.fetch) for block in pages])[MODEL]
-
-    def measured(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
-        return _in_order(results_of(self._pool.map(summarise_rows, self._items(peers, tables), function), FAILED))
-
-    def compute(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
-        """Apply the function to a plan's rows at once, so each row of its result must depend on that row alone."""
-        row_bytes = tables[0].nbytes // max(1, len(peers))
-        plans = [*map(torch.tensor, self.plans(dict(enumerate(peers[:, None])), row_bytes * len(tables)))]
-        items = Placed.of_blocks(
-            plans,
-            lambda plan: (peers[plan], *(select_rows(table, plan) for table in tables)),
-            [self.node_of(peers[plan]) for plan in plans],
-        )
-        items.sizes = ()
-        paging = Paging.of(plans, row_bytes)
-        results = results_of(self._pool.map(transform_rows, items, (function, paging), paging.pages), FAILED)
-        by_plan = _in_order([join_pages(pages, self._pool.fetch) | numbers for pages, numbers in results])
-        return {name: select_rows(table, torch.cat(plans).argsort()) for name, table in by_plan.items()}
-
-
-def homes(components: Components, workers: Sequence[str]) -> list[str]:
-    """The node of each peer: the blocks of the first round's graph, partitioned over the nodes of the workers."""
-    peers = components.experiment.data.clients
-    if len(set(workers)) < 2:
-        return [workers[0] if workers else ""] * peers
-    if not components.run_info.gossip:
-        return [workers[client % len(workers)] for client in range(peers)]
-    blocks = components.cohort(0, everyone=True)
-    block_of = np.empty(peers, np.int64)
-    for number, block in enumerate(blocks):
-        block_of[block.numpy()] = number
-    edges = components.network.graph(0).in_weights.tocoo()
-    between = sparse.csr_array((np.ones(edges.nnz), (block_of[edges.row], block_of[edges.col])), (len(blocks),) * 2)
-    nodes = partition_graph(between, workers)
-    return [nodes[number] for number in block_of]
-
-
-@dataclass(frozen=True)
-class Overlay:
-    """Maps the last k rows of a chunk with `new` and the others with `old`, and puts the former at places[k]."""
-
-    old: tuple[ChunkFunction, ...]
-    places: Tensor
-    new: tuple[ChunkFunction, ...]
-
-    def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        count = len(self.places)
-        rows = apply(self.old, chunk[:-count], columns)
-        return rows.index_copy(0, self.places.to(rows.device), apply(self.new, chunk[-count:], columns).to(rows))
-
-
-def cut_into_stripes(
-    components: Components, shared: tuple[list[Columns], bool], rows: Tensor
-) -> tuple[RemoteRef[Tensor], ...]:
-    """rows[n, d] as one chunk for each stripe, on the host if that is asked for."""
-    stripes, to_host = shared
-    rows = on_host(rows) if to_host else rows
-    return tuple(RemoteRef(rows[:, stripe]) for stripe in stripes)
-
-
-def cut_into_blocks(
-    components: Components, shared: tuple[SliceComputation, int], stripe: Stripe
-) -> tuple[RemoteRef[Tensor], ...]:
-    """The mapped rows of a stripe, in blocks of so many rows."""
-    reduction, block = shared
-    return tuple(map(RemoteRef, torch.cat(reduce_stripe(components, reduction, stripe), dim=1).split(block)))
-
-
-def join_stripes(components: Components, paging: Paging, chunks: Sequence[RemoteRef[Tensor]]) -> tuple[Page, ...]:
-    return paging.split({MODEL: torch.cat([chunk.value for chunk in chunks], dim=1)})
+def concatenate_tables(groups: Sequence[Tensors]) -> Tensors:
+    """Concatenate the {name: [rows, ...]} of several groups of peers."""
+    if not groups:
+        return {}
+    return {name: concat_rows([group[name] for group in groups]) for name in groups[0]}

@@ -1,45 +1,42 @@
 """The first half of a gossip round, synchronous or asynchronous: peers train, and send their models.
 
 A message is a peer's model. For a rule with `sends_change`, the peer's last local update follows it in the same row.
-Each message is observed once (`fedgen.clients.peers.observe`), and all its receivers use these observations, `seen`.
+Receivers need statistics of a message, such as its norm and the variances of its layers. These are computed only once,
+by its sender (`fedgen.clients.peers.observe`), and are kept in the fields named `seen`.
 
-A *table* has one row for each of the N peers. On a cluster, it is cut into *pages* of rows, which stay on the nodes. A
-*plan* is a list of blocks that one worker computes in one call.
+A *table* has one row for each of the N peers (see `peer_storage.py`). `peer_workers.py` runs the blocks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.leaves import RemoteRef
-from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs
+from fedgen.clients.cohort import BlockReport
 from fedgen.clients.compressing import PUBLIC
-from fedgen.clients.peer_tasks import MODEL, PagedPeers, PeerTraining, train_on_worker
-from fedgen.clients.peers import Messages, Models, observe, train_peers
-from fedgen.clients.sharded import Paging, place, prune_pages
+from fedgen.clients.peers import Messages, observe
+from fedgen.clients.sharded import place, prune_pages
 from fedgen.compression.channel import DecodedRows
 from fedgen.contracts import Broadcast
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure
-from fedgen.server.pools.shared_memory import is_common
-from fedgen.server.rounds.collect_results import NO_CLIENTS, find_earlier_failures, map_blocks, note_failures
+from fedgen.server.rounds.collect_results import NO_CLIENTS, note_failures
 from fedgen.server.rounds.loop import PendingState, Session, commit_clients, state_after
-from fedgen.server.rounds.peer_attack import attack_all_messages
-from fedgen.server.rounds.peer_storage import NodeTables
-from fedgen.server.rounds.peers import PeerTables, copy_table, place_plans, run_blocks, widen_rows
-from fedgen.server.rounds.plans import Plan
+from fedgen.server.rounds.peer_attack import AttackedMessages, attack_all_messages
+from fedgen.server.rounds.peer_storage import PeerStorage
+from fedgen.server.rounds.peer_workers import BlockResult, train_blocks
+from fedgen.server.rounds.peers import TableBuilder, copy_table, extend_to_messages
 from fedgen.server.store.checkpoint import RunState
 
 
 @dataclass(frozen=True)
 class AlteredMessages:
-    """The messages rows[n, d] of peers[n], and their observations, if compression or an attack has changed them."""
+    """The messages rows[n, d] of a block's peers[n] and their statistics, if they differ from the peers' models."""
 
     peers: Tensor
     rows: Tensor
@@ -52,13 +49,13 @@ class PeersAfterTraining:
 
     Attributes:
         own: [N, d], their models.
-        own_seen: {name: [N, ...]}, the observations of these.
+        own_seen: {name: [N, ...]}, the statistics of these.
         sent: One message per peer. Without an attack or compression, its models are `own` itself.
         silent: The peers that send no readable message.
         failed: The number of peers whose training failed.
         reports: The report of each block.
         attack_memory: The attack's memory for the next round.
-        crafted: With compression, the messages that an omniscient attack has replaced.
+        crafted: With compression, the messages that an omniscient attack has replaced, as receivers decode them.
     """
 
     own: Tensor
@@ -89,22 +86,22 @@ class PeersAfterTraining:
         return sizes
 
     def public_models(self, session: Session) -> Tensor | None:
-        """With compression, return the copies [N, d] of the models that neighbours hold, once there are any."""
+        """With compression (CHOCO-SGD), return the copies [N, d] of the models that neighbours hold, if any yet."""
         if not session.federation.experiment.compresses:
             return None
         return state_after(session, torch.arange(len(self.own)), self.kept, {PUBLIC}).get(PUBLIC)
 
     def count_outcomes(self, refused: Collection[int]) -> dict[str, int]:
         """Count the admitted, rejected and failed peers. `refused` are the senders that a receiver has rejected."""
-        asked = sum(len(report.clients) + len(report.failed) for report in self.reports)
         unreadable = {peer for report in self.reports for peer in report.rejected}
         rejected = len(unreadable | set(refused))
-        return {"admitted": asked - self.failed - rejected, "rejected": rejected, "failed": self.failed}
+        return {"admitted": len(self.peers) - rejected, "rejected": rejected, "failed": self.failed}
 
     def commit(self, run_state: RunState) -> None:
         commit_clients(run_state, self.reports)
         if self.crafted:
-            run_state.clients.commit(torch.tensor(list(self.crafted.sizes)), {PUBLIC: self.crafted.state[PUBLIC]})
+            attackers = torch.tensor(list(self.crafted.sizes.keys()))
+            run_state.clients.commit(attackers, {PUBLIC: self.crafted.state[PUBLIC]})
         run_state.attack_memory = self.attack_memory
 
 
@@ -113,7 +110,7 @@ def train_and_send(
     broadcast: Broadcast,
     blocks: list[Tensor],
     last_updates: Tensor | None = None,
-    fatal: bool = True,
+    raise_if_all_fail: bool = True,
 ) -> PeersAfterTraining:
     """Train the peers of `blocks`. The others keep their models and send nothing.
 
@@ -122,146 +119,101 @@ def train_and_send(
         broadcast: The method's broadcast, whose `start` has the models [N, d] of all peers.
         blocks: The numbers of the peers in each block.
         last_updates: For a rule with `sends_change`, the last local updates of the other peers. Default: zeros.
-        fatal: Whether to raise FedgenError if all peers fail.
+        raise_if_all_fail: Whether to raise FedgenError if all peers fail.
     """
     federation = session.federation
-    tables = session.tables
+    storage = session.peer_storage
     layout = federation.sent_layout(broadcast.reply_layout)
-    start = tables.adopt(broadcast.start)
-    own_models = tables.blank(start, layout.size)
-    peer_count = len(own_models)
+    start = storage.convert(broadcast.start)
+    peer_count = len(start)
 
-    # 1. Collect the results of the blocks.
-    weights = np.ones(peer_count)
-    own_seen = PeerTables(peer_count)
-    outcomes: list[BlockReport | BlockFailure] = []
-    altered: list[AlteredMessages] = []
-    for result in _train_blocks(session, replace(broadcast, start=start), blocks, own_models):
-        if isinstance(result, BlockFailure):
-            outcomes.append(result)
-            continue
-        report, models = result
-        outcomes.append(report)
-        if len(models.own):  # otherwise the worker has written them into the table itself
-            place(own_models, report.clients, models.own)
-        weights[report.clients.numpy()] = report.weights.numpy()
-        own_seen.write(report.clients, models.seen)
-        if models.sent is not None:
-            altered.append(AlteredMessages(report.clients, models.sent, models.sent_seen or models.seen))
-    failed = note_failures(session, blocks, outcomes, fatal) if blocks else 0
-    reports = [outcome for outcome in outcomes if not isinstance(outcome, BlockFailure)]
+    # 1. The blocks train, and their models are written into a new table.
+    own_models = storage.create_table(start, layout.size)
+    results = _ResultCollector(own_models)
+    for result in train_blocks(session, replace(broadcast, start=start), blocks, own_models):
+        results.add(result)
+    failed_count = note_failures(session, blocks, results.outcomes, raise_if_all_fail)
+    reports = [outcome for outcome in results.outcomes if isinstance(outcome, BlockReport)]
 
     # 2. The other peers keep their models.
     trained_peers = torch.cat([NO_CLIENTS, *(report.clients for report in reports)]).sort().values
     idle_peers = torch.from_numpy(np.setdiff1d(np.arange(peer_count), trained_peers.numpy()))
     if len(idle_peers):
-        place(own_models, idle_peers, widen_rows(tables, start, idle_peers, layout.size, last_updates))
+        place(own_models, idle_peers, extend_to_messages(storage, start, idle_peers, layout.size, last_updates))
 
-    # 3. The messages are the models, unless compression or an attack has altered them in the block.
-    sent = own_models
-    sent_seen = own_seen
-    if altered:
-        sent = copy_table(tables, own_models)
-        sent_seen = PeerTables(peer_count, own_seen.tensors)
-        for messages in altered:
-            place(sent, messages.peers, messages.rows)
-            sent_seen.write(messages.peers, messages.seen)
+    unreadable_senders = {peer for report in reports for peer in report.rejected}
+    trained = PeersAfterTraining(
+        own=own_models,
+        own_seen=results.own_seen.tensors,
+        sent=results.build_messages(storage),
+        silent=sorted(unreadable_senders | set(idle_peers.tolist())),
+        failed=failed_count,
+        reports=reports,
+        attack_memory=session.run_state.attack_memory,
+    )
 
-    # 4. An attack that needs all honest messages acts only now, unless it crafts one message per receiver.
-    attack_memory = session.run_state.attack_memory
-    crafted = None
+    # 3. An attack that needs all honest messages acts only now, unless it crafts one message per receiver.
     has_attackers = bool(federation.byzantine_among(trained_peers, session.run_state.round).any())
     if federation.attack.omniscient and has_attackers and not federation.attacks_inboxes(broadcast.phase):
-        attacked = attack_all_messages(session, layout, start, sent, weights, trained_peers)
-        weights = attacked.weights
-        attack_memory = attacked.memory
-        crafted = attacked.compressed
-        sent = copy_table(tables, sent)
-        place(sent, trained_peers, attacked.models)
-        sent_seen = PeerTables(peer_count)
-        sent_seen.write(trained_peers, tables.measured(_observe_rows, trained_peers, attacked.models))
+        attacked = attack_all_messages(session, layout, start, trained.sent.models, trained.sent.weights, trained_peers)
+        messages = _replace_messages(storage, trained.sent, trained_peers, attacked)
+        return replace(trained, sent=messages, attack_memory=attacked.memory, crafted=attacked.compressed)
+    return trained
 
-    unreadable = {peer for report in reports for peer in report.rejected}
-    return PeersAfterTraining(
-        own=own_models,
-        own_seen=own_seen.tensors,
-        sent=Messages(models=prune_pages(sent), senders=np.arange(peer_count), weights=weights, seen=sent_seen.tensors),
-        silent=sorted(unreadable | set(idle_peers.tolist())),
-        failed=failed,
-        reports=reports,
-        attack_memory=attack_memory,
-        crafted=crafted,
-    )
+
+class _ResultCollector:
+    """Writes the results of the blocks into tables as they arrive.
+
+    Attributes:
+        outcomes: The report or the failure of each block.
+        own_seen: The statistics of the peers' own models.
+    """
+
+    def __init__(self, own_models: Tensor) -> None:
+        self.outcomes: list[BlockReport | BlockFailure] = []
+        self.own_seen = TableBuilder(len(own_models))
+        self._own_models = own_models
+        self._weights = np.ones(len(own_models))
+        self._altered_messages: list[AlteredMessages] = []
+
+    def add(self, result: BlockResult) -> None:
+        if isinstance(result, BlockFailure):
+            self.outcomes.append(result)
+            return
+        report, models = result
+        self.outcomes.append(report)
+        is_written_by_worker = len(models.own) == 0
+        if not is_written_by_worker:
+            place(self._own_models, report.clients, models.own)
+        self._weights[report.clients.numpy()] = report.weights.numpy()
+        self.own_seen.write(report.clients, models.seen)
+        if models.sent is not None:
+            assert models.sent_seen is not None
+            self._altered_messages.append(AlteredMessages(report.clients, models.sent, models.sent_seen))
+
+    def build_messages(self, storage: PeerStorage) -> Messages:
+        """Return the messages of all peers: their models, unless compression or an attack in a block altered them."""
+        peer_count = len(self._own_models)
+        models = self._own_models
+        seen = self.own_seen
+        if self._altered_messages:
+            models = copy_table(storage, self._own_models)
+            seen = TableBuilder(peer_count, initial=self.own_seen.tensors)
+            for altered in self._altered_messages:
+                place(models, altered.peers, altered.rows)
+                seen.write(altered.peers, altered.seen)
+        senders = np.arange(peer_count)
+        return Messages(models=prune_pages(models), senders=senders, weights=self._weights, seen=seen.tensors)
+
+
+def _replace_messages(storage: PeerStorage, messages: Messages, peers: Tensor, attacked: AttackedMessages) -> Messages:
+    """Return the messages in which those of peers[n] are the attacked ones, with their statistics measured again."""
+    models = copy_table(storage, messages.models)
+    place(models, peers, attacked.models)
+    seen = TableBuilder(len(models))
+    seen.write(peers, storage.summarise(_observe_rows, peers, attacked.models))
+    return replace(messages, models=prune_pages(models), weights=attacked.weights, seen=seen.tensors)
 
 
 def _observe_rows(components: Components, peers: Tensor, models: Tensor) -> Tensors:
     return observe(components, models)
-
-
-def _train_blocks(
-    session: Session, broadcast: Broadcast, blocks: list[Tensor], own_models: Tensor
-) -> Iterator[tuple[BlockReport, Models] | BlockFailure]:
-    """Yield each block's result. Its models have no rows if a worker has written them into own_models[N, d]."""
-    inputs = ExchangeInputs(session.run_state.round, broadcast)
-    if session.pool.remote or is_common(own_models):
-        yield from _train_on_workers(session, inputs, blocks, own_models)
-        return
-    for result in map_blocks(session, train_peers, inputs, blocks, session.members_of, keep=1):
-        if isinstance(result, BlockFailure):
-            yield result
-        else:
-            yield result.report, session.pool.fetch(result.models)
-
-
-def _train_on_workers(
-    session: Session, inputs: ExchangeInputs, blocks: list[Tensor], own_models: Tensor
-) -> Iterator[tuple[BlockReport, Models] | BlockFailure]:
-    """Train on workers that leave the models in shared memory, or in pages on their nodes."""
-    pool = session.pool
-    federation = session.federation
-    experiment = federation.experiment
-    start = inputs.broadcast.start
-    row_bytes = own_models.nbytes // len(own_models)
-    paging = Paging.of(blocks, row_bytes)
-    if pool.remote:  # each task gets only the models of its own peers
-        without_models = replace(inputs, broadcast=replace(inputs.broadcast, start=torch.empty(0)))
-        shared = PeerTraining(without_models, paging, into=None)
-    else:
-        shared = PeerTraining(inputs, paging, into=own_models)
-    # A block leaves its models and its client state, and its messages if they differ from the models.
-    tables_per_block = 3 if experiment.compresses or experiment.byzantine.clients else 2
-    # A large model can start travelling to its receivers at once, unless an attack may still replace it.
-    is_final = experiment.gossip.clock == "rounds" and not federation.attack.omniscient
-    has_page_per_model = paging.rows == 1
-    sends_early = pool.remote and has_page_per_model and is_final
-
-    def make_input(peers: Tensor, block_sizes: list[int]) -> tuple[BlockClients, list[int]]:
-        return replace(session.members_of(peers), state=session.own_state({MODEL: start}, peers)), block_sizes
-
-    def run(plans: list[Plan]) -> Iterator[list[PagedPeers] | BlockFailure]:
-        items = place_plans(session, plans, blocks, make_input)
-        items.readers = _find_receiving_nodes(session) if sends_early else None
-        max_pages = paging.pages * tables_per_block * max(len(plan) for plan in plans)
-        return session.transport.broadcast(train_on_worker, items, shared, max_pages)
-
-    earlier_failures = find_earlier_failures(session, blocks)
-    remaining = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
-    results = run_blocks(session.tables.plans(remaining, row_bytes + session.run_state.clients.row_bytes), run)
-    for _, result in sorted((earlier_failures | results).items()):
-        yield result if isinstance(result, BlockFailure) else result.join(pool.fetch)
-
-
-def _find_receiving_nodes(session: Session) -> Callable[[list[PagedPeers]], Iterator[tuple[RemoteRef[Tensors], str]]]:
-    """Return a function that pairs each message of a plan, one per page, with the nodes that will merge it."""
-    by_sender = session.federation.network.graph(session.run_state.round).in_weights.tocsc()
-    assert isinstance(session.tables, NodeTables)
-    node_of_peer = session.tables.nodes
-
-    def pair_with_nodes(plan: list[PagedPeers]) -> Iterator[tuple[RemoteRef[Tensors], str]]:
-        for block in plan:
-            for peer, page in zip(block.report.clients.tolist(), block.sent or block.own, strict=True):
-                receivers = by_sender.indices[by_sender.indptr[peer] : by_sender.indptr[peer + 1]].tolist()
-                for node in {node_of_peer[receiver] for receiver in receivers}:
-                    yield page.ref, node
-
-    return pair_with_nodes

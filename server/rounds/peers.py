@@ -1,7 +1,8 @@
 """What the two halves of a gossip round share: `peer_training.py` and `peer_merging.py`.
 
-A table is a tensor with one row per peer. On a cluster, it is `Sharded`: its rows lie on the nodes of their peers. A
-plan is a list of blocks that one task of a worker computes, which saves calls when blocks are small.
+A *table* is a tensor with one row per peer, which a `PeerStorage` holds. On a cluster, a table is `Sharded`: it only
+refers to pages of rows on the nodes. A *plan* is a list of blocks that one task of a worker computes, which saves calls
+when blocks are small.
 """
 
 from __future__ import annotations
@@ -13,8 +14,6 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.peer_tasks import MODEL
-from fedgen.clients.peers import Messages
-from fedgen.clients.remote import move_tensor
 from fedgen.clients.sharded import Sharded, prune_pages, select_rows
 from fedgen.contracts import Aggregation, Inbox
 from fedgen.federation.components import Components
@@ -22,17 +21,15 @@ from fedgen.machine.device import place_rows
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure, Item, Placed, Result
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peer_storage import LocalTables
+from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.rounds.plans import Plan, run_plans
 
-SEEN_PREFIX = "seen."
 
+class TableBuilder:
+    """Fills local tables {name: [N, ...]} block by block. Other rows are as in `initial`, or else `fill_value`."""
 
-class PeerTables:
-    """Tables {name: [N, ...]} that are filled block by block. Other rows are as in `initial`, or else `fill_value`."""
-
-    def __init__(self, peers: int, initial: Tensors | None = None, fill_value: float = 0.0) -> None:
-        self.peers = peers
+    def __init__(self, peer_count: int, initial: Tensors | None = None, fill_value: float = 0.0) -> None:
+        self.peer_count = peer_count
         self.fill_value = fill_value
         self.tensors = {name: value.clone() for name, value in (initial or {}).items()}
 
@@ -40,39 +37,53 @@ class PeerTables:
         """Write values {name: [n, ...]} into the rows of peers[n]."""
         for name, rows in values.items():
             if name not in self.tensors:
-                self.tensors[name] = rows.new_full((self.peers, *rows.shape[1:]), self.fill_value)
+                self.tensors[name] = rows.new_full((self.peer_count, *rows.shape[1:]), self.fill_value)
             place_rows(self.tensors[name], peers, rows)
 
 
-def copy_table(tables: LocalTables, table: Tensor) -> Tensor:
-    """Return a table whose rows can be replaced without changing the original. A sharded one copies no values."""
+def copy_table(storage: PeerStorage, table: Tensor) -> Tensor:
+    """Return a table whose rows can be replaced without changing the original."""
     if isinstance(table, Sharded):
-        return prune_pages(table)
-    return tables.blank(table).copy_(table)
+        return prune_pages(table)  # a new table that refers to the same pages, which never change
+    return storage.create_table(table).copy_(table)
 
 
-def widen_rows(tables: LocalTables, models: Tensor, peers: Tensor, size: int, tails: Tensor | None = None) -> Tensor:
-    """Extend the rows of peers[n] in models[N, d] to the `size` of a message, with their tails[N, ...] or zeros."""
+def extend_to_messages(
+    storage: PeerStorage, models: Tensor, peers: Tensor, message_size: int, last_updates: Tensor | None = None
+) -> Tensor:
+    """Return the messages [n, message_size] that carry the rows of peers[n] in models[N, d].
+
+    Usually a message is just the model. For a rule with `sends_change`, the peer's last local update follows it. That
+    is its row of last_updates[N, ...], or else zeros.
+    """
     rows = select_rows(models, peers)
-    if size == models.shape[1]:
+    if message_size == models.shape[1]:
         return rows
-    if tails is None:
-        return tables.compute(partial(_pad_rows, size), peers, rows)[MODEL]
-    return tables.compute(_concatenate_rows, peers, rows, select_rows(tails, peers))[MODEL]
+    if last_updates is None:
+        messages = storage.transform(partial(_append_zeros, message_size), peers, rows)
+    else:
+        messages = storage.transform(_append_updates, peers, rows, select_rows(last_updates, peers))
+    return messages[MODEL]
 
 
-def _pad_rows(size: int, components: Components, peers: Tensor, rows: Tensor) -> Tensors:
-    return {MODEL: torch.nn.functional.pad(rows, (0, size - rows.shape[1]))}
+# The next two have the signature of a `RowFunction`, which `PeerStorage.transform` runs where the rows are.
 
 
-def _concatenate_rows(components: Components, peers: Tensor, left: Tensor, right: Tensor) -> Tensors:
-    return {MODEL: torch.cat([left, right.to(left)], dim=1)}
+def _append_zeros(message_size: int, components: Components, peers: Tensor, models: Tensor) -> Tensors:
+    return {MODEL: torch.nn.functional.pad(models, (0, message_size - models.shape[1]))}
+
+
+def _append_updates(components: Components, peers: Tensor, models: Tensor, updates: Tensor) -> Tensors:
+    return {MODEL: torch.cat([models, updates.to(models)], dim=1)}
 
 
 def place_plans(
     session: Session, plans: list[Plan], blocks: list[Tensor], make_input: Callable[[Tensor, list[int]], Item]
 ) -> Placed[Item]:
-    """Assign each plan to the node of its peers, with the input make_input(all its peers, the sizes of its blocks)."""
+    """Return the items of a call to the pool: one for each plan, to be computed on the node of its peers.
+
+    An item is built only when it is sent, as make_input(all peers of the plan, the sizes of its blocks).
+    """
     peers_of_plans = [torch.cat([blocks[block] for block in plan]) for plan in plans]
 
     def make_item(index: int) -> Item:
@@ -81,7 +92,7 @@ def place_plans(
 
     nodes = [session.node_of(peers) for peers in peers_of_plans]
     sizes = [len(peers) for peers in peers_of_plans]
-    return Placed(len(plans), make_item, nodes, sizes)
+    return Placed(count=len(plans), make=make_item, nodes=nodes, sizes=sizes)
 
 
 def run_blocks(
@@ -106,22 +117,3 @@ def inbox_of_all(senders: Tensor) -> Inbox:
 
     weights = torch.ones(len(senders), dtype=torch.float64)
     return Inbox(clients=senders, weights=weights, updates=None, combine=combine)
-
-
-def pack_messages(messages: Messages) -> Tensors:
-    """Convert messages to tensors for a checkpoint."""
-    return {
-        "senders": torch.from_numpy(messages.senders),
-        "weights": torch.from_numpy(messages.weights),
-        "models": messages.models,
-        **{SEEN_PREFIX + name: value for name, value in messages.seen.items()},
-    }
-
-
-def unpack_messages(tensors: Tensors, device: torch.device) -> Messages:
-    return Messages(
-        models=move_tensor(tensors["models"], device),
-        senders=tensors["senders"].numpy(),
-        weights=tensors["weights"].numpy(),
-        seen={name.removeprefix(SEEN_PREFIX): value for name, value in tensors.items() if name.startswith(SEEN_PREFIX)},
-    )

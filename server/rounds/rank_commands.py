@@ -1,14 +1,15 @@
 """The commands that the coordinator sends to the workers, or ranks, with the collective transport.
 
-Every rank runs each round on its own copy of the server's state, and rank 0 reports the result. Sharded tensors, which
-have one row per gossip peer or client, are not copied: their rows are spread over the ranks.
+With this transport, every rank runs each round on its own copy of the run's state, and the coordinator only gives
+commands. Each command is called on all ranks, and the coordinator receives the result of rank 0:
 
-The coordinator calls `begin`, sends the state with the `load_` commands, and then calls `run_round` for each round. It
-fetches large tensors with the `read_` commands only when it needs them, as for a checkpoint. `RunState.tables` is the
-nested structure of all tensors of a run state but the clients' own; this file calls it the state tree.
+1. `begin` creates an empty session.
+2. `load_piece`, `load_clients` and `load_state` fill it with the initial state, or with that of a checkpoint.
+3. `run_round` runs a round. Its report has a `TensorPlaceholder` in place of each large tensor of the new state.
+4. The `read_` commands fetch such tensors when the coordinator needs them, as for a checkpoint.
 
-The coordinator sends a sharded tensor in *pieces* of consecutive rows. The ranks store it in smaller *pages*, each on
-one rank. A *handle* (`Remote`) is a tensor without values: a `NodeTensor` stands for one page, and `Sharded` for all.
+Tensors with a row for each gossip peer or client are too large to copy to every rank. The coordinator sends them in
+pieces, and each rank keeps only some rows. On a rank, such a tensor is `Sharded`: it records who has which rows.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
-from zlib import crc32
 
 import torch
 from torch import Tensor
@@ -29,23 +29,18 @@ from fedgen.basics.used_settings import used_settings
 from fedgen.clients.remote import Form, NodeTensor, Remote, fetch_remote, portable, resolve_remote
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Sharded, concat_rows, form_of, select_rows
 from fedgen.machine.device import HOST, on_host
-from fedgen.parameters import Tensors, canonical
+from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.early_stopping import Stopping
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.pools.rank import Rank
-from fedgen.server.pools.rank_messages import INLINE_BYTES, byte_view
+from fedgen.server.pools.rank_messages import INLINE_BYTES
 from fedgen.server.pools.rank_pool import CollectiveTransport, RankPool
+from fedgen.server.rounds.checksums import compute_checksums
 from fedgen.server.rounds.loop import Loop, Session
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import ClientStore
 from fedgen.tracking.record import RoundRecord
-
-CHECKSUM_COLUMNS = 4096
-"""The width of the matrix of 32-bit words as which `checksum` reads a tensor."""
-
-SCHEDULE_BYTES = 1 << 20
-"""The largest tensor of `RunState.schedule` that gets a checksum. Larger ones are models of earlier rounds."""
 
 JournalCalls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 """(method of `Journal`, arguments, keyword arguments) of each call."""
@@ -53,7 +48,7 @@ JournalCalls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 
 @dataclass(frozen=True)
 class TensorPlaceholder:
-    """Stands for tensor `number` of the state tree, which stays with the ranks."""
+    """Stands in a message for tensor `number` of `RunState.state_tree`. `form` is its shape and dtype."""
 
     number: int
     form: Form
@@ -62,7 +57,10 @@ class TensorPlaceholder:
 
 @dataclass
 class RankJournal:
-    """Records the calls of a round to the journal, which the coordinator repeats. `log` is the update log so far."""
+    """Stands in for the run's `Journal`, which only the coordinator can write, and records the calls for it to repeat.
+
+    `log` is this rank's copy of the update log, from which a method such as SPSA can rebuild its model.
+    """
 
     log: bytearray
     calls: JournalCalls = field(default_factory=list)
@@ -88,7 +86,9 @@ class RankJournal:
         for name, arguments, _ in self.calls:
             if name == "update":
                 header, entry = arguments
-                self.log += entry if self.log else header + entry
+                if not self.log:
+                    self.log += header
+                self.log += entry
 
 
 class RankClients(ClientStore):
@@ -111,7 +111,7 @@ class RankClients(ClientStore):
 
 
 @dataclass
-class Resident:
+class RankState:
     """What a rank keeps between commands.
 
     Attributes:
@@ -120,7 +120,7 @@ class Resident:
         journal: The session's journal.
         clients: The session's client state.
         loaded_pieces: Number of a sharded tensor in the state tree -> the rows that the coordinator has sent so far.
-        dealt_pages: The number of pages that have been dealt out, which decides the rank of the next one.
+        page_count: The number of pages that have been distributed so far, which decides the rank of the next one.
     """
 
     loop: Loop
@@ -128,7 +128,7 @@ class Resident:
     journal: RankJournal
     clients: RankClients
     loaded_pieces: dict[int, list[Tensor]] = field(default_factory=lambda: defaultdict(list))
-    dealt_pages: int = 0
+    page_count: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,7 +142,7 @@ class RoundReport:
         changed_clients: Name in the client state -> the shape and dtype, and the clients whose value has changed.
         ledger: The privacy ledger, or None if it is unchanged.
         tallies: The tallies of the evaluation, such as a confusion matrix.
-        on_host: In a GPU run, the names of the state's tensors that are on the host.
+        host_names: In a GPU run, the names of the state's tensors that are on the host.
         reading: How long the rank has waited for samples.
         used: The settings that have taken effect.
     """
@@ -153,13 +153,13 @@ class RoundReport:
     changed_clients: dict[str, tuple[Form, list[int]]]
     ledger: Ledger | None
     tallies: Tensors
-    on_host: tuple[str, ...] = ()
+    host_names: tuple[str, ...] = ()
     reading: ReadingReport = field(default_factory=ReadingReport)
     used: frozenset[str] = field(default_factory=used_settings, compare=False)
 
 
 def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tuple[int, int], str], log: bytes) -> None:
-    """Create a session without a state. `load_piece`, `load_clients` and `load_state` follow.
+    """Create a session without a state.
 
     Args:
         rank: This worker.
@@ -171,37 +171,47 @@ def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tup
     """
     journal: Any = RankJournal(bytearray(log))
     clients = RankClients()
-    run_state = RunState(round, {}, clients, ledger=ledger)
+    run_state = RunState(round=round, state={}, clients=clients, ledger=ledger)
     pool = loop.wrap_pool(rank.pool)
     make_transport = partial(CollectiveTransport, ranks=rank.pool)
-    session = Session(rank.pool.federation, pool, run_state, journal, given_up, make_transport=make_transport)
-    rank.resident = Resident(loop=loop, session=session, journal=journal, clients=clients)
+    session = Session(
+        federation=rank.pool.federation,
+        pool=pool,
+        run_state=run_state,
+        journal=journal,
+        given_up=given_up,
+        make_transport=make_transport,
+    )
+    rank.resident = RankState(loop=loop, session=session, journal=journal, clients=clients)
 
 
 def load_piece(rank: Rank, number: int, rows: Tensor) -> None:
     """Receive the next rows of a sharded tensor in the state tree."""
-    rank.resident.loaded_pieces[number].append(_deal_out(rank, rows))
+    rank.resident.loaded_pieces[number].append(_distribute_rows(rank, rows))
 
 
 def load_clients(rank: Rank, name: str, clients: Tensor, rows: Tensor) -> None:
     """Receive one tensor of the state of some clients."""
-    rank.resident.clients.commit(clients, {name: _deal_out(rank, rows)})
+    rank.resident.clients.commit(clients, {name: _distribute_rows(rank, rows)})
     rank.resident.clients.changed.clear()  # the coordinator knows these values
 
 
-def _deal_out(rank: Rank, rows: Tensor) -> Tensor:
-    """Deal rows[n, ...] out to the ranks in pages. Those that are needed elsewhere move in the next round."""
+def _distribute_rows(rank: Rank, rows: Tensor) -> Tensor:
+    """Cut rows[n, ...] into pages of a few rows, give these to the ranks in turn, and return the sharded tensor.
+
+    Any rank will do as the owner of a page, since it sends the page to another rank whose task reads it.
+    """
     pool = rank.pool
-    resident = rank.resident
+    rank_state: RankState = rank.resident
     rows_per_page = max(1, OWN_PAGE_BYTES * len(rows) // max(1, rows.nbytes))
     only_key = ""  # a rank holds dictionaries of tensors, and each of these pages has just one
-    pages: list[Tensor] = []
+    remote_pages: list[Tensor] = []
     for page in rows.split(rows_per_page):
-        resident.dealt_pages += 1
-        owner = resident.dealt_pages % len(pool.nodes)
-        ref = pool.hold({only_key: page.clone()}, owner)
-        pages.append(NodeTensor.of(ref, only_key, form_of(page), pool.fetch))
-    return concat_rows(pages)
+        rank_state.page_count += 1
+        owner = rank_state.page_count % len(pool.nodes)
+        reference = pool.hold({only_key: page.clone()}, owner)  # only the owner keeps the values
+        remote_pages.append(NodeTensor.of(reference, only_key, form_of(page), pool.fetch))
+    return concat_rows(remote_pages)
 
 
 def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) -> None:
@@ -209,26 +219,28 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
 
     `host_names` are the names of the state's tensors that stay on the host in a GPU run.
     """
-    resident: Resident = rank.resident
-    session = resident.session
+    rank_state: RankState = rank.resident
+    session = rank_state.session
     run_state = session.run_state
 
     def join_pieces(placeholder: TensorPlaceholder) -> Tensor:
-        return concat_rows(resident.loaded_pieces.pop(placeholder.number))
+        return concat_rows(rank_state.loaded_pieces.pop(placeholder.number))
 
     if state_tree is None:
-        run_state.state = resident.loop.initial_handles(session.federation)
+        run_state.state = rank_state.loop.initial_handles(session.federation)
     else:
         state_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
-        run_state.tables = with_leaves(state_tree, TensorPlaceholder, join_pieces)
-    # The state may still have handles instead of values. All but its sharded tensors get their values now.
-    run_state.state = resident.loop.resident_state(session)
+        run_state.state_tree = with_leaves(state_tree, TensorPlaceholder, join_pieces)
+    # The initial state is built lazily. Now every tensor gets its values, except that sharded ones stay distributed.
+    run_state.state = rank_state.loop.resident_state(session)
     run_state.on_host = host_names
     session.run_state = run_state.on(session.federation.learner.device)
-    rank.checksums = _compute_checksums(session.run_state)
+    rank.checksums = compute_checksums(session.run_state)
 
 
-def run_round(rank: Rank, evaluate: bool, tries: int, stopping: Stopping, only_warns: bool) -> RoundReport | None:
+def run_round(
+    rank: Rank, evaluate: bool, tries: int, stopping: Stopping, allow_nondeterminism: bool
+) -> RoundReport | None:
     """Run the next round, which only rank 0 reports.
 
     Args:
@@ -236,37 +248,37 @@ def run_round(rank: Rank, evaluate: bool, tries: int, stopping: Stopping, only_w
         evaluate: Whether to evaluate the new state.
         tries: The number of attempts of this round, each with new privacy noise.
         stopping: The state of early stopping.
-        only_warns: Whether GPU kernels that are not deterministic are allowed.
+        allow_nondeterminism: Whether GPU kernels that are not deterministic are allowed.
     """
-    resident: Resident = rank.resident
-    session = resident.session
+    rank_state: RankState = rank.resident
+    session = rank_state.session
     run_state = session.run_state
-    if only_warns:
+    if allow_nondeterminism:
         torch.use_deterministic_algorithms(True, warn_only=True)
     session.tries = tries
     session.stopping = stopping
-    resident.journal.calls = []
-    resident.clients.changed = {}
+    rank_state.journal.calls = []
+    rank_state.clients.changed = {}
     previous_ledger = run_state.ledger
 
-    record = resident.loop.run_round(session, evaluate)
-    resident.journal.commit()
-    rank.checksums = _compute_checksums(run_state)
+    record = rank_state.loop.run_round(session, evaluate)
+    rank_state.journal.commit()
+    rank.checksums = compute_checksums(run_state)
     if rank.link.rank != 0:
         return None
 
-    structure, tensors = extract_leaves(run_state.tables, Tensor)
+    structure, tensors = extract_leaves(run_state.state_tree, Tensor)
     reported_tensors = [_prepare_for_report(number, tensor) for number, tensor in enumerate(tensors)]
     tallies = session.tallies if record.evaluated else {}
     is_on_gpu = session.federation.learner.device != HOST
     report = RoundReport(
         record=record,
-        calls=resident.journal.calls,
+        calls=rank_state.journal.calls,
         state_tree=restore_leaves(structure, reported_tensors),
-        changed_clients=resident.clients.changed,
+        changed_clients=rank_state.clients.changed,
         ledger=None if run_state.ledger is previous_ledger else run_state.ledger,
         tallies={name: on_host(tally) for name, tally in tallies.items()},
-        on_host=run_state.host_names() if is_on_gpu else (),
+        host_names=run_state.host_names() if is_on_gpu else (),
         reading=session.reading,
     )
     session.reading = ReadingReport()
@@ -282,13 +294,13 @@ def _prepare_for_report(number: int, tensor: Tensor) -> Tensor | TensorPlacehold
 
 def read_unfinished_calls(rank: Rank) -> JournalCalls:
     """Return the journal's entries of a round that failed."""
-    resident: Resident = rank.resident
-    return resident.journal.calls
+    rank_state: RankState = rank.resident
+    return rank_state.journal.calls
 
 
 def read_tensor(rank: Rank, round: int, number: int, rows: Tensor | None) -> Tensor | None:
     """Return a tensor of the state tree before `round`, or some of its rows."""
-    _, tensors = extract_leaves(_state_before(rank, round).tables, Tensor)
+    _, tensors = extract_leaves(_state_before(rank, round).state_tree, Tensor)
     tensor = tensors[number] if rows is None else select_rows(tensors[number], rows)
     return _gather_on_first_rank(rank.pool, tensor)
 
@@ -308,63 +320,28 @@ def _state_before(rank: Rank, round: int) -> RunState:
 
 def _gather_on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
     """Return the tensor's values on rank 0, and None on the others, which only contribute their parts."""
-    handle = portable(tensor)  # on all ranks, so that each renews the snapshot of an SPSA replica
-    wanted = handle if pool.link.rank == 0 else None
-    parts = pool.localise(wanted)  # a collective call: a rank that passes None receives nothing, but sends its parts
-    values = resolve_remote(parts, pool.federation)
+    # All ranks describe how to assemble the tensor, because that can change their state, which has to stay equal.
+    assembly_plan = portable(tensor)
+    # All ranks take part in the transfer too. One that asks for None receives nothing, but sends the parts that it has.
+    request = assembly_plan if pool.link.rank == 0 else None
+    plan_with_parts = pool.localise(request)
+    values = resolve_remote(plan_with_parts, pool.federation)
     return None if values is None else on_host(values)
 
 
 def read_model(rank: Rank, round: int) -> Tensor:
-    resident: Resident = rank.resident
-    return on_host(resident.loop.current_model(resident.session, round))
+    """Return the model [d] that the run would save after `round`."""
+    rank_state: RankState = rank.resident
+    return on_host(rank_state.loop.current_model(rank_state.session, round))
 
 
 def read_whole_state(rank: Rank, round: int) -> Any:
-    """Return the state tree before `round`, if this rank can provide the whole state without the others; else None."""
+    """Rescue the state tree before `round` after another rank has died. Return None if parts of it were on others."""
     if rank.resident is None:
         return None
     run_state: RunState = rank.resident.session.run_state
-    has_client_state = run_state.clients.is_remote or run_state.clients.row_bytes
-    _, spread_tensors = extract_leaves(run_state.tables, (Sharded, NodeTensor))
+    has_client_state = run_state.clients.is_remote or run_state.clients.row_bytes > 0
+    _, spread_tensors = extract_leaves(run_state.state_tree, (Sharded, NodeTensor))
     if run_state.round != round or has_client_state or spread_tensors:
         return None
-    return with_leaves(fetch_remote(run_state.tables), Tensor, on_host)
-
-
-def _compute_checksums(run_state: RunState) -> dict[str, int]:
-    """Return checksums of the tensors that every rank holds, by which the ranks confirm that their copies agree."""
-    groups = {
-        "state": run_state.state,
-        "rule": run_state.rule_memory,
-        "attack": run_state.attack_memory,
-        "schedule": {name: value for name, value in run_state.schedule.items() if value.nbytes <= SCHEDULE_BYTES},
-    }
-    checksums = {}
-    for group, tensors in groups.items():
-        for name, tensor in tensors.items():
-            if not isinstance(tensor, Remote):
-                checksums[f"{group}/{name}"] = checksum(tensor)
-    return checksums
-
-
-def checksum(tensor: Tensor) -> int:
-    """Return a checksum of a tensor's bits, for which only the sums of rows and columns leave its device.
-
-    Unlike one sum of all words, these also show rounding errors in opposite directions.
-
-    >>> row = torch.ones(10_000)
-    >>> other = row.clone()
-    >>> other.view(torch.int32)[:2] += torch.tensor([1, -1], dtype=torch.int32)
-    >>> checksum(row) == checksum(row.clone()) != checksum(other)
-    True
-    """
-    data = byte_view(canonical(tensor))
-    # The bytes are read as a matrix of 32-bit words. Those that fill no whole row are hashed as they are.
-    row_bytes = torch.int32.itemsize * CHECKSUM_COLUMNS
-    matrix_bytes = len(data) - len(data) % row_bytes
-    parts = [data[matrix_bytes:]]
-    if matrix_bytes:
-        words = data[:matrix_bytes].view(torch.int32).view(-1, CHECKSUM_COLUMNS)
-        parts += [byte_view(words.sum(dim, dtype=torch.int32)) for dim in (0, 1)]
-    return crc32(on_host(torch.cat(parts)).numpy().tobytes())
+    return with_leaves(fetch_remote(run_state.state_tree), Tensor, on_host)

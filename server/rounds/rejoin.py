@@ -16,7 +16,7 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.pools.sliced_rows import Reorder
-from fedgen.server.rounds.peer_storage import LocalTables
+from fedgen.server.rounds.peer_storage import PeerStorage
 
 
 def returning(federation: Components, round: int) -> Array:
@@ -25,13 +25,13 @@ def returning(federation: Components, round: int) -> Array:
     return np.flatnonzero(network.find_absent(round - 1) & ~network.find_absent(round))
 
 
-def pull_models(tables: LocalTables, state: Tensors, round: int) -> Tensors:
+def pull_models(storage: PeerStorage, state: Tensors, round: int) -> Tensors:
     """The state after every returning peer has replaced its model by the answer of a neighbour.
 
     A peer without a present neighbour, or whose answer is rejected, keeps its old model. Under a robust rule, it asks
     2 f + 1 neighbours and takes the coordinate-wise median, with its old model in place of every missing answer.
     """
-    federation = tables.components
+    federation = storage.components
     network = federation.network
     back = returning(federation, round)
     if not len(back):
@@ -48,9 +48,11 @@ def pull_models(tables: LocalTables, state: Tensors, round: int) -> Tensors:
     neighbours = torch.from_numpy(np.stack([np.resize(turn, count) for turn in turns])).long()
     asked = torch.arange(count) < torch.tensor([len(turn) for turn in turns])[:, None]
     models = state[MODEL]
-    answers = _answers(tables, models, torch.from_numpy(np.flatnonzero(there)), neighbours.flatten(), round)
+    answers = _answers(storage, models, torch.from_numpy(np.flatnonzero(there)), neighbours.flatten(), round)
     by_turn = [select_rows(answers, places) for places in torch.arange(len(answers)).view(-1, count).T.contiguous()]
-    accepted = tables.compute(partial(_median, round), asking, select_rows(models, asking), neighbours, asked, *by_turn)
+    accepted = storage.transform(
+        partial(_median, round), asking, select_rows(models, asking), neighbours, asked, *by_turn
+    )
     return {**state, MODEL: replace_rows(models, asking, accepted[MODEL])}
 
 
@@ -60,17 +62,17 @@ def _answers_needed(federation: Components, degree: int) -> int:
     return 2 * f + 1 if federation.run_info.robust else 1
 
 
-def _answers(tables: LocalTables, models: Tensor, there: Tensor, neighbours: Tensor, round: int) -> Tensor:
+def _answers(storage: PeerStorage, models: Tensor, there: Tensor, neighbours: Tensor, round: int) -> Tensor:
     """[k, d]: what the asked neighbours[k] answer. The attack sees the models[N, d] of all present peers."""
-    federation = tables.components
+    federation = storage.components
     if not federation.byzantine_among(neighbours, round).any():
         return select_rows(models, neighbours)
     layout = federation.method.layout
     equal = torch.ones(len(there), dtype=torch.float64)
     context = federation.context(models.new_zeros(layout.size), layout, there, round)
     attack_context = build_attack_context(federation, context, equal, start=select_rows(models, there))
-    attacked = apply_attack(federation, tables.rows(models, there), attack_context)[0]
-    return tables.table(attacked.map(Reorder(torch.searchsorted(there, neighbours))), neighbours)
+    attacked = apply_attack(federation, storage.to_rows(models, there), attack_context)[0]
+    return storage.to_table(attacked.map(Reorder(torch.searchsorted(there, neighbours))), neighbours)
 
 
 def _median(
@@ -95,5 +97,7 @@ def _admit_answers(
     layout = components.method.layout
     equal = torch.ones(len(models), dtype=torch.float64)
     answers, _, malformed = decode_arrivals(components, layout, round, neighbours, answers.to(models.dtype), equal)
-    admission = admission_of(LocalRows(answers - models), equal, models, layout, components.limits()).without(malformed)
+    admission = admission_of(LocalRows(answers - models), equal, models, layout, components.limits()).also_rejecting(
+        malformed
+    )
     return torch.where((admission.mask & asked).to(models.device)[:, None], answers, models)

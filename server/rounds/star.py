@@ -200,7 +200,7 @@ def _explain_missed_quorum(session: Session, outcome: Outcome) -> str:
     quorum = outcome.quorum
     message = f"{quorum.rows} updates were admitted, aggregation needs {quorum.needed} to tolerate f = {quorum.f}"
     if quorum.rejected:
-        message += f" (aggregation.f = {quorum.asked} less {quorum.rejected} rejected)"
+        message += f" (aggregation.f = {quorum.configured_f} less {quorum.rejected} rejected)"
     rejected = torch.tensor(list(outcome.rejected), dtype=torch.int64)
     honest_rejected = rejected[~session.federation.byzantine_among(rejected, session.run_state.round)].tolist()
     if not honest_rejected:

@@ -15,7 +15,6 @@ from fedgen.clients.peers import Messages
 from fedgen.clients.remote import move_tensor
 from fedgen.clients.sharded import Sharded, replace_rows
 from fedgen.parameters import Array, Tensors
-from fedgen.server.rounds.peers import pack_messages, unpack_messages
 from fedgen.topology.graph import Matrix, entries
 
 ARRIVAL, RECEIVER, SENDER, SENT, MESSAGE = range(5)
@@ -51,7 +50,7 @@ class TickState:
             "latest": torch.from_numpy(self.latest),
             "deliveries": torch.from_numpy(self.deliveries),
             "changed": self.changed,
-            **pack_messages(self.messages),
+            **self.messages.to_tensors(),
         }
 
     @classmethod
@@ -61,7 +60,7 @@ class TickState:
             trained=tensors["trained"].numpy(),
             latest=tensors["latest"].numpy(),
             deliveries=tensors["deliveries"].numpy(),
-            messages=unpack_messages(tensors, device),
+            messages=Messages.from_tensors(tensors, device),
             changed=move_tensor(tensors["changed"], device),
         )
 

@@ -57,8 +57,8 @@ class VirtualTime(Gossip):
 
         # 1. Peers that come back pull a neighbour's model. Absent ones take no part.
         simulated_clock = PeerClock(session)
-        absent = simulated_clock.absent_from_tick(federation.network.find_absent(tick))
-        broadcast = federation.method.broadcast(pull_models(session.tables, run_state.state, tick), tick)
+        absent = simulated_clock.begin_tick(federation.network.find_absent(tick))
+        broadcast = federation.method.broadcast(pull_models(session.peer_storage, run_state.state, tick), tick)
         if broadcast.reduce != "aggregate":
             return run_setup_exchange(session, broadcast, federation.cohort(tick, everyone=True), evaluate, stopwatch)
         if run_state.loop_state:
@@ -70,8 +70,8 @@ class VirtualTime(Gossip):
 
         # 2. Peers whose training ends in this tick train and send.
         ready = np.flatnonzero((state.due <= tick) & ~absent)
-        blocks = _split_into_blocks(federation, simulated_clock.finishing(ready))
-        trained = train_and_send(session, broadcast, blocks, state.changed, fatal=False)
+        blocks = _split_into_blocks(federation, simulated_clock.remove_dropouts(ready))
+        trained = train_and_send(session, broadcast, blocks, state.changed, raise_if_all_fail=False)
         state, links = _send_messages(session, state, trained, ready)
         stopwatch.lap("train")
 
@@ -92,7 +92,15 @@ class VirtualTime(Gossip):
         counts = MessageCounts(sent=len(links.senders), arrived=arrived, merged=len(deliveries), links=links)
         loop_state = state.remove_deliveries(indices).reset_changes(receivers).to_tensors()
         record = finish_gossip_round(
-            session, broadcast, trained, merged, counts, evaluate, stopwatch, loop_state, absent
+            session,
+            broadcast,
+            trained,
+            merged,
+            message_counts=counts,
+            in_flight=loop_state,
+            is_away=absent,
+            evaluate=evaluate,
+            stopwatch=stopwatch,
         )
         staleness = float((tick - deliveries[:, SENT]).mean()) if len(deliveries) else None
         return simulated_clock.commit(replace(record, staleness=staleness, merged=len(receivers) - len(merged.alone)))

@@ -122,8 +122,8 @@ class ResidentLoop(Loop):
                 with suppress(WorkLost):
                     _repeat(session, self._group.call(rank_commands.read_unfinished_calls))
             elif not isinstance(error, StopRequested):
-                run_state.tables = (
-                    self._group.ask_survivors(rank_commands.read_whole_state, run_state.round) or run_state.tables
+                run_state.state_tree = (
+                    self._group.ask_survivors(rank_commands.read_whole_state, run_state.round) or run_state.state_tree
                 )
             raise
         finally:
@@ -145,7 +145,7 @@ class ResidentLoop(Loop):
         if run_state.round == -session.federation.method.setup_rounds:
             group.call(rank_commands.load_state, None)
             return
-        outline, tensors = extract_leaves(run_state.tables, Tensor)
+        outline, tensors = extract_leaves(run_state.state_tree, Tensor)
         for number, tensor in enumerate(tensors):
             if isinstance(tensor, Sharded) and len(tensor):
                 for piece in tensor.pieces(PIECE_BYTES):
@@ -158,8 +158,8 @@ class ResidentLoop(Loop):
     def _mirror(self, run_state: RunState, report: RoundReport, clients: int) -> None:
         """Let the run state stand for that of the workers after a round."""
         self._round = run_state.round = run_state.round + 1
-        run_state.tables = with_leaves(report.state_tree, TensorPlaceholder, self._remote)
-        run_state.on_host = report.on_host
+        run_state.state_tree = with_leaves(report.state_tree, TensorPlaceholder, self._remote)
+        run_state.on_host = report.host_names
         run_state.ledger = run_state.ledger if report.ledger is None else report.ledger
         for name, ((shape, dtype), changed) in report.changed_clients.items():
             if name not in self._client_tables:  # the server's own state follows that of the clients

@@ -16,7 +16,7 @@ from fedgen.data.intake import SKIP, row_numbers
 from fedgen.data.preparation import Preparation
 from fedgen.data.prompts import Prompts, Record
 from fedgen.errors import SettingError
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.generation import generate, room_after
 from fedgen.models.task_modules import LanguageModel
 from fedgen.tracking.predictions import Predictions
@@ -64,8 +64,8 @@ class TextGenerator:
         decoding = Decoding(max_new_tokens or self.prompts.max_new_tokens, form.stop, form.tokenizer.backend)
         for first in range(0, len(encoded), TOGETHER):
             rows = [tokens for _, tokens in encoded[first : first + TOGETHER]]
-            with torch.no_grad(), own_generator():
-                seed_generator(0)  # for a module that draws in evaluation too
+            with torch.no_grad(), isolated_rng():
+                seed_rng(0)  # for a module that draws in evaluation too
                 answers = iter(generate(self.module, self.module, self.width, [*filter(None, rows)], decoding))
             texts = tuple(form.text(next(answers)) if tokens else "" for tokens in rows)
             beside = {name: cells[first : first + TOGETHER] for name, cells in columns.items()}

@@ -33,7 +33,7 @@ from fedgen.federation.components import Components
 from fedgen.federation.learning import is_pretrained, module_with
 from fedgen.federation.probing import ProbeResult
 from fedgen.files.folders import data_folder
-from fedgen.machine.generator import own_generator, seed_generator
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.machine.process import process_kept
 from fedgen.models.in_parts import TOKENS
 from fedgen.parameters import Tensors
@@ -226,8 +226,8 @@ class TrainedModel:
         """Run the module on preprocessed samples x[s, ...], and return float32[s, ...]."""
         numbers = NUMBERS_AT_ONCE if x.is_floating_point() else TOKENS
         size = max(1, numbers // max(1, prod(x.shape[1:])))
-        with torch.no_grad(), own_generator(), cuda_as_host(self.is_of_gpu_run):
-            seed_generator(0)  # for a module that draws in evaluation too
+        with torch.no_grad(), isolated_rng(), cuda_as_host(self.is_of_gpu_run):
+            seed_rng(0)  # for a module that draws in evaluation too
             try:
                 outputs = torch.cat([self.module(block) for block in x.split(size)]).float()
             except Exception as error:

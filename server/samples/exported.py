@@ -33,7 +33,7 @@ from fedgen.generative.module_tensors import load_into
 from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Sampler
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.samples.trained import TrainedGenerator, generators_of_run, notice_of_rows
@@ -300,7 +300,7 @@ def _selection(folder: Path, card: GanCard, of: GanCard.Jury, generator: nn.Modu
 def _building_modules(folder: Path, card: GanCard) -> Iterator[None]:
     """Build modules of a card without advancing torch's generator, and turn errors into SettingError."""
     try:
-        with own_generator():
+        with isolated_rng():
             yield
     except Exception as error:
         why = str(error) if isinstance(error, SettingError) else format_exception(error)

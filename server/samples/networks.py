@@ -21,7 +21,7 @@ from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.module_tensors import load_into
 from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Generators, Sampler, build_gan
-from fedgen.machine.generator import own_generator
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.low_rank import merge_adapters
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
@@ -45,7 +45,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
         merge_adapters(gan)
         return gan
 
-    with own_generator():
+    with isolated_rng():
         plain = maker_of(federation.experiment, federation.dataset)().to(sampler.device)
     assert isinstance(plain, Gan)
     named = [{f"generator.{name}": value for name, value in each.items()} for each in sampler.tensors]

@@ -30,7 +30,7 @@ from fedgen.server.store.tensor_file import Pieces, Storable
 from fedgen.server.store.tensor_file import digest as digest
 from fedgen.server.store.tensor_file import save_tensors as save_tensors
 
-Tables = tuple[Tensors, Tensors, Tensors, Memories, Tensors, Tensors]
+StateTree = tuple[Tensors, Tensors, Tensors, Memories, Tensors, Tensors]
 
 
 @dataclass
@@ -78,22 +78,22 @@ class RunState:
 
     def size_bytes(self) -> int:
         """Estimate the size of a checkpoint."""
-        tensors: list[Tensor] = extract_leaves(self.tables, Tensor)[1]
+        tensors: list[Tensor] = extract_leaves(self.state_tree, Tensor)[1]
         return self.clients.size_bytes + sum(tensor.nbytes for tensor in tensors)
 
     @property
-    def tables(self) -> Tables:
+    def state_tree(self) -> StateTree:
         """The parts that a round replaces as a whole."""
         return self.state, self.rule_memory, self.attack_memory, self.memories, self.loop_state, self.schedule
 
-    @tables.setter
-    def tables(self, tables: Tables) -> None:
-        self.state, self.rule_memory, self.attack_memory, self.memories, self.loop_state, self.schedule = tables
+    @state_tree.setter
+    def state_tree(self, tree: StateTree) -> None:
+        self.state, self.rule_memory, self.attack_memory, self.memories, self.loop_state, self.schedule = tree
 
     @property
     def is_remote(self) -> bool:
         """Whether a part of it is with the workers, and may be lost with a node."""
-        return self.clients.is_remote or bool(extract_leaves(self.tables, Remote)[1])
+        return self.clients.is_remote or bool(extract_leaves(self.state_tree, Remote)[1])
 
     def _movable(self) -> dict[str, Tensors]:
         """The groups that belong on the device; client state and the loop's state stay on the host."""

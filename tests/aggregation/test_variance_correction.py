@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from fedgen import Experiment, Result, registry, run
 from fedgen.aggregation.mean import Mean
 from fedgen.aggregation.trimmed_mean import TrimmedMean
-from fedgen.aggregation.variance_correction import DRIFT, FACTOR, VarianceCorrection
+from fedgen.aggregation.variance_correction import FACTOR, PENDING_LOG_FACTOR, VarianceCorrection
 from fedgen.aggregation.weight_variances import measure_variances, measure_variances_of_updates, rescale_weights
 from fedgen.contracts import BatchedMerge, Context, Inboxes, Rule
 from fedgen.federation import Federation
@@ -167,7 +167,7 @@ def test_batched_correction_equals_correcting_each_inbox_alone(
     models = independent_models(8, seed) * torch.linspace(0.5, 2.0, 8)[:, None]
     graph = build_network(topology, 8).graph(0)
     rule = VarianceCorrection(inner=Mean(), policy=policy)
-    memory = {DRIFT: torch.full((8, 2), 0.015, dtype=torch.float64)} if has_drift else {}
+    memory = {PENDING_LOG_FACTOR: torch.full((8, 2), 0.015, dtype=torch.float64)} if has_drift else {}
     together = batched_form(rule).merge(build_inboxes(graph, models, rule, memory=memory))
     for peer in range(8):
         senders = torch.from_numpy(graph.inbox(peer))
@@ -179,7 +179,9 @@ def test_batched_correction_equals_correcting_each_inbox_alone(
         torch.testing.assert_close(
             alone.diagnostics.by_weight[FACTOR], together.diagnostics.by_weight[FACTOR][peer], rtol=1e-4, atol=1e-5
         )
-        torch.testing.assert_close(alone.memory[DRIFT], together.memory[DRIFT][peer], rtol=1e-3, atol=1e-5)
+        torch.testing.assert_close(
+            alone.memory[PENDING_LOG_FACTOR], together.memory[PENDING_LOG_FACTOR][peer], rtol=1e-3, atol=1e-5
+        )
 
 
 @given(st.integers(0, 1000))
@@ -216,7 +218,7 @@ def test_small_factors_are_skipped_until_their_product_exceeds_the_tolerance() -
     for _ in range(12):
         targets = measure_variances(models, LAYOUT)
         models = models * exp(-0.004)
-        _, drift = rule._correct_models(models, targets, {DRIFT: drift}, LAYOUT)
+        _, drift = rule._correct_models(models, targets, {PENDING_LOG_FACTOR: drift}, LAYOUT)
         scales.append(0.5 * log(measure_variances(models, LAYOUT)[0, 0] / initial_variance))
     assert max(map(abs, scales)) < 0.021, "the drift stays within the tolerance"
     assert min(scales) < -0.015, "a drift within the tolerance is not corrected"

@@ -13,7 +13,7 @@ from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peer_storage import LocalTables
+from fedgen.server.rounds.peer_storage import LocalPeerStorage
 from fedgen.server.rounds.peer_training import train_and_send
 from fedgen.server.rounds.rejoin import pull_models, returning
 from fedgen.server.rounds.virtual_time import VirtualTime
@@ -67,7 +67,7 @@ def test_a_free_rider_answers_a_returning_peer_with_its_model() -> None:
     models = {"model": torch.randn(PEERS, federation.method.layout.size, generator=torch.Generator().manual_seed(0))}
     for round in range(1, 20):
         if len(returning(federation, round)):
-            after = pull_models(LocalTables(federation), models, round)["model"]
+            after = pull_models(LocalPeerStorage(federation), models, round)["model"]
             assert all((row == models["model"]).all(1).any() for row in after), "every model is somebody's"
 
 

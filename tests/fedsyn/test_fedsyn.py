@@ -26,7 +26,8 @@ from fedgen.aggregation.median import Median
 from fedgen.contracts import Aggregation, Context, Derived, Inbox, Rows
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.fedsyn.base import EMA, GENERATOR, LABEL_DISTRIBUTION
+from fedgen.fedsyn.base import EMA, GENERATOR, LABEL_DISTRIBUTION, LOCAL_NETWORK
+from fedgen.fedsyn.evaluation import GeneratorEvaluation
 from fedgen.fedsyn.method import FedSyn
 from fedgen.fedsyn.servergen import ServerGen
 from fedgen.generative.labels import normalise_distribution
@@ -36,6 +37,7 @@ from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.derived import RowDerivation, TooFewRows
 from fedgen.server.run.result import RunFailed
+from fedgen.server.store.checkpoint import load_newest
 from fedgen.streams import Streams
 
 MODEL = {"name": "gan", "networks": {"name": "mlp", "hidden": [16]}, "latent": 8, "augment": ["translate"]}
@@ -174,6 +176,25 @@ def test_the_label_distribution_is_that_of_all_clients(method: str, mode: str) -
     assert generators is not None
     client_labels = torch.cat([federation.dataset.y[shard] for shard in federation.shards])
     assert generators.label_distribution.tolist() == np.bincount(client_labels.numpy(), minlength=10).tolist()
+
+
+def test_the_report_draws_from_the_local_generator_of_each_honest_peer(tmp_path, monkeypatch):
+    reported = []
+    monkeypatch.setattr(
+        GeneratorEvaluation, "build_report", lambda _, generators, *others: reported.append(generators) or []
+    )
+    method = {"name": "fedsyn", "sync": "discriminator", "classifiers": ["knn"], "judged": 50}
+    tables = {
+        "data": {"clients": 3},
+        "federation": {"mode": "gossip", "rounds": 1},
+        "gossip": {"topology": "complete"},
+        "byzantine": {"clients": [0], "attack": "sign_flip"},
+        "tracking": {"report": True},
+    }
+    result = run(experiment(method, **tables), tmp_path / "run")
+    stored = load_newest(result.folder)[0].clients.take(torch.tensor([1, 2]))
+    assert torch.equal(reported[-1].rows, stored[LOCAL_NETWORK])
+    assert torch.equal(reported[-1].label_counts, Federation(experiment(method, **tables)).run_info.class_counts[1:])
 
 
 def test_noise_follows_the_laplace_distribution(tmp_path: Path) -> None:

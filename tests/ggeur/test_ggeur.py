@@ -30,6 +30,7 @@ from fedgen.server.report.page import write_report
 from fedgen.server.run.loops import check_federation
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
+from fedgen.settings.idle import without_effect
 
 ROUNDS = 3
 
@@ -544,3 +545,9 @@ def test_impossible_statistics_leave_a_plain_pool_finite(upload: str, precision:
     chosen = {"upload": upload, "precision": precision, "start": start, "minimum_count": 1}
     attacked = experiment(chosen, byzantine={"attack": "sign_flip", "clients": [1]})
     assert all(value.isfinite().all() for value in state_after_setup(Federation(attacked)).values())
+
+
+@pytest.mark.parametrize(("rule", "is_noted"), [("mean", True), ("median", False)])
+def test_the_bound_is_said_to_have_no_effect_only_without_a_robust_rule(rule, is_noted):
+    notes = without_effect(experiment({"bound": 5.0}, aggregation={"rule": rule}), refused=False)
+    assert any("bound = 5.0 has no effect" in note for note in notes) == is_noted

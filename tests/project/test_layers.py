@@ -37,7 +37,8 @@ UPPER_PARTS = {
     "fedgen.tables.audit": "fedgen.server",
     "fedgen.flower.server": "fedgen.server",
     **{f"fedgen.spsa.{name}": "fedgen.clients" for name in ("replica_tasks", "rounding_noise", "shared_flooding")},
-    **{f"fedgen.spsa.{name}": "fedgen.server" for name in ("star_loop", "flooding_loop", "replica_pool")},
+    **{f"fedgen.spsa.{name}": "fedgen.server" for name in ("star_loop", "replica_pool")},
+    **{f"fedgen.spsa.flooding_{name}": "fedgen.server" for name in ("loop", "network", "report")},
 }
 # They read days that files name, and never the clock.
 DAYS = {("fedgen.tables.dates", "datetime"), ("fedgen.files.workbook", "datetime")}

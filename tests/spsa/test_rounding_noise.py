@@ -58,7 +58,7 @@ def test_the_default_eps_moves_the_outputs_of_a_layer_by_the_same_amount(build_e
 def test_a_run_resumes_and_replays_with_the_eps_that_it_has_stored(build_experiment, run_in, monkeypatch):
     whole = run_in(build_experiment(precision="bf16", eps=0.001, federation={"rounds": 3}), "whole")
     with monkeypatch.context() as patch:
-        patch.setattr("fedgen.spsa.method.choose_eps", lambda trainer: 0.001)  # the earlier default
+        patch.setattr("fedgen.spsa.parameters.choose_eps", lambda trainer: 0.001)  # the earlier default
         begun = run_in(build_experiment(precision="bf16"))
     assert tomllib.loads((begun.folder / "resolved.toml").read_text())["training"]["method"]["eps"] == 0.001
     assert fedgen.resume(begun.folder, rounds=3).sha256 == whole.sha256

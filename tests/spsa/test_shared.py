@@ -24,7 +24,7 @@ from fedgen.spsa.log import read_records
 from fedgen.spsa.probe import GroupedProbe, ModuleProbe
 from fedgen.spsa.replica import Replica
 from fedgen.spsa.shared import decode, encode, read_derivatives
-from fedgen.spsa.shared_flooding import build_round_message, decide_round, find_replacing_moves
+from fedgen.spsa.shared_flooding import build_round_message, decide_round, find_moves_with_rule
 from fedgen.training.batches import draw_batches
 
 PEERS, SAMPLES = 7, 8
@@ -240,7 +240,7 @@ def test_any_delivery_of_late_lost_and_conflicting_messages_gives_equal_bits(
         else:
             applied = flood.counted
         flood = flood.advance(Hop(receivers, senders, random.random(2 * PEERS) < loss, np.zeros(2 * PEERS, bool), 1))
-        moves = find_replacing_moves(federation, recipe, reference.grid, flood, applied)
+        moves = find_moves_with_rule(federation, recipe, reference.grid, flood, applied)
         directions = np.tile(np.arange(SAMPLES), len(moves.steps))
         add_units(recipe, reference.grid, weights, moves.steps.repeat(SAMPLES), directions, moves.select_units(ring))
         flood, round = flood.without_finished(np.ones(PEERS, bool), whole_steps=True), round + 1

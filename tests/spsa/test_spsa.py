@@ -15,11 +15,12 @@ from safetensors.torch import load_file
 import fedgen
 from fedgen import Experiment, Result, resume, run
 from fedgen.errors import FedgenError, SettingError
+from fedgen.federation import Federation
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store.journal import read_lines, read_rounds
 from fedgen.spsa.exhibits import tabulate_last_step
 from fedgen.spsa.log import LogFormat, LogRecord, read_records
-from fedgen.spsa.replica import SpsaMessages
+from fedgen.spsa.replica import Replica, SpsaMessages
 
 ROUNDS = 12
 
@@ -192,6 +193,26 @@ def test_a_pool_of_directions_is_replayed_from_its_sums(tmp_path: Path) -> None:
     assert fedgen.replay(run(build_experiment(training={"method": method}), tmp_path / "run").folder).confirmed
     with pytest.raises(SettingError, match=r"training.method.pool = 50 makes"):
         run(build_experiment(training={"method": {**method, "directions": "normal"}}), tmp_path / "normal")
+
+
+def test_a_log_is_replayed_although_the_sums_of_its_pool_miss_an_earlier_clamp():
+    federation = Federation(build_experiment(training={"method": {"name": "spsa", "pool": 1, "code": "float32"}}))
+    method = federation.method
+    state = method.initial_state(0)
+    replica = Replica.from_initial(method.recipe, state["model"].clone())
+    # The first step pushes every weight beyond the limit, and the second takes it back inside.
+    to_limit = replica.grid.limit / method.recipe.lr(0)
+    log = method.log_format.header
+    encoded_record = b""
+    for step, derivative in enumerate([1.5 * to_limit, -0.5 * to_limit]):
+        messages = SpsaMessages(np.array([0]), np.array([[derivative]], np.float32))
+        replica.apply(step, messages)
+        encoded_record = method.log_format.encode(LogRecord(step, messages), encoded_record)
+        log += encoded_record
+    assert replica.weights.abs().max() < replica.grid.limit
+
+    *_, (_, replayed_state) = method.log().replayed(state, log, None)
+    assert torch.equal(replayed_state["model"], replica.weights)
 
 
 def test_clients_in_lockstep_measure_what_the_module_computes(tmp_path: Path) -> None:

@@ -254,7 +254,7 @@ class Screening:
         limits = federation.limits(changes=updates[0].is_delta or bool(updates[0].match.counterparts))
         decision = decide(federation.rule, LocalRows(rows, federation.slice_width), weights, context, limits)
         assert decision.admission is not None
-        screened.rejected |= decision.admission.without(malformed).of(clients)
+        screened.rejected |= decision.admission.also_rejecting(malformed).reasons_by_client(clients)
         if not self._has_rule:
             return
         quorum, honest = decision.quorum, find_honest_mean(federation, decision)

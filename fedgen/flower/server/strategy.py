@@ -220,7 +220,7 @@ class RuleStrategy(FedAvg):
         )
         decision = decide(self.rule, LocalRows(rows), weights, context, Limits(self.norm_limit, inf), len(rejected))
         assert decision.admission is not None
-        rejected |= decision.admission.of([reply.metadata.src_node_id for reply in readable])
+        rejected |= decision.admission.reasons_by_client([reply.metadata.src_node_id for reply in readable])
         for node, reason in rejected.items():
             log(WARNING, "\t> Left out node %d: %s", node, reason)
         kept = [reply for reply, good in zip(readable, decision.admission.mask.tolist(), strict=True) if good]

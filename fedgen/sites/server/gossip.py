@@ -75,7 +75,7 @@ class EncryptedGossip(Gossip):
         clock.lap("train")
         # 2. Each peer receives its neighbours' models and merges them.
         merged, digests = self._relay_models(session, weights, models)
-        note_failures(session, [report.clients for report in merged], merged, fatal=False)
+        note_failures(session, [report.clients for report in merged], merged, raise_if_all_fail=False)
         clock.lap("aggregate")
         # 3. Peers evaluate their own models. Only then is the round committed.
         state = {"model": digests}

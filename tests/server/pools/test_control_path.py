@@ -58,3 +58,5 @@ def test_a_failing_block_does_not_fail_the_other_blocks_of_its_plan(changes, tmp
     result = run(experiment([*changes, {"federation": {"rounds": 1}}]), tmp_path / "run")
     events = read_lines(result.folder / "events.jsonl")
     assert [event["clients"] for event in events if event["event"] == "block_failed"] == [[5]]
+    counts = result.records[0].clients
+    assert (counts.admitted, counts.failed) == (experiment(changes).cohort_size - 1, 1)

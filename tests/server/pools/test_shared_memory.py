@@ -16,7 +16,7 @@ from fedgen import run
 from fedgen.clients import peer_tasks
 from fedgen.federation import Federation
 from fedgen.server.pools import process_pool, shared_memory
-from fedgen.server.pools.shared_memory import Memory, Spare, is_common
+from fedgen.server.pools.shared_memory import Memory, Spare, is_in_shared_memory
 from fedgen.server.store.journal import read_lines
 
 pytestmark = pytest.mark.usefixtures("copying")
@@ -29,7 +29,7 @@ def test_memory_is_used_again_when_its_last_view_has_gone(common: bool) -> None:
     spare = Spare(common)
     first = spare.empty_like(ROWS).fill_(1)
     address, view = first.data_ptr(), first[3:5].numpy()
-    assert (first.shape, address % 64, is_common(first[3:])) == (ROWS.shape, 0, common)
+    assert (first.shape, address % 64, is_in_shared_memory(first[3:])) == (ROWS.shape, 0, common)
     del first
     second = spare.empty_like(ROWS).fill_(2)
     assert (view == 1).all()
@@ -38,7 +38,7 @@ def test_memory_is_used_again_when_its_last_view_has_gone(common: bool) -> None:
     assert narrow.shape == (40, 999)
     assert address not in (second.data_ptr(), narrow.data_ptr())
     assert spare.empty_like(ROWS).data_ptr() == address
-    assert not is_common(second.clone())
+    assert not is_in_shared_memory(second.clone())
 
 
 def writes(federation: Federation, rows: torch.Tensor, number: int) -> tuple[float, int]:

@@ -26,7 +26,7 @@ from fedgen.methods.wrapper import MethodWrapper
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.measures import consensus_distance
-from fedgen.server.rounds.peer_storage import LocalTables
+from fedgen.server.rounds.peer_storage import LocalPeerStorage
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
 from fedgen.streams import Streams
@@ -222,7 +222,7 @@ def test_metrics_are_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
     assert result.metrics["p10_accuracy"] == pytest.approx(float(accuracies.quantile(0.1)))
     spread = (models[honest] - models[honest].mean(0)).norm(dim=1).square().mean().sqrt()
     assert result.metrics["consensus_distance"] == pytest.approx(float(spread), rel=1e-5)
-    assert consensus_distance(LocalTables(federation), models, ROUNDS) == pytest.approx(float(spread), rel=1e-5)
+    assert consensus_distance(LocalPeerStorage(federation), models, ROUNDS) == pytest.approx(float(spread), rel=1e-5)
 
 
 def test_the_result_is_the_mean_of_the_honest_peers(run_in: Callable[..., Result]) -> None:

@@ -16,10 +16,10 @@ SMALL, LARGE = Layout({"weight": (2,)}), Layout({"weight": (reductions.FLOAT32_C
 ATTACKED = {"byzantine": {"attack": "sign_flip", "clients": [1]}}
 
 CHOICES = {
-    "mean": ({}, SMALL, "aggregate", Float64Sum(direct=True)),
-    "large": ({}, LARGE, "aggregate", Float32Sum(direct=True)),
+    "mean": ({}, SMALL, "aggregate", Float64Sum(sums_during_training=True)),
+    "large": ({}, LARGE, "aggregate", Float32Sum(sums_during_training=True)),
     "unweighted": (ATTACKED, LARGE, "sum", Float64Sum(weighted=False)),
-    "attacked": (ATTACKED, SMALL, "aggregate", Float64Sum(direct=True, with_honest=True)),
+    "attacked": (ATTACKED, SMALL, "aggregate", Float64Sum(sums_during_training=True, with_honest=True)),
     "compressed": ({"training": {"compression": "sign"}}, SMALL, "aggregate", Float64Sum()),
     "noisy": ({"privacy": {"release": "local"}}, LARGE, "aggregate", Float64Sum()),
     "secure": ({"privacy": {"sums": "secure"}}, LARGE, "aggregate", SecureSum()),

@@ -11,7 +11,7 @@ from torch import Tensor
 from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
-from fedgen.server.rounds.peer_storage import LocalTables
+from fedgen.server.rounds.peer_storage import LocalPeerStorage
 from fedgen.server.rounds.rejoin import pull_models, returning
 
 PEERS = 12
@@ -41,7 +41,7 @@ def models(federation: Federation) -> Tensors:
 
 def honest_source(federation: Federation, state: Tensors, round: int, peer: int) -> int:
     """The neighbour whose model this peer takes without an attack."""
-    taken = pull_models(LocalTables(federation), state, round)["model"][peer]
+    taken = pull_models(LocalPeerStorage(federation), state, round)["model"][peer]
     return int((state["model"] == taken).all(1).nonzero())
 
 
@@ -49,14 +49,14 @@ def test_only_returning_peers_pull_a_model() -> None:
     federation = leaving()
     round, back = some_return(federation)
     state = models(federation)
-    after = pull_models(LocalTables(federation), state, round)["model"]
+    after = pull_models(LocalPeerStorage(federation), state, round)["model"]
     stayed = torch.tensor([peer for peer in range(PEERS) if peer not in back])
     assert torch.equal(after[stayed], state["model"][stayed])
     for peer in back:
         source = honest_source(federation, state, round, peer)
         assert source in federation.network.graph(round).inbox(peer)
         assert not federation.network.find_absent(round)[source]
-    assert pull_models(LocalTables(federation), state, 0) is state
+    assert pull_models(LocalPeerStorage(federation), state, 0) is state
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_an_attacker_answers_with_its_attacked_model(attack: Any, told: Any) -> 
     round, (peer, *_) = some_return(honest)
     state = models(honest)
     attacker = honest_source(honest, state, round, peer)
-    after = pull_models(LocalTables(leaving(attack=attack, clients=[attacker])), state, round)["model"][peer]
+    after = pull_models(LocalPeerStorage(leaving(attack=attack, clients=[attacker])), state, round)["model"][peer]
     own: Tensor = state["model"][peer]
     torch.testing.assert_close(after, own if told is None else told(state["model"][attacker]))
 
@@ -83,7 +83,7 @@ def test_an_answer_that_cannot_be_read_changes_nothing() -> None:
     state = models(honest)
     attacker = honest_source(honest, state, round, peer)
     federation = leaving(attack="forged", clients=[attacker])
-    after = pull_models(LocalTables(federation), state, round)["model"][peer]
+    after = pull_models(LocalPeerStorage(federation), state, round)["model"][peer]
     assert torch.equal(after, state["model"][peer])
 
 
@@ -93,7 +93,7 @@ def test_omniscient_attacks_send_a_finite_forged_model_to_a_returning_peer(attac
     round, (peer, *_) = some_return(honest)
     state = models(honest)
     attacker = honest_source(honest, state, round, peer)
-    after = pull_models(LocalTables(leaving(attack=attack, clients=[attacker])), state, round)["model"][peer]
+    after = pull_models(LocalPeerStorage(leaving(attack=attack, clients=[attacker])), state, round)["model"][peer]
     assert after.isfinite().all()
     assert not (state["model"] == after).all(1).any()
 
@@ -105,5 +105,5 @@ def test_under_a_robust_rule_a_returning_peer_takes_the_median_of_several_neighb
         back = returning(federation, round)
         stayed = ~federation.network.find_absent(round) & ~federation.network.find_absent(round - 1)
         state = torch.ones(PEERS, federation.method.layout.size).index_fill(0, torch.from_numpy(back), 0)
-        after = pull_models(LocalTables(federation), {"model": state}, round)["model"][back]
+        after = pull_models(LocalPeerStorage(federation), {"model": state}, round)["model"][back]
         assert set(after.unique().tolist()) <= ({1.0} if stayed.sum() >= 5 else {0.0, 1.0})

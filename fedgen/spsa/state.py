@@ -1,0 +1,161 @@
+"""SPSA's state as named tensors, which runs store and send, and its conversion to and from a `Replica`.
+
+Besides the flat model [d] under "model", the state has:
+
+- "unit": the spacing of the grid on which the weights lie, or 0 before the grid is chosen.
+- "level": the level of the code, which sets the scale of the numbers.
+- "agreement" and "audits": each client's results in the audits (see `Trust`).
+- "sums": only with a pool of directions, the grid units moved along each of them.
+- "record": the last step's record in the update log, encoded as bytes and padded with zeros to a fixed size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.errors import FedgenError
+from fedgen.machine.device import on_host
+from fedgen.parameters import Layout, Tensors
+from fedgen.spsa.grid import Grid
+from fedgen.spsa.log import LogFormat, LogRecord, read_records
+from fedgen.spsa.recipe import Recipe
+from fedgen.spsa.replica import Replica, SpsaMessages
+from fedgen.spsa.trust import Trust
+
+RECORD_KEY = "record"
+SUMS_KEY = "sums"
+
+REPLICATED_KEYS = ("unit", "level", "agreement", "audits", RECORD_KEY, SUMS_KEY)
+"""The state that clients have besides the weights. All of it follows from the log."""
+
+
+@dataclass(frozen=True)
+class StateFormat:
+    """Creates, reads and advances the states of one experiment. `layout` is that of the model."""
+
+    recipe: Recipe
+    log_format: LogFormat
+    layout: Layout
+
+    def create(self, model: Tensor) -> Tensors:
+        """Build the state before the first step, around model[d]."""
+        sender_count = self.log_format.clients
+        state = {
+            "model": model,
+            "unit": torch.zeros((), dtype=torch.float64),
+            "level": torch.zeros((), dtype=torch.int64),
+            "agreement": torch.zeros(sender_count, dtype=torch.float64),
+            "audits": torch.zeros(sender_count, dtype=torch.int64),
+            RECORD_KEY: torch.zeros(self.log_format.longest_record_bytes, dtype=torch.uint8),
+        }
+        if self.recipe.pool:
+            state[SUMS_KEY] = torch.zeros(self.recipe.pool, dtype=torch.int64)
+        return state
+
+    def to_replica(self, state: Tensors, model: Tensor) -> Replica:
+        """Build the replica of a state. Its weights are a view of model[d], so its steps change that in place."""
+        weights = model[..., self.layout.parameters]
+        unit = float(state["unit"])
+        if unit == 0:
+            return Replica.from_initial(self.recipe, weights)
+        return Replica(
+            recipe=self.recipe,
+            weights=weights,
+            grid=Grid(unit),
+            level=int(state["level"]),
+            trust=read_trust(state),
+            sums=on_host(state[SUMS_KEY]).numpy() if self.recipe.pool else np.zeros(0, np.int64),
+        )
+
+    def from_replica(self, state: Tensors, replica: Replica, encoded_record: bytes) -> Tensors:
+        """Return the state with the fields of a replica that has changed its model in place, and with a new record."""
+        next_state = {
+            **state,
+            "unit": torch.tensor(replica.grid.unit, dtype=torch.float64),
+            "level": torch.tensor(replica.level),
+            "agreement": torch.from_numpy(replica.trust.agreement),
+            "audits": torch.from_numpy(replica.trust.audits),
+            RECORD_KEY: self._pad_record(encoded_record),
+        }
+        if self.recipe.pool:
+            next_state[SUMS_KEY] = torch.from_numpy(replica.sums)
+        return next_state
+
+    def apply_step(self, state: Tensors, round: int, received: SpsaMessages) -> Tensors:
+        """Apply the messages of a round to the state's model in place, and return the state with the step's record."""
+        replica = self.to_replica(state, state["model"])
+        replica.apply(round, received)
+        digest = replica.digest() if self.log_format.has_hash(round) else b""
+        encoded_record = self.log_format.encode(LogRecord(round, received, digest), self.read_encoded_record(state))
+        return self.from_replica(state, replica, encoded_record)
+
+    # The update log
+
+    def with_record(self, state: Tensors, record: LogRecord) -> Tensors:
+        """Return the state with a new last record, and otherwise unchanged."""
+        encoded_record = self.log_format.encode(record, self.read_encoded_record(state))
+        return {**state, RECORD_KEY: self._pad_record(encoded_record)}
+
+    def _pad_record(self, encoded_record: bytes) -> Tensor:
+        padded_record = encoded_record.ljust(self.log_format.longest_record_bytes, b"\0")
+        return torch.from_numpy(np.frombuffer(padded_record, np.uint8).copy())
+
+    def read_encoded_record(self, state: Tensors) -> bytes:
+        """Return the bytes of the last record. Before the first step they are zeros, which mean that nobody sent."""
+        return self.log_format.cut_first_record(on_host(state[RECORD_KEY]).numpy().tobytes())
+
+    def read_record(self, state: Tensors) -> LogRecord | None:
+        """Return the decoded last record, or None if it has no senders."""
+        record = self.log_format.decode(self.read_encoded_record(state))
+        return record if len(record.received.clients) else None
+
+    def build_log_entry(self, state: Tensors) -> tuple[bytes, bytes]:
+        """Return the header of the log, and the bytes that the last step appends to it."""
+        if self.read_record(state) is None:
+            return self.log_format.header, b""
+        return self.log_format.header, self.read_encoded_record(state)
+
+    def replay_log(self, state: Tensors, log: bytes, final_step: int | None) -> Iterator[tuple[int, Tensors]]:
+        """Apply the records that follow the state, up to the final step, and yield each step with its state."""
+        model = state["model"]
+        initial_weights = None  # a replay from the start keeps them, to check the sums of a pool at its end
+        if self.recipe.pool and float(state["unit"]) == 0:
+            initial_weights = model[self.layout.parameters].clone()
+        replica = self.to_replica(state, model)
+        encoded_record = self.read_encoded_record(state)
+        last_record = self.read_record(state)
+        applied_step = last_record.step if last_record else -1
+
+        for record in read_records(log, self.log_format, encoded_record):
+            if record.step <= applied_step:
+                continue
+            if final_step is not None and record.step > final_step:
+                return
+            replica.apply(record.step, record.received)
+            if record.digest and record.digest != replica.digest():
+                raise FedgenError(
+                    f"round {record.step}: the log leads to other weights than the run had (their SHA-256 differs); "
+                    "was it made by another version of fedgen?"
+                )
+            if initial_weights is not None and replica.is_near_limit():
+                initial_weights = None  # weights may have been clamped, which the sums do not record
+            encoded_record = self.log_format.encode(record, encoded_record)
+            yield record.step, self.from_replica(state, replica, encoded_record)
+
+        if initial_weights is not None:
+            _check_pool_sums(replica, initial_weights)
+
+
+def read_trust(state: Tensors) -> Trust:
+    return Trust(agreement=on_host(state["agreement"]).numpy(), audits=on_host(state["audits"]).numpy())
+
+
+def _check_pool_sums(replica: Replica, initial_weights: Tensor) -> None:
+    """Check that a client which joins with the sums of the pool alone comes to the weights of this replica."""
+    if Replica.from_pool_sums(replica.recipe, initial_weights, replica.sums).digest() != replica.digest():
+        raise FedgenError("the sums of the pool lead to other weights than the log: this is a bug in fedgen")

@@ -1,0 +1,67 @@
+"""The simulated network of synchronous gossip, which delivers a message in its round, in the next one, or never."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedgen.machine.libraries import sparse
+from fedgen.parameters import Array
+from fedgen.server.rounds.links import Links
+from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.peer_clock import PeerClock
+from fedgen.server.rounds.peer_training import PeersAfterTraining
+from fedgen.topology.graph import Matrix, list_edges
+
+
+@dataclass(frozen=True)
+class Deliveries:
+    """What the network has done with the messages of a round.
+
+    Attributes:
+        received: CSR [N, N], the mixing weights of the messages that arrive in this round, with a row per receiver.
+        late_receivers, late_senders: [l], the edges on which a message arrives in the next round.
+        links: All messages that were sent, with their sizes.
+    """
+
+    received: Matrix
+    late_receivers: Array
+    late_senders: Array
+    links: Links
+
+
+def deliver_messages(
+    session: Session, trained: PeersAfterTraining, is_absent: Array, simulated_clock: PeerClock
+) -> Deliveries:
+    """Decide for every edge of the graph what happens to its message. is_absent bool[N] marks the absent peers."""
+    network = session.federation.network
+    round = session.run_state.round
+    graph_weights = network.weights(round)
+
+    # 1. Only the edges with a sender count. From here on, every array has one entry for each of these.
+    all_receivers, all_senders = list_edges(graph_weights)
+    is_sent = ~is_absent[all_senders]
+    if trained.silent:
+        is_sent &= ~np.isin(all_senders, trained.silent)
+    receivers = all_receivers[is_sent]
+    senders = all_senders[is_sent]
+    mixing_weights = graph_weights.data[is_sent]
+
+    # 2. A message is lost at random, or because it misses the simulated deadline.
+    is_lost = network.draw_lost(round, receivers, senders)
+    is_receiver_present = ~is_absent[receivers]
+    links = Links.of(session, trained, receivers, senders, arrive=is_receiver_present & ~is_lost)
+    timely_links = simulated_clock.wait_for_messages(links)
+    is_lost |= links.arrive & ~timely_links.arrive
+
+    # 3. Of the others, some are late. Those are kept even for an absent receiver, which may be back in the next round.
+    is_late = network.draw_late(round, receivers, senders) & ~is_lost
+    arrives = is_receiver_present & ~is_lost & ~is_late
+    received = graph_weights
+    if arrives.sum() < graph_weights.nnz:
+        edges = (receivers[arrives], senders[arrives])
+        received = sparse.csr_array((mixing_weights[arrives], edges), shape=graph_weights.shape)
+    return Deliveries(
+        received=received, late_receivers=receivers[is_late], late_senders=senders[is_late], links=timely_links
+    )

@@ -1,0 +1,124 @@
+"""Runs the local training of blocks of gossip peers on the pool, without sending large models to the coordinator.
+
+The trained models take one of three ways into the table [N, d] of all peers:
+
+- In this process, and for small models, a block returns them.
+- Worker processes on this machine write them into the table, which is then in shared memory.
+- Workers on a cluster leave them on their nodes, in *pages* of a few rows, and return references to these.
+
+In the last two cases, a worker gets a *plan* of several blocks in one call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from fedgen.basics.leaves import RemoteRef
+from fedgen.clients.cohort import BlockReport, ExchangeInputs
+from fedgen.clients.peer_tasks import MODEL, PagedPeers, PeerTraining, TrainingPlan, train_on_worker
+from fedgen.clients.peers import Models, train_peers
+from fedgen.clients.sharded import Paging
+from fedgen.contracts import Broadcast
+from fedgen.parameters import Tensors
+from fedgen.server.pools.pool import BlockFailure
+from fedgen.server.pools.shared_memory import is_in_shared_memory
+from fedgen.server.rounds.collect_results import find_earlier_failures, map_blocks
+from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.node_storage import NodePeerStorage
+from fedgen.server.rounds.peers import place_plans, run_blocks
+from fedgen.server.rounds.plans import Plan
+
+BlockResult = tuple[BlockReport, Models] | BlockFailure
+
+FindPrefetches = Callable[[list[PagedPeers]], Iterator[tuple[RemoteRef[Tensors], str]]]
+"""Given the result of a plan, yields each of its pages with each node that should fetch it ahead of the merge."""
+
+
+def train_blocks(
+    session: Session, broadcast: Broadcast, blocks: list[Tensor], own_models: Tensor
+) -> Iterator[BlockResult]:
+    """Yield each block's result. Its models have no rows if a worker has written them into own_models[N, d]."""
+    inputs = ExchangeInputs(session.run_state.round, broadcast)
+    row_bytes = own_models.nbytes // len(own_models)
+    if session.pool.remote:
+        # The shared broadcast has no models, as each task gets only those of its own peers.
+        without_models = replace(inputs, broadcast=replace(broadcast, start=torch.empty(0)))
+        training = PeerTraining(without_models, Paging.of(blocks, row_bytes), into=None)
+        return _train_in_plans(session, training, broadcast.start, blocks, row_bytes)
+    if is_in_shared_memory(own_models):
+        training = PeerTraining(inputs, Paging.of(blocks, row_bytes), into=own_models)
+        return _train_in_plans(session, training, broadcast.start, blocks, row_bytes)
+    return _train_block_by_block(session, inputs, blocks)
+
+
+def _train_block_by_block(session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> Iterator[BlockResult]:
+    # Each result has one reference, to its models, which are fetched one block at a time.
+    for result in map_blocks(session, train_peers, inputs, blocks, session.build_block_inputs, max_references=1):
+        if isinstance(result, BlockFailure):
+            yield result
+        else:
+            yield result.report, session.pool.fetch(result.models)
+
+
+def _train_in_plans(
+    session: Session, training: PeerTraining, start: Tensor, blocks: list[Tensor], row_bytes: int
+) -> Iterator[BlockResult]:
+    """Train from the models start[N, d]. Blocks that failed before the run was resumed count as failed again."""
+
+    def make_input(peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
+        block_inputs = session.build_block_inputs(peers)
+        own_start = session.own_state({MODEL: start}, peers)  # None, unless the table is on the nodes
+        return replace(block_inputs, state=own_start), block_sizes
+
+    def run(plans: list[Plan]) -> Iterator[list[PagedPeers] | BlockFailure]:
+        items = place_plans(session, plans, blocks, make_input)
+        items.readers = _plan_prefetches(session, training.paging)
+        max_references = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
+        return session.transport.broadcast(train_on_worker, items, shared=training, keep=max_references)
+
+    earlier_failures = find_earlier_failures(session, blocks)
+    remaining_blocks = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
+    bytes_per_peer = row_bytes + session.run_state.clients.row_bytes
+    results = run_blocks(session.peer_storage.make_plans(remaining_blocks, bytes_per_peer), run)
+    for _, result in sorted((earlier_failures | results).items()):
+        if isinstance(result, BlockFailure):
+            yield result
+        else:
+            yield result.join(session.pool.fetch)
+
+
+def _count_pages_per_block(session: Session, paging: Paging) -> int:
+    """Return the most pages that a block leaves on its node. The pool has to know this before the call."""
+    experiment = session.federation.experiment
+    table_count = 2  # the models and the client state
+    if experiment.compresses or experiment.byzantine.clients:
+        table_count += 1  # the messages, which may differ from the models
+    return paging.pages * table_count
+
+
+def _plan_prefetches(session: Session, paging: Paging) -> FindPrefetches | None:
+    """Let each message start travelling to its receivers while other peers still train; None if that cannot be."""
+    federation = session.federation
+    storage = session.peer_storage
+    has_page_per_model = paging.rows == 1  # only large models have
+    is_synchronous = federation.experiment.gossip.clock == "rounds"
+    may_be_replaced = federation.attack.omniscient
+    if not isinstance(storage, NodePeerStorage) or not has_page_per_model or not is_synchronous or may_be_replaced:
+        return None
+    edges_by_sender = federation.network.graph(session.run_state.round).in_weights.tocsc()
+    home_nodes = storage.home_nodes
+
+    def find_prefetches(plan: list[PagedPeers]) -> Iterator[tuple[RemoteRef[Tensors], str]]:
+        for block in plan:
+            message_pages = block.sent or block.own  # `sent` is empty if the messages are the models
+            for peer, page in zip(block.report.clients.tolist(), message_pages, strict=True):
+                entries = slice(edges_by_sender.indptr[peer], edges_by_sender.indptr[peer + 1])
+                receivers = edges_by_sender.indices[entries].tolist()
+                for node in {home_nodes[receiver] for receiver in receivers}:
+                    yield page.ref, node
+
+    return find_prefetches
