@@ -61,13 +61,19 @@ def check_attack_result(
             f"{type(attack).__name__}.corrupt must return (rows, weights, memory), not {len(values)} values"
         )
     updates, weights, memory = values
-    if type(attack).corrupt is not Attack.corrupt:
-        mark_used("byzantine.attack")
-    if weights is not attack_context.weights and not components.experiment.weighs_samples:
-        # Receivers ignore reported weights, but admission still rejects a message with an invalid one.
-        is_valid = (weights > 0) & (weights <= WEIGHT_LIMIT)
-        weights = torch.where(is_valid, attack_context.weights, weights)
+    changes_updates = type(attack).corrupt is not Attack.corrupt  # some attacks only poison samples
+    if changes_updates:
+        mark_used("byzantine.attack")  # otherwise the run notes that this setting had no effect
+    has_forged_weights = weights is not attack_context.weights
+    if has_forged_weights and not components.experiment.weighs_samples:
+        weights = _ignore_valid_weights(forged=weights, true=attack_context.weights)
     return updates, weights, memory
+
+
+def _ignore_valid_weights(forged: Tensor, true: Tensor) -> Tensor:
+    """Restore the true weights[n], as the receiver ignores reported ones. Invalid ones stay, and are rejected."""
+    is_valid = (forged > 0) & (forged <= WEIGHT_LIMIT)
+    return torch.where(is_valid, true, forged)
 
 
 def attack_block_rows(
@@ -102,7 +108,9 @@ def attack_block_rows(
     context = components.context(reference, layout, block.clients, block.round)
     attack_context = build_attack_context(components, context, weights, start=start)
     rows, weights, memory = apply_attack(components, LocalRows(update.rows, components.slice_width), attack_context)
-    if memory and not components.attacks_inboxes("train"):  # each inbox has a memory
+    # An attack on single inboxes may have a memory for each. It gets here only in setup exchanges, which drop that.
+    may_have_memory = components.attacks_inboxes("train")
+    if memory and not may_have_memory:
         raise FedgenError(
             f"{type(attack).__name__}.corrupt returns a memory, which only an omniscient attack keeps between rounds, "
             "because others run once per block; set omniscient = True in the class, or return attack_context.memory"
@@ -110,12 +118,14 @@ def attack_block_rows(
     return as_sent(rows.collect(), layout.dtype), weights
 
 
-def decode_arrivals(
+def apply_byte_forgery(
     components: Components, reply_layout: Layout, round: int, clients: Tensor, rows: Tensor, weights: Tensor
 ) -> tuple[Tensor, Tensor, dict[int, str]]:
-    """Return the decoded rows and weights, and {position: why the message could not be decoded}.
+    """Simulate an attack that tampers with the bytes of messages: encode the rows, let it forge them, and decode them.
 
-    Rows are encoded as messages only if Byzantine clients forge message bytes.
+    Returns:
+        The rows, the weights, and {position: why the message could not be decoded}. Without such an attack, nothing is
+        encoded, and the rows and weights are unchanged.
     """
     forge = components.attack.forger()
     is_byzantine = components.byzantine_among(clients, round)

@@ -32,24 +32,27 @@ def train_survivors(
 ) -> tuple[Update, Block, dict[int, str], int]:
     """Train a block, and leave out the clients that fail.
 
-    If the block raises an exception, its clients train one by one, and those that raise again have failed. Errors of
-    the experiment or the machine are not attributed to a client: they end or repeat the block.
+    Usually the clients train together. If that raises an exception, they train one by one, and those that raise again
+    have failed. Errors of the experiment or the machine are not attributed to a client: they end or repeat the block.
 
     Returns:
         The update and the block of the surviving clients, {failed client: reason}, and the number of DP-SGD steps that
         a client has taken. Those of a discarded attempt do not count.
     """
-    earlier_steps = federation.noisy_steps
+    earlier_steps = federation.dp_sgd_steps_so_far
     try:
         with gpu_errors():
-            if not poison_mixes_clients(federation, block, _select_clients):
-                update = _compute_private_update(federation, broadcast, block)
-                return update, block, {}, federation.noisy_steps - earlier_steps
+            # A custom attack may poison a client's samples depending on the other clients of its block. The result must
+            # not depend on the blocks, so such clients train one by one too.
+            can_train_together = not poison_mixes_clients(federation, block, part_of=_select_clients)
+            if can_train_together:
+                update = _compute_update(federation, broadcast, block)
+                return update, block, {}, federation.dp_sgd_steps_so_far - earlier_steps
     except FedgenError:
         raise
     except Exception as error:
-        raise_if_bug()
-        raise_if_debugging(error)
+        raise_if_bug()  # in tests, a bug of fedgen's own is not taken for a client's failure
+        raise_if_debugging(error)  # a debugger should stop at the first exception
     return _train_one_by_one(federation, broadcast, block)
 
 
@@ -62,18 +65,18 @@ def _train_one_by_one(
     steps_per_client = 0
     for position, client in enumerate(block.clients.tolist()):
         client_block = _select_clients(block, torch.tensor([position]))
-        earlier_steps = federation.noisy_steps
+        earlier_steps = federation.dp_sgd_steps_so_far
         try:
             with gpu_errors():
-                updates.append(_compute_private_update(federation, broadcast, client_block))
+                updates.append(_compute_update(federation, broadcast, client_block))
             surviving_positions.append(position)
         except FedgenError:
             raise
         except Exception as error:
             raise_if_bug()
-            check_machine(error)
+            check_machine(error)  # raises if this machine lacks a package or a file, which is not the client's fault
             failed[client] = format_exception(error)
-        steps_per_client = max(steps_per_client, federation.noisy_steps - earlier_steps)
+        steps_per_client = max(steps_per_client, federation.dp_sgd_steps_so_far - earlier_steps)
     survivors = _select_clients(block, torch.tensor(surviving_positions, dtype=torch.int64))
     if updates:
         return _join_updates(updates), survivors, failed, steps_per_client
@@ -82,8 +85,8 @@ def _train_one_by_one(
     return Update(rows=no_rows, weights=torch.empty(0, dtype=torch.float64)), survivors, failed, steps_per_client
 
 
-def _compute_private_update(federation: Federation, broadcast: Broadcast, block: Block) -> Update:
-    """Return the clients' update after the privacy mechanism, with its weights and metrics on the host."""
+def _compute_update(federation: Federation, broadcast: Broadcast, block: Block) -> Update:
+    """Return the clients' update after any privacy mechanism, with its weights and metrics on the host."""
     with federation.readers.training():
         update = _call_method(federation, broadcast, block)
     weights = on_host(update.weights)

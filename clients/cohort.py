@@ -1,8 +1,8 @@
 """The work of one block of clients in server-based training, from the broadcast to the admitted updates.
 
 A block is the part of a round's cohort that one worker trains together. `train_block` has two halves:
-`compute_updates` is what the clients do, and `admit_block` is what the server does with their messages. Both are pure
-functions of their arguments, so any worker can compute any block.
+`compute_updates` is what the clients do, and `admit_block` is what the server does with their messages. The updates
+depend only on the arguments of these functions, so any worker can compute any block.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from fedgen.basics.debugging import raise_if_debugging
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.sample_loading import ReadingReport, take_reading_report
 from fedgen.basics.used_settings import used_settings
-from fedgen.clients.attacking import attack_block_rows, decode_arrivals
+from fedgen.clients.attacking import apply_byte_forgery, attack_block_rows
 from fedgen.clients.client_failures import train_survivors
 from fedgen.clients.compressing import upload
 from fedgen.clients.reduction import KeepRows, Reduction, Sum
@@ -216,7 +216,7 @@ def compute_updates(federation: Federation, inputs: ExchangeInputs, block_client
         client_state = client_state | uploaded.state
         message_sizes = uploaded.sizes
     else:
-        rows, weights, malformed = decode_arrivals(federation, layout, inputs.round, block.clients, rows, weights)
+        rows, weights, malformed = apply_byte_forgery(federation, layout, inputs.round, block.clients, rows, weights)
     return SentUpdates(
         clients=block.clients,
         rows=rows,

@@ -191,7 +191,7 @@ class ClientModel:
 
 def measure_clients(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Tensors:
     """Return {metric: float64[n]} for a block of clients, with NaN where one has no samples of that split."""
-    x, y, counts = federation.held_out_by(block_clients.clients)
+    x, y, counts = federation.local_test_samples(block_clients.clients)
     if block_clients.state is not None:
         measuring = replace(measuring, state=measuring.state | block_clients.state)
     if not (measuring.validates or has_own_models(federation) or HAS_PERSONAL in block_clients.client_state):

@@ -48,7 +48,7 @@ def attack_inboxes(components: Components, inputs: MergeInputs, peers: Receivers
         message_indices = mail.received.indices[edges].astype(np.int64)
         is_byzantine = attack_context.byzantine.numpy()
 
-        models = as_sent(rows.collect()[attack_context.byzantine] + peers.own[index], messages.models.dtype)
+        models = as_sent(rows.collect()[attack_context.byzantine] + peers.base_models[index], messages.models.dtype)
         channel = components.channel(inputs.layout)
         if channel:  # the memory also holds this receiver's copies of the attackers' public models
             copies = {name: value for name, value in memories.get(receiver, {}).items() if name.startswith(PUBLIC)}
@@ -91,7 +91,7 @@ def _build_attack_contexts(components: Components, inputs: MergeInputs, peers: R
             continue
         batched_memory = {name: value[index] for name, value in peers.batched_memory.items()}
         context = components.context(
-            reference=peers.own[index],
+            reference=peers.base_models[index],
             layout=inputs.layout,
             clients=torch.from_numpy(messages.senders[message_indices]),
             round=inputs.round,
@@ -109,11 +109,11 @@ def _run_attack(components: Components, peers: Receivers, contexts: dict[int, At
     """Return the results of `corrupt` for these inboxes. Searches against a batched rule advance together."""
     attack = components.attack
     mail = peers.mail
-    message_indices = to_device_of(mail.received.indices.astype(np.int64), peers.own)
+    message_indices = to_device_of(mail.received.indices.astype(np.int64), peers.base_models)
 
     def gather(index: int, lazy: bool) -> LocalRows:
         inbox = message_indices[mail.inbox(index)]
-        return gather_inbox(components, mail.messages.models, inbox, peers.own[index], lazy)
+        return gather_inbox(components, mail.messages.models, inbox, peers.base_models[index], lazy)
 
     if isinstance(attack, SearchingAttack) and not has_custom_hook(attack, "corrupt") and batched_rule(components.rule):
         searches = [attack.search(gather(index, lazy=True), context) for index, context in contexts.items()]

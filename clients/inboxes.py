@@ -34,7 +34,7 @@ def admit_messages(components: Components, layout: Layout, peers: Receivers) -> 
     received = peers.mail.received
     # These arrays have one entry per edge, that is, per delivery of a message to a receiver.
     message_indices = received.indices
-    receiver_indices = by_row(received, np.arange(len(peers.own)))
+    receiver_indices = by_row(received, np.arange(len(peers.base_models)))
     reported_weights = messages.weights[message_indices]
     norm_bounds = peers.seen[NORM].numpy()[receiver_indices] + messages.seen[NORM].numpy()[message_indices]
     is_admitted = (norm_bounds <= limits.norm) & (reported_weights > 0) & (reported_weights <= WEIGHT_LIMIT)
@@ -43,7 +43,7 @@ def admit_messages(components: Components, layout: Layout, peers: Receivers) -> 
 
     refused: Refused = {}
     for edge in np.flatnonzero(~is_admitted).tolist():
-        own_model = peers.own[int(receiver_indices[edge])]
+        own_model = peers.base_models[int(receiver_indices[edge])]
         message = int(message_indices[edge])
         difference = LocalRows((messages.models[message] - own_model)[None])
         weight = torch.from_numpy(reported_weights[[edge]])

@@ -118,14 +118,14 @@ class Receivers:
 
     Attributes:
         clients: [k], their numbers.
-        own: [k, d], the models into which they merge.
+        base_models: [k, d], the models into which they merge.
         seen: {name: [k, ...]}, the results of `observe` for these.
         mail: The messages and the inboxes.
         batched_memory, memories: As in `Delivery`.
     """
 
     clients: Tensor
-    own: Tensor
+    base_models: Tensor
     seen: Tensors
     mail: Mail
     batched_memory: Tensors

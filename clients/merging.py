@@ -6,6 +6,8 @@ differences of the received models from its own, and the *share* is the total mi
 A block has k receivers, and m messages of d values. `admitted` is the sparse matrix [k, m], in CSR form, of the weights
 of the messages that have passed admission. The task is a pure function of two records (`merge_records.py`), so any
 worker can compute any block: `MergeInputs` has the models and messages, and a `Delivery` says who has received which.
+`merge_block` combines these into one record `Receivers`, whose `mail` an attack on single inboxes may change. From then
+on, models and messages are read only from that, and `MergeInputs` supplies just the round, the layout and the mixing.
 
 With compression (CHOCO-SGD), a peer's *private* model differs from its *public* one, the copy that its neighbours hold.
 The peer then merges into the public model, and moves the private one by a part of that change:
@@ -73,7 +75,7 @@ def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery)
     base_models = _choose_base_models(components, inputs, delivery.receivers, private_models)
     peers = Receivers(
         clients=delivery.receivers,
-        own=base_models,
+        base_models=base_models,
         seen=observe(components, base_models) if inputs.own_seen is None else inputs.own_seen,
         mail=Mail(inputs.messages, delivery.received),
         batched_memory=delivery.batched_memory,
@@ -116,8 +118,9 @@ def _choose_base_models(
         return private_models
     public_models = inputs.public.to(private_models)
     is_honest = ~components.byzantine_among(receivers, inputs.round).to(private_models.device)
-    # A row of zeros stands for a missing public model, and `public_or` replaces it.
-    return canonical(public_or(public_models * is_honest[:, None], private_models))
+    honest_public_models = public_models * is_honest[:, None]
+    # A row of zeros means that there is no public model, as before a peer's first message. `public_or` replaces it.
+    return canonical(public_or(honest_public_models, private_models))
 
 
 def _present_changes_as_aggregate(
@@ -145,7 +148,7 @@ def _merge_all_at_once(components: Components, inputs: MergeInputs, peers: Recei
     """Merge with a rule that has a batched form, such as the mean."""
     weights, total_weights = normalise_rows(admitted)
     inboxes = Inboxes(
-        own=peers.own,
+        own=peers.base_models,
         sent=peers.mail.messages.models,
         weights=weights,
         share=compute_shares(components, inputs, total_weights),
@@ -161,7 +164,7 @@ def _merge_all_at_once(components: Components, inputs: MergeInputs, peers: Recei
 
 def _merge_one_by_one(components: Components, inputs: MergeInputs, peers: Receivers, admitted: Matrix) -> MergedModels:
     """Merge with any rule. A receiver with too few messages keeps its model."""
-    models = peers.own.clone()
+    models = peers.base_models.clone()
     alone: list[int] = []
     lowered: dict[int, int] = {}
     memories: dict[int, Tensors] = {}
@@ -175,7 +178,7 @@ def _merge_one_by_one(components: Components, inputs: MergeInputs, peers: Receiv
             continue
         if decision.quorum.lowered:
             lowered[receiver] = decision.quorum.f
-        result = decision.aggregation
+        result = decision.aggregation  # runs the rule
         models[index].add_(result.aggregate, alpha=decision.context.share)
         if result.memory:
             memories[receiver] = result.memory
@@ -197,17 +200,18 @@ def _prepare_aggregations(
     faster. The rows of the inboxes are then built lazily, so that they need not all be in memory.
     """
     messages = peers.mail.messages
+    # Unlike `compute_shares`, this ignores the weights that peers report if the rule is robust.
     shares = compute_admitted_shares(components, inputs, peers.mail, admitted)
     received_counts = np.diff(peers.mail.received.indptr)
     admitted_counts = np.diff(admitted.indptr)
     rejected_counts = received_counts - admitted_counts
-    message_indices = to_device_of(admitted.indices.astype(np.int64), peers.own)
+    message_indices = to_device_of(admitted.indices.astype(np.int64), peers.base_models)
     gram_rule = weighing_rule(components.rule, inputs.layout)
 
     def prepare(index: int, receiver: int) -> Decision:
         edges = slice(admitted.indptr[index], admitted.indptr[index + 1])  # the entries of this receiver's row
         context = components.context(
-            reference=peers.own[index],
+            reference=peers.base_models[index],
             layout=inputs.layout,
             clients=torch.from_numpy(messages.senders[admitted.indices[edges]]),
             round=inputs.round,
@@ -259,6 +263,6 @@ def _measure_honest_distance(
     shares = compute_admitted_shares(components, inputs, peers.mail, admitted)
     shares = np.where(np.isin(peers.clients, merged.alone), 0, shares)  # these have merged nothing
     distances = measure_honest_distances(
-        peers.own, messages.models, merged.models, honest_weights, shares, inputs.layout
+        peers.base_models, messages.models, merged.models, honest_weights, shares, inputs.layout
     )
     return Diagnostics(scalars=distances)

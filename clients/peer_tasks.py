@@ -38,11 +38,11 @@ MergePlan = tuple[MergeInputs, Delivery, list[int]]
 
 @dataclass(frozen=True)
 class PeerTraining:
-    """The inputs of training. Models are written into the table `into` [N, d], or stay on the node if it is None."""
+    """The inputs of training. Models are written into output_table[N, d], or stay on the node if it is None."""
 
     inputs: ExchangeInputs
     paging: Paging
-    into: Tensor | None
+    output_table: Tensor | None
 
 
 @dataclass(frozen=True)
@@ -84,8 +84,8 @@ def _train_block(federation: Federation, training: PeerTraining, block_clients: 
     report = trained.report
     own_pages: tuple[Page, ...] = ()
     sent_pages: tuple[Page, ...] = ()
-    if training.into is not None:
-        place_rows(training.into, report.clients, models.own)
+    if training.output_table is not None:
+        place_rows(training.output_table, report.clients, models.own)
     else:
         own_pages = training.paging.split({MODEL: models.own})
         if models.sent is not None:

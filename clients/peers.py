@@ -16,7 +16,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import refused_statistics
 from fedgen.basics.leaves import RemoteRef
-from fedgen.clients.attacking import attack_block_rows, decode_arrivals
+from fedgen.clients.attacking import apply_byte_forgery, attack_block_rows
 from fedgen.clients.client_failures import train_survivors
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, build_block
 from fedgen.clients.compressing import publish
@@ -212,7 +212,7 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
         client_state = client_state | decoded.state
         sizes = decoded.sizes
     else:
-        sent, weights, malformed = decode_arrivals(federation, layout, inputs.round, block.clients, sent, weights)
+        sent, weights, malformed = apply_byte_forgery(federation, layout, inputs.round, block.clients, sent, weights)
 
     report = BlockReport(
         clients=block.clients,

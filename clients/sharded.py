@@ -222,10 +222,10 @@ def columns(table: Tensor, first: int, stop: int) -> Tensor:
 
 @dataclass(frozen=True)
 class Paging:
-    """The layout in which a task leaves its block on the node: at most `pages` pages of `rows` rows."""
+    """The layout in which a task leaves its block on the node. The numbers are upper limits."""
 
-    rows: int
-    pages: int
+    rows_per_page: int
+    pages_per_block: int
 
     @classmethod
     def of(cls, blocks: Sequence[Tensor], row_bytes: int) -> Paging:
@@ -236,8 +236,8 @@ class Paging:
         """The pages of {name: [n, ...]}."""
         rows = max(map(len, tables.values()), default=0)
         return tuple(
-            Page.of({name: table[first : first + self.rows] for name, table in tables.items()})
-            for first in range(0, rows, self.rows)
+            Page.of({name: table[first : first + self.rows_per_page] for name, table in tables.items()})
+            for first in range(0, rows, self.rows_per_page)
         )
 
 

@@ -63,7 +63,7 @@ def placeholder(tiny: bool, seed: int) -> Result:
 
 def gaussian_pool(section: SyntheticSection, dataset: Dataset, seed: int) -> SyntheticPool:
     """Draw the pool from the Gaussian baseline, which is fitted to the images of the generator's clients."""
-    held = generators_of_run(Path(str(section.generator))).federation.real_numbers
+    held = generators_of_run(Path(str(section.generator))).federation.real_indices
     classes = dataset.y.unique()
     x, y = sample_gaussians(dataset.x[held], dataset.y[held], 2 * section.samples, seed)
     pool = torch.cat([x[y == label][: section.samples // len(classes)] for label in classes])

@@ -5,9 +5,15 @@ Y[d, m], and explains the fraction v_i = |Y^T x_i|^2 of update i, which the pape
 
     sum_i sqrt(1 - v_i) + regularisation / (n - 1) * sum_{i != j} sqrt(1 - |Y^T (x_i - x_j)|^2 / |x_i - x_j|^2)
 
-Each iteration replaces the square roots by weighted squares, with the weight matrix M[n, n] = R R^T. The best Y then
-consists of the m leading left singular vectors of X R. It is never built: Y = X B, and B[n, m] follows from the
-eigenvectors of R^T K R. All arrays have a leading dimension k, as k sets of updates are fitted at once.
+Each iteration replaces the square roots by weighted squares, and so maximises trace(Y^T X M X^T Y). With the unit
+vectors e_i, and w(v) = 1 / sqrt(1 - v) at the values of the previous iteration, the weight matrix is
+
+    M[n, n] = diag(w(v_i)) + sum_{i != j} w_ij (e_i - e_j) (e_i - e_j)^T = R R^T
+
+The weights w_ij of the pairs follow from the objective above. With pairs = "code", they are those of the authors' code,
+which does not divide by the distances. The best Y consists of the m leading left singular vectors of X R. It is never
+built: Y = X B, and B[n, m] follows from the eigenvectors of R^T K R. All arrays have a leading dimension k, as k sets
+of updates are fitted at once.
 """
 
 from __future__ import annotations
@@ -73,7 +79,9 @@ class SubspaceFit:
             # Only the objective's first term decides when to stop.
             loss = np.sqrt(np.clip(1 - values, 0, None)).sum(1)
 
-            is_accepted = is_running & ~(loss > previous_loss)
+            # Each of the k fits stops once it no longer improves, and keeps its last result that was no worse.
+            is_worse = loss > previous_loss
+            is_accepted = is_running & ~is_worse
             best_basis[is_accepted] = basis[is_accepted]
             best_values[is_accepted] = values[is_accepted]
             is_running &= previous_loss - loss >= MIN_IMPROVEMENT
@@ -86,7 +94,7 @@ class SubspaceFit:
         return FittedSubspace(best_basis, best_values)
 
     def _compute_weights(self, values: Array, pair_values: Array, squared_distances: Array) -> Array:
-        """Return M[k, n, n]: the updates' weights on the diagonal, plus the Laplacian of the pairs' weights."""
+        """Return M[k, n, n], given the v_i as values[k, n], and |Y^T (x_i - x_j)|^2 as pair_values[k, n, n]."""
         n = values.shape[1]
         update_weights = np.zeros_like(squared_distances)
         diagonals(update_weights)[...] = _reweigh(values)
@@ -95,10 +103,13 @@ class SubspaceFit:
         is_pair = squared_distances > MIN_SQUARED_DISTANCE
         if self.pairs == "paper":
             divisors = np.where(is_pair, squared_distances, 1)
-            pair_weights = self.regularisation / (n - 1) / divisors * _reweigh(pair_values / divisors)
-        else:
+            explained_fractions = pair_values / divisors
+            # A pair's term is in its explained fraction, so its weight has the same divisor.
+            pair_weights = self.regularisation / (n - 1) / divisors * _reweigh(explained_fractions)
+        else:  # as in the authors' code
             pair_weights = (self.regularisation / (n * (n - 1))) ** 2 * _reweigh(pair_values)
         pair_weights = np.where(is_pair, pair_weights, 0)
+        # The sum over the pairs i < j is the Laplacian matrix of their weights, and that over i != j is twice that.
         laplacian = np.eye(n) * pair_weights.sum(2, keepdims=True) - pair_weights
         weights: Array = update_weights + 2 * laplacian
         return weights
@@ -117,9 +128,11 @@ def _find_leading_vectors(cosines: Array, weights: Array, rank: int) -> Array:
     """
     root = np.linalg.cholesky(weights)
     eigenvalues, eigenvectors = np.linalg.eigh(root.mT @ cosines @ root)  # in ascending order
-    leading_values = eigenvalues[:, None, ::-1][:, :, :rank]
-    leading_vectors = np.ascontiguousarray(eigenvectors.mT[:, ::-1][:, :rank]).mT
-    is_nonzero = leading_values > MIN_EIGENVALUE_RATIO * leading_values[:, :, :1]
-    singular_values = np.sqrt(np.where(is_nonzero, leading_values, np.inf))
+    leading_eigenvalues = eigenvalues[:, None, ::-1][:, :, :rank]  # [k, 1, m]
+    # The last m columns, in reverse order. They are copied as rows, as the memory layout affects the rounding below.
+    leading_rows = np.ascontiguousarray(eigenvectors.mT[:, ::-1][:, :rank])  # [k, m, n]
+    leading_vectors = leading_rows.mT
+    is_nonzero = leading_eigenvalues > MIN_EIGENVALUE_RATIO * leading_eigenvalues[:, :, :1]
+    singular_values = np.sqrt(np.where(is_nonzero, leading_eigenvalues, np.inf))
     basis: Array = root @ leading_vectors / singular_values
     return basis

@@ -134,7 +134,7 @@ def merge_statistics(values: Tensor, coefficients: Tensor | None) -> Tensor:
     return shares @ wide / shares.sum() if bool(shares.any()) else torch.zeros_like(wide[0])
 
 
-def total_variances(
+def add_variance_between_means(
     mixed: Tensor, own_row: Tensor, sent: Tensor, coefficients: Tensor | None, share: float, layout: Layout
 ) -> None:
     """Correct the running variances in mixed[s] in place by the law of total variance.

@@ -25,7 +25,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.aggregation.base import RuleWrapper
-from fedgen.aggregation.running_statistics import apply_rule, statistics_to_merge, total_variances
+from fedgen.aggregation.running_statistics import add_variance_between_means, apply_rule, statistics_to_merge
 from fedgen.aggregation.weight_variances import (
     measure_variances,
     measure_variances_of_updates,
@@ -100,20 +100,9 @@ class VarianceCorrection(RuleWrapper):
     def uses_model(self) -> bool:
         return self.policy == "auto" or self.inner.uses_model
 
-    def batched(self) -> BatchedMerge | None:
-        inner_merge = self.inner.batched()
-        if inner_merge is None:
-            return None
-
-        def observe(models: Tensor, layout: Layout) -> Tensors:
-            """Measure each model once, before it is sent. `Inboxes.seen` and `Inboxes.own_seen` have the results."""
-            variances = torch.from_numpy(measure_variances(models, layout))
-            return {**inner_merge.observe(models, layout), VARIANCE: variances}
-
-        return BatchedMerge(observe=observe, merge=partial(self._merge_batch, inner_merge))
-
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         """Merge one peer's inbox. The updates are differences from its own model, `context.reference`."""
+        # 1. Average.
         inner_result = apply_rule(self.inner, updates, weights, context)
         if context.share == 0:  # nothing is merged
             return inner_result
@@ -121,9 +110,13 @@ class VarianceCorrection(RuleWrapper):
         own_model = context.reference[None]  # a batch of k = 1
         merged = own_model.add(inner_result.aggregate, alpha=context.share)
 
+        # 2. Choose the targets. The defence may also be a wrapper around this one, whose inner rule is then the mean.
         received_variances = measure_variances_of_updates(updates, context.reference, layout)
-        is_robust = context.robust and not self.inner.linear
-        targets = self._choose_targets(received_variances[None], measure_variances(own_model, layout), is_robust)
+        own_variances = measure_variances(own_model, layout)
+        inner_rule_defends = context.robust and not self.inner.linear
+        targets = self._choose_targets(received_variances[None], own_variances, use_median=inner_rule_defends)
+
+        # 3. Rescale.
         factors, pending = self._correct_models(merged, targets, context.memory, layout)
         if self.policy == "auto" and layout.running:
             self._correct_running_variances(merged[0], updates, inner_result, context)
@@ -141,8 +134,9 @@ class VarianceCorrection(RuleWrapper):
         """Correct merged_model[d] in place, as `mix_running_variances` does for the mean, but under any rule."""
         layout = context.layout
         own_statistics = context.reference[layout.statistics_slice]
+        # The differences [n, s] of the received statistics from the own ones, and their coefficients [n] in the merge.
         changes, coefficients = statistics_to_merge(self.inner, updates, inner_result, context)
-        total_variances(
+        add_variance_between_means(
             mixed=merged_model[layout.statistics_slice],
             own_row=own_statistics,
             sent=changes + own_statistics,
@@ -151,33 +145,50 @@ class VarianceCorrection(RuleWrapper):
             layout=layout.of_statistics,
         )
 
-    def _merge_batch(self, inner_merge: BatchedMerge, inboxes: Inboxes) -> MergeResult:
-        merged = inner_merge.merge(inboxes)
-        layout = inboxes.layout
+    def batched(self) -> BatchedMerge | None:
+        inner_merge = self.inner.batched()
+        if inner_merge is None:
+            return None
 
-        own_variances = inboxes.own_seen[VARIANCE].numpy()
+        def observe(models: Tensor, layout: Layout) -> Tensors:
+            """Measure each model once, before it is sent. `Inboxes.seen` and `Inboxes.own_seen` have the results."""
+            variances = torch.from_numpy(measure_variances(models, layout))
+            return {**inner_merge.observe(models, layout), VARIANCE: variances}
+
+        return BatchedMerge(observe=observe, merge=partial(self._merge_batch, inner_merge))
+
+    def _merge_batch(self, inner_merge: BatchedMerge, inboxes: Inboxes) -> MergeResult:
+        """Merge the inboxes of k peers, in the same steps as `aggregate`."""
+        # 1. Average.
+        inner_result = inner_merge.merge(inboxes)
+        layout = inboxes.layout
+        merged = inner_result.models
+
+        # 2. Choose the targets, from the variances that `observe` has measured. No built-in defence has a batched form.
         sent_variances = inboxes.seen[VARIANCE].numpy()
+        own_variances = inboxes.own_seen[VARIANCE].numpy()
         targets = np.empty_like(own_variances)
         for receivers, senders in _group_inboxes_by_size(inboxes.weights):
             targets[receivers] = self._choose_targets(
-                sent_variances[senders], own_variances[receivers], is_robust=False
+                sent_variances[senders], own_variances[receivers], use_median=False
             )
-        factors, pending = self._correct_models(merged.models, targets, inboxes.memory, layout)
 
+        # 3. Rescale.
+        factors, pending = self._correct_models(merged, targets, inboxes.memory, layout)
         if self.policy == "auto" and layout.running:
-            mix_running_variances(merged.models, inboxes.own, inboxes.sent, inboxes.weights, inboxes.share, layout)
+            mix_running_variances(merged, inboxes.own, inboxes.sent, inboxes.weights, inboxes.share, layout)
         return MergeResult(
-            models=merged.models,
-            memory={**merged.memory, PENDING_LOG_FACTOR: pending},
-            diagnostics=merged.diagnostics | Diagnostics(by_weight={FACTOR: factors}),
+            models=merged,
+            memory={**inner_result.memory, PENDING_LOG_FACTOR: pending},
+            diagnostics=inner_result.diagnostics | Diagnostics(by_weight={FACTOR: factors}),
         )
 
-    def _choose_targets(self, received_variances: Array, own_variances: Array, is_robust: bool) -> Array:
+    def _choose_targets(self, received_variances: Array, own_variances: Array, use_median: bool) -> Array:
         """Return the target variances [k, t], given those of n received models [k, n, t] and the own ones [k, t]."""
         if received_variances.shape[1] == 0:
             return own_variances
         if self.policy == "paper":
-            average = np.median if is_robust else np.mean
+            average = np.median if use_median else np.mean
             targets: Array = average(received_variances, axis=1)
             return targets
         all_variances = np.concatenate([received_variances, own_variances[:, None]], axis=1)
@@ -191,7 +202,7 @@ class VarianceCorrection(RuleWrapper):
         is_correctable = np.isfinite(variances) & np.isfinite(targets) & is_varied & (targets > 0)
         ratios = np.divide(targets, variances, out=np.ones_like(variances), where=is_correctable)
         log_factors = 0.5 * np.log(ratios)
-        log_tolerance = 0.0
+        log_tolerance = 0.0  # the policy "paper" postpones nothing
         if self.policy == "auto":
             log_tolerance = log1p(self.tolerance)
             if PENDING_LOG_FACTOR in memory:

@@ -1,8 +1,13 @@
 """The components of an experiment that are the same for all participants and need none of their samples.
 
-They are built in two stages: first the model with its trainer, and then the method, the rule and the others. In
-between, most settings of "auto" get their values, as they depend on the model. The components themselves are built from
-the *unresolved* experiment, which still has "auto"; all other code reads the resolved one, `Components.experiment`.
+The constructor builds them in this order:
+
+1. `_build_learner`: the model and its trainer. Most settings of "auto" depend on these, and now get their values.
+2. `_build_components`: the method, the rule, the privacy mechanism, the attack and the rest. This step amends the first
+   in two ways: the method may resolve further settings, and DP-SGD adds its noise to the trainer.
+
+The builders get the *unresolved* experiment, because a component may resolve its own "auto". All later code reads the
+resolved one, `Components.experiment`.
 
 A *row* is a flat vector that a client sends. There are N clients, n of them in a block, and a model has d values.
 """
@@ -23,6 +28,7 @@ from fedgen import registry
 from fedgen.aggregation.admission import Limits, Quorum, quorum
 from fedgen.aggregation.delta_sum import with_delta
 from fedgen.aggregation.function import FunctionRule
+from fedgen.aggregation.rule_traits import is_robust, uses_client_weights
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.used_settings import forget_used
 from fedgen.compression.base import Compressor
@@ -106,22 +112,24 @@ class Components:
         probe: ProbeResult | None = None,
         on_host: bool = False,
     ) -> None:
+        unresolved = experiment
         # `check_combinations` refuses settings that conflict. It tests those whose facts are known so far, so it runs
         # early to save a download, and again at the end. `reporting_conflicts` adds them to any other error.
-        if is_pretrained(experiment.model) and not is_planning():
-            check_combinations(experiment)
+        if is_pretrained(unresolved.model) and not is_planning():
+            check_combinations(unresolved)
+        # Those checks read these facts from `self`, even while it is only partly built.
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
         self.has_answers = example_data.has_answers
-        self.custom = custom_parts(experiment)
+        self.custom = custom_parts(unresolved)
         forget_used()  # clears the record of the settings that an earlier run in this process has used
-        with reporting_conflicts(experiment, self):
-            self.streams = Streams(experiment.experiment.seed)
-            self.declared = registry.declared_class("method", experiment.training.effective_method.name)
-            self._build_learner(experiment, example_data, counts, probe, on_host)
+        with reporting_conflicts(unresolved, self):
+            self.streams = Streams(unresolved.experiment.seed)
+            self.declared = registry.declared_class("method", unresolved.training.effective_method.name)
+            self._build_learner(unresolved, example_data, counts, probe, on_host)
             self.participants = Participants(self.experiment, counts, self.streams)
-            self.run_info = _build_run_info(experiment, example_data, counts, class_counts, self.streams)
-            self._build_components(experiment, counts)
-        check_combinations(experiment, self)
+            self.run_info = _build_run_info(unresolved, example_data, counts, class_counts, self.streams)
+            self._build_components(unresolved, counts)
+        check_combinations(unresolved, self)
 
     def _build_learner(
         self, unresolved: Experiment, example_data: Dataset, counts: Tensor, probe: ProbeResult | None, on_host: bool
@@ -201,7 +209,7 @@ class Components:
     @staticmethod
     def _build_method(unresolved: Experiment, run_info: RunInfo, learner: Learner, counts: Tensor) -> Method:
         """Build the method with the user's training functions, inside its wrappers."""
-        attach_old_learner(run_info, learner)
+        attach_old_learner(run_info, learner)  # only for custom methods that use deprecated attributes
         choice = unresolved.training.effective_method
         fields = {"run_info": run_info, "learner": learner}
         inner = registry.build("method", choice.name, choice.params, **fields)
@@ -331,12 +339,12 @@ class Components:
         )
 
     @property
-    def planned_steps(self) -> int:
-        """The number of DP-SGD steps that a client takes per round."""
+    def dp_sgd_steps_per_round(self) -> int:
+        """The number of DP-SGD steps that a client should take per round."""
         return round(self.method.step_multiplier * self.learner.trainer.noisy_steps)
 
     @property
-    def noisy_steps(self) -> int:
+    def dp_sgd_steps_so_far(self) -> int:
         """The DP-SGD steps of all calls of the trainer in this process. The increase during a call is its steps."""
         dp_sgd = self.learner.trainer.noisy
         return 0 if dp_sgd is None else sum(dp_sgd.step_counts)
@@ -345,7 +353,7 @@ class Components:
 
     @lazy_property
     def network(self) -> GossipNetwork:
-        """Communication graph of gossip; used by the coordinator only."""
+        """The communication graph of gossip, which only the loop of the rounds uses."""
         return network_of(self.experiment)
 
     @property
@@ -419,7 +427,8 @@ def _build_run_info(
     experiment: Experiment, example_data: Dataset, counts: Tensor, class_counts: Tensor | None, streams: Streams
 ) -> RunInfo:
     privacy = experiment.privacy
-    weights = counts if _weighs_samples(experiment) else torch.ones_like(counts)
+    weighs_samples = experiment.weighs_samples and uses_client_weights(experiment.aggregation)
+    weights = counts if weighs_samples else torch.ones_like(counts)
     has_client_level_epsilon = privacy.epsilon is not None and not privacy.per_sample
     min_clients_per_sum = 0
     if privacy.sums == "secure":
@@ -440,7 +449,7 @@ def _build_run_info(
         table=_build_table_info(experiment, example_data),
         token_format=_defer_token_format(experiment, example_data),
         embedded=isinstance(example_data.intake, Embedded | EncodedInputReader),
-        robust=_is_robust(experiment),
+        robust=is_robust(experiment.aggregation),
         legacy_pooling=experiment.aggregation.legacy_pooling,
         gossip=experiment.federation.mode == "gossip",
         noisy_updates=privacy.release.name != "none" or has_client_level_epsilon,
@@ -493,27 +502,6 @@ def _apply_local_training(local_training: LocalTraining, learner: Learner) -> Le
     if local_training.epochs is not None:
         trainer = replace(trainer, epochs=local_training.epochs, steps=None)
     return replace(learner, trainer=trainer)
-
-
-def _weighs_samples(experiment: Experiment) -> bool:
-    """Return whether clients are weighted by their sample counts. Only the rule "mean" uses such weights."""
-    rule_class, wrapper_classes = _find_rule_classes(experiment)
-    wrappers_keep_weights = all(wrapper.keeps_weights for wrapper in wrapper_classes)
-    return experiment.weighs_samples and rule_class.linear and wrappers_keep_weights
-
-
-def _is_robust(experiment: Experiment) -> bool:
-    """Return whether the rule is a defence, which then has to protect everything that clients send."""
-    rule_class, wrapper_classes = _find_rule_classes(experiment)
-    # Wrappers that only improve gossip merges, such as variance correction, defend against nothing.
-    is_plain_mean = rule_class.linear and all(wrapper.merges_statistics for wrapper in wrapper_classes)
-    return experiment.aggregation.scope == "all" and not is_plain_mean
-
-
-def _find_rule_classes(experiment: Experiment) -> tuple[Any, list[Any]]:
-    aggregation = experiment.aggregation
-    wrapper_classes = [registry.declared_class("rule_wrapper", wrapper.name) for wrapper in aggregation.wrappers]
-    return registry.declared_class("rule", aggregation.rule.name), wrapper_classes
 
 
 def _wrap(component: Any, kind: str, wrappers: tuple[Choice, ...], fields: Mapping[str, object]) -> Any:

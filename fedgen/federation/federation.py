@@ -3,7 +3,11 @@
 The N clients are numbered from 0. A client's *shard* is the indices of its training samples. In shapes, n counts the
 clients of a block, m the samples of its largest client, s the samples of a set, and d the values of a flat model.
 
-A round needs only `Federation.block`. The other members provide samples for attacks, evaluations and reports.
+The main member is `Federation.block`, which gives clients their samples. Most others serve attacks, evaluations and
+reports. These are the sets of samples, all of which but the test set are given as indices into the training data:
+
+    the clients'    `shards` for training, and perhaps `client_tests` as local test sets
+    the server's    `root` for a rule, `trusted` for unlearning, `validation`, and the data set's test set
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ class Federation(Components):
         training: The indices of all clients' training samples.
         owners: The names of the clients, if the data says which client each sample belongs to.
         counts: int64[N], the number of samples of each client; with `root`, one more entry for the server.
+        personalise: The user's `training.personalise`, if there is one.
         readers: How tasks read the samples that are not in memory; by default, in this process.
 
     Raises:
@@ -308,7 +313,7 @@ class Federation(Components):
         """Whether clients are evaluated on test sets of their own."""
         return bool(self.experiment.data.client_test) or self.client_split.given_tests
 
-    def held_out_by(self, clients: Tensor) -> tuple[Tensor, Tensor, list[int]]:
+    def local_test_samples(self, clients: Tensor) -> tuple[Tensor, Tensor, list[int]]:
         """Return the concatenated local test sets x[s, ...], y[s] of these clients on the device, and their sizes."""
         indices_by_client = [self.client_tests[client] for client in clients.tolist()]
         sizes = [len(indices) for indices in indices_by_client]
@@ -351,7 +356,7 @@ class Federation(Components):
     @lazy_property
     def real(self) -> tuple[Tensor, Tensor]:
         """The real samples x[s, ...], y[s] with which synthetic ones are compared: those of all clients."""
-        numbers = self.real_numbers
+        numbers = self.real_indices
         if not len(numbers):  # the server of real sites has only its own test set
             return self.dataset.test_x[:], self.dataset.test_y
         return self.dataset.x[numbers], self.dataset.y[numbers]
@@ -359,11 +364,11 @@ class Federation(Components):
     @property
     def real_count(self) -> int:
         """The number of `real` samples, without reading them."""
-        return len(self.real_numbers) or len(self.dataset.test_y)
+        return len(self.real_indices) or len(self.dataset.test_y)
 
     @lazy_property
-    def real_numbers(self) -> Tensor:
-        """The indices of the training samples that the partition has given to a client in this process."""
+    def real_indices(self) -> Tensor:
+        """The indices of the `real` samples: those in a shard, as a partition may leave others unused."""
         return self.training[torch.isin(self.training, torch.cat(self.shards))]
 
     @property
@@ -388,7 +393,7 @@ class Federation(Components):
 
     @lazy_property
     def devices(self) -> Devices:
-        """The simulated devices of the clients; used by the coordinator only."""
+        """The simulated devices of the clients, which only the loop of the rounds uses."""
         steps = local_steps(self, self.client_split.counts.numpy())
         return Devices.of(self.experiment, steps, self.streams, self.owners)
 

@@ -57,8 +57,11 @@ HAS_LOCAL_NETWORK = "holds_network"
 LOCAL_NETWORKS = KeptRows(LOCAL_NETWORK, HAS_LOCAL_NETWORK)
 """Reads and writes these two entries of the client state."""
 
-TEST_SET_ONLY_METRICS = frozenset(LOWER_IS_BETTER) - {"finite"}
-"""The metrics of sample quality. The validation set has only the classifiers' accuracies and "finite"."""
+QUALITY_METRICS = frozenset(LOWER_IS_BETTER.keys())
+"""The names of all metrics of sample quality, such as the Fréchet distance."""
+
+TEST_SET_ONLY_METRICS = QUALITY_METRICS - {"finite"}
+"""The metrics that the validation set does not have."""
 
 EmaDecay = Annotated[
     float,
@@ -146,7 +149,7 @@ class Generative(Method):
         """Whether each client keeps a generator of its own."""
         return False
 
-    # The round, and the setup exchange before it, which has a negative round number
+    # The hooks of `Method` for a round, and for the setup exchange before it, which has a negative round number
 
     @lazy_property
     def _class_statistic_names(self) -> frozenset[str]:
@@ -207,7 +210,7 @@ class Generative(Method):
         decay = min(decay, (1 + updates) / (EMA_WARMUP_UPDATES + updates))
         return torch.lerp(generator, mean, decay)
 
-    # The two networks within a row
+    # Helpers for subclasses: the two networks within a row
 
     def objective(self, turn: str) -> TrainingObjective:
         """Return the loss and the columns of a network, where `turn` is `GENERATOR` or `DISCRIMINATOR`."""
@@ -250,7 +253,8 @@ class Generative(Method):
         return models
 
     # Labels. Each update carries its client's label distribution, by which `ServerGen` weighs the discriminators.
-    # Synthetic samples get their labels from `label_counts` instead, which a Byzantine client cannot alter.
+    # Synthetic samples get their labels from the true `label_counts` instead, which a Byzantine client cannot alter.
+    # `run_info.private` means that the run has a target epsilon, and `noisy_updates` that updates get privacy noise.
 
     @property
     def classes(self) -> int:
@@ -258,15 +262,15 @@ class Generative(Method):
 
     @property
     def label_counts(self) -> Tensor:
-        """The true label counts int64[clients, classes]; ones if they are unknown, or if the run has privacy noise."""
+        """The true label counts int64[clients, classes], or ones. They would bypass noise, so any rules them out."""
         if self.run_info.class_counts is None or self.run_info.private or self.run_info.noisy_updates:
             return torch.ones(self.run_info.clients, self.classes, dtype=torch.int64)
         return self.run_info.class_counts
 
     def label_distribution_of(self, block: Block) -> Tensor:
-        """Return the label frequencies [n, classes] that clients send; uniform if unknown, or with a target epsilon.
+        """Return the label frequencies [n, classes] that clients send, or uniform ones.
 
-        Noise on the updates without a target epsilon covers them like the rest of a row.
+        They are a part of the update and get its noise, so only a target epsilon rules them out.
         """
         shape = (len(block.counts), self.classes)
         if self.run_info.private or self.run_info.class_counts is None:
@@ -284,7 +288,7 @@ class Generative(Method):
         """Split rows [n, p + classes] into the networks [n, p] and the label distributions [n, classes]."""
         return rows[:, : -self.classes], rows[:, -self.classes :]
 
-    # Evaluation, which `GeneratorEvaluation` carries out
+    # The hooks of `Method` for the evaluation, which `GeneratorEvaluation` carries out
 
     @lazy_property
     def sample_evaluator(self) -> SampleEvaluator:
@@ -315,7 +319,7 @@ class Generative(Method):
             client_state=frozenset(client_keys),
             generators=self.generators_of,
             notes=self._check_copying,
-            first_only=TEST_SET_ONLY_METRICS,
+            first_only=TEST_SET_ONLY_METRICS,  # the test set is the first held-out set
         )
 
     def _compute_metrics(self, state: Tensors, eval_data: EvalData) -> dict[str, float]:

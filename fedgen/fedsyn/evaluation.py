@@ -107,17 +107,17 @@ def collect_honest_generators(
         context: The round and its participants.
         are_local: Whether the generators are in the client state.
     """
-
-    def read_client_state(clients: Tensor) -> Tensors:
-        if not are_local:
-            return {}
-        return {**context.block(clients).client_state, CLIENT: clients}
-
-    if context.members == "clients":
-        return generators_of(state, read_client_state(context.honest))
+    is_gossip = context.members == "peers"
+    participants = context.honest[:MAX_REPORTED_PEERS] if is_gossip else context.honest
+    client_state = {}
+    if are_local:
+        client_state = {**context.block(participants).client_state, CLIENT: participants}
+    if not is_gossip:
+        return generators_of(state, client_state)
     generators = []
-    for peer in context.honest[:MAX_REPORTED_PEERS].tolist():
-        # Apart from the common tensors, those of the state have a row for each peer.
+    for position, peer in enumerate(participants.tolist()):
+        # Apart from the common tensors, the state has a row for every peer, and the client state for the selected ones.
         peer_state = {name: value if name in context.common else value[peer] for name, value in state.items()}
-        generators.append(generators_of(peer_state, read_client_state(torch.tensor([peer]))))
+        peer_client_state = {name: value[position : position + 1] for name, value in client_state.items()}
+        generators.append(generators_of(peer_state, peer_client_state))
     return join_generators(generators)

@@ -58,7 +58,7 @@ class FedSyn(Generative):
         Literal["both", "generator", "discriminator"], Field(description="networks that are sent and aggregated")
     ] = "both"
     noise: Annotated[
-        float, Field(ge=0, description="scale of Laplace noise on what is sent; gives no privacy guarantee")
+        float, Field(ge=0, description="scale of Laplace noise on the sent parameters; gives no privacy guarantee")
     ] = 0.0
     ema: EmaDecay = 0.9
     generator_lr: Annotated[
@@ -213,7 +213,8 @@ class FedSyn(Generative):
         if not self.noise:
             return items
         text = (
-            f"Clients add Laplace noise of scale {self.noise:g} to what they send. No epsilon holds for it: nothing "
-            "bounds the sensitivity to a client or a sample."
+            f"Clients add Laplace noise of scale {self.noise:g} to the parameters that they send, but not to running "
+            "statistics or label frequencies. No epsilon holds for it: nothing bounds the sensitivity to a client or a "
+            "sample."
         )
         return [*items, Text("laplace-words", "Laplace noise", text, section=SECTION)]

@@ -41,7 +41,10 @@ from fedgen.training.optimizers import for_objective
 from fedgen.training.trainer import Trainer
 
 STORED_DISCRIMINATORS = "jury"
-"""The state key of each client's last discriminator and reported label counts, which only `keep` < 1 needs."""
+"""The state key of each client's last discriminator and reported label counts, which only `keep` < 1 needs.
+
+Of the counts, only one thing is used: whether any is positive, which shows that the client has sent a discriminator.
+"""
 
 OPTIMIZER_PREFIX = "optimizer."
 """The prefix of the state keys that hold the moments of the generator's optimiser."""
@@ -65,8 +68,8 @@ class ReceivedDiscriminators:
     label_distributions: Tensor
 
 
-class ServerResult(NamedTuple):
-    """What the server's training changes. It is small, as it may be sent to other workers.
+class GeneratorUpdate(NamedTuple):
+    """What the server's training changes. It holds nothing else, as it may be sent to other workers.
 
     Attributes:
         changed_state: The tensors of the state that have new values.
@@ -187,20 +190,27 @@ class ServerGen(Generative):
 
     def apply_updates(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
         """Train the generator against the received discriminators, and store these if samples will be filtered."""
-        assert inbox.updates is not None
-        train = partial(self._train_server, state, inbox, round)
-        # With the collective transport, every worker runs this method. `once` lets one train, and gives all its result.
-        result: ServerResult = train(inbox.updates.collect) if inbox.once is None else inbox.once(train)
+        result = self._train_once(state, inbox, round)
         new_state = state | result.changed_state
         if result.rows_to_store is not None:
             senders = inbox.clients.to(result.rows_to_store.device)
             new_state[STORED_DISCRIMINATORS] = state[STORED_DISCRIMINATORS].index_copy(0, senders, result.rows_to_store)
         return new_state
 
-    def _train_server(self, state: Tensors, inbox: Inbox, round: int, collect_updates: Collect) -> ServerResult:
+    def _train_once(self, state: Tensors, inbox: Inbox, round: int) -> GeneratorUpdate:
+        """Call `_train_server` only once, although with the collective transport every worker runs this method."""
+        assert inbox.updates is not None
+        if inbox.once is None:
+            return self._train_server(state, inbox, round, inbox.updates.collect)
+        # `once` supplies the last argument on one worker, and returns the result to all.
+        result: GeneratorUpdate = inbox.once(partial(self._train_server, state, inbox, round))
+        return result
+
+    def _train_server(self, state: Tensors, inbox: Inbox, round: int, collect_updates: Collect) -> GeneratorUpdate:
         """Do the server's work, given a function that returns the updates [n, q + classes]."""
         discriminators = self._read_discriminators(inbox, collect_updates())
         new_state = self._train_generator(state, inbox, discriminators, round)
+        # A step replaces tensors instead of changing them, so the changed ones are the new objects.
         changed_state = {name: value for name, value in new_state.items() if value is not state.get(name)}
 
         # The state also records the senders' mean label distribution, which training does not read.
@@ -209,9 +219,9 @@ class ServerGen(Generative):
         mean_distribution = (inbox.weights / inbox.weights.sum()) @ sender_distributions
         changed_state[LABEL_DISTRIBUTION] = mean_distribution.to(state[LABEL_DISTRIBUTION])
         if STORED_DISCRIMINATORS not in state:
-            return ServerResult(changed_state, rows_to_store=None)
+            return GeneratorUpdate(changed_state, rows_to_store=None)
         reported_counts = (inbox.weights[:, None] * sender_distributions).to(discriminators.parameters)
-        return ServerResult(changed_state, torch.cat([discriminators.parameters[:sender_count], reported_counts], 1))
+        return GeneratorUpdate(changed_state, torch.cat([discriminators.parameters[:sender_count], reported_counts], 1))
 
     def _read_discriminators(self, inbox: Inbox, updates: Tensor) -> ReceivedDiscriminators:
         clients = inbox.clients
@@ -229,9 +239,11 @@ class ServerGen(Generative):
         assert inbox.derive is not None
         sender_count = len(inbox.clients)
         for step in range(self.generator_steps):
-            updates = -self._compute_gradients(inbox, state, discriminators, round, step)
-            root_update = None if inbox.root is None else updates[sender_count]
-            rows = Derived(rows=updates[:sender_count], layout=self.layout, reference=state["model"], root=root_update)
+            descents = -self._compute_gradients(inbox, state, discriminators, round, step)  # the -g_k
+            root_descent = None if inbox.root is None else descents[sender_count]
+            rows = Derived(
+                rows=descents[:sender_count], layout=self.layout, reference=state["model"], root=root_descent
+            )
             aggregate = inbox.derive(rows).aggregate  # applies admission and the rule
             state = self._step_generator(state, aggregate, round, previous_steps=round * self.generator_steps + step)
         return state
@@ -260,7 +272,8 @@ class ServerGen(Generative):
         }
         if inbox.on_gpu is None:
             return compute(self.learner, tensors)
-        gradients: Tensor = inbox.on_gpu(compute, tensors)  # the coordinator has no GPU, so a worker computes them
+        # The coordinator has no GPU, so a worker makes the same call with its own learner.
+        gradients: Tensor = inbox.on_gpu(compute, tensors)
         return gradients
 
     def _step_generator(self, state: Tensors, update: Tensor, round: int, previous_steps: int) -> Tensors:

@@ -56,7 +56,7 @@ class SamplingMode(NamedTuple):
     scale: Scale
 
 
-MODES = {
+SAMPLING_MODES = {
     "centred": SamplingMode(centre="mean", scale="standard_deviation"),
     "code": SamplingMode(centre="sample", scale="standard_deviation"),
     "paper": SamplingMode(centre="sample", scale="eigenvalue"),
@@ -109,7 +109,7 @@ class Ggeur(GgeurParameters):
 
     @property
     def modes(self) -> frozenset[str]:
-        """The inner method's modes, without gossip under privacy: noise protects only the sum."""
+        """The federation modes of the inner method, but no gossip with `epsilon`, as noise protects only the sum."""
         return self.inner.modes if self.epsilon is None else self.inner.modes - {"gossip"}
 
     @property
@@ -149,17 +149,18 @@ class Ggeur(GgeurParameters):
         )
 
     def _build_noise(self) -> NoisySums | None:
-        if self.epsilon is None or self.clip is None or not isinstance(self.encoding, SumsUpload):
+        if self.epsilon is None:
             return None
-        is_securely_summed = bool(self.run_info.min_clients_per_sum)
-        # The participants' shares add up to the full noise, unless an untrusted server sees each row by itself.
+        assert self.clip is not None  # `_check_privacy` has refused other settings
+        assert isinstance(self.encoding, SumsUpload)
+        is_securely_summed = self.run_info.min_clients_per_sum > 0
         return NoisySums(
             sums=self.encoding,
             epsilon=self.epsilon,
             delta=self.delta,
             clip=self.clip,
-            participants=self.run_info.noise_shares,
-            full_noise_each=self.run_info.shows_rows,
+            participants=self.run_info.noise_shares,  # so many clients each add a share of the noise
+            full_noise_each=self.run_info.shows_rows,  # unless an untrusted server sees each row by itself
             finest=FIXED_POINT_STEP if is_securely_summed else 0.0,  # secure sums cannot hold finer values
         )
 
@@ -225,12 +226,15 @@ class Ggeur(GgeurParameters):
         """Augment a block for training outside `client_update`, such as personalisation before an evaluation."""
         return self.inner.prepare_samples(broadcast, self.augment_block(broadcast.tensors, block))
 
+    # Generated samples make an epoch longer. The next two hooks therefore pass on larger sample counts[N], together
+    # with the function `planned`, which converts such counts to steps.
+
     def local_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
-        """Count each client's steps for the simulated clock, with its generated samples."""
+        """Count all steps that each client takes in a round, for the simulated clock."""
         return super().local_steps(self._add_generated_counts(counts), planned)
 
     def update_steps(self, counts: Tensor, planned: Callable[[Tensor], Tensor]) -> Tensor:
-        """Count the steps that make up each client's update, with its generated samples."""
+        """Count only those that make up its update, so without the steps of a personalised model."""
         return self.inner.update_steps(self._add_generated_counts(counts), planned)
 
     def _add_generated_counts(self, real_counts: Tensor) -> Tensor:
@@ -245,7 +249,8 @@ class Ggeur(GgeurParameters):
         has_centre = (class_counts > 0) | (self.mode == "centred")
         can_generate = sends_class.any(0) & has_centre
         missing_samples = (torch.tensor(self.target) - class_counts).clamp_min(0) * can_generate
-        other_prototype_counts = sends_class.sum(0) - sends_class
+        senders_per_class = sends_class.sum(0)
+        other_prototype_counts = senders_per_class - sends_class  # one from each sender but the client itself
         samples_per_prototype = self.prototypes
         return real_counts + (missing_samples + samples_per_prototype * other_prototype_counts).sum(1)
 
@@ -302,7 +307,7 @@ class Ggeur(GgeurParameters):
                 counts=geometry[COUNTS], means=geometry[MEANS], roots=geometry[ROOTS], remainders=geometry[REMAINDERS]
             ),
             target=self.target,
-            centre=MODES[self.mode].centre,
+            centre=SAMPLING_MODES[self.mode].centre,
             prototypes=other_prototypes,
             per_prototype=self.prototypes,
             seed=self.run_info.streams.seed_for("ggeur", client),
@@ -343,7 +348,7 @@ class Ggeur(GgeurParameters):
         is_exact = self.precision == "float64" and self.exchange.noise is None
         geometry = geometry_of(
             pool.statistics,
-            MODES[self.mode].scale,
+            SAMPLING_MODES[self.mode].scale,
             rank=root_rows if self.upload == "low_rank" else None,
             size=root_rows,
             definite=is_exact,
@@ -401,8 +406,8 @@ class Ggeur(GgeurParameters):
         inner_items = super().exhibits(state, context)
         if context.round != -1:  # the last exchange before round 0
             return inner_items
-        effects = changes_of(self._augment_reported_clients(state, context), self.run_info.targets.classes)
-        return [*inner_items, *build_report_items(effects, self._summarise_uploads(state), context)]
+        changes = changes_of(self._augment_reported_clients(state, context), self.run_info.targets.classes)
+        return [*inner_items, *build_report_items(changes, self._summarise_uploads(state), context)]
 
     def _summarise_uploads(self, state: Tensors) -> UploadSummary:
         privacy = None

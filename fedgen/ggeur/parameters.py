@@ -7,13 +7,14 @@ Gaussians that have the pooled covariances. `method.py` has the algorithm.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import prod
 from typing import Annotated, ClassVar, Literal
 
 import torch
 from pydantic import Field
 
+from fedgen.aggregation.rule_traits import is_robust
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import RunInfo
@@ -40,22 +41,32 @@ ENCODER_ADVICE = (
 
 
 def _pools_without_bound(values: SettingValues) -> bool:
-    """Return whether pooling is certainly plain. Any defence in the aggregation makes it bounded too."""
-    is_plain_mean = values["aggregation.rule"].name == "mean" and not values["aggregation.wrappers"]
-    return values["pooling"] == "plain" and is_plain_mean
+    """Return whether `bound` is unused. A robust rule uses it even with pooling = "plain"."""
+    return values["pooling"] == "plain" and not is_robust(values.experiment.aggregation)  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True, kw_only=True)
 class GgeurParameters(MethodWrapper):
-    """The parameters of GGEUR, checked against the model, the classes and the privacy settings."""
+    """The parameters of GGEUR, checked against the model, the classes and the privacy settings.
+
+    GGEUR's statistics are those of the model's inputs, so it works best if the model is only a linear head.
+
+    - A closed-form `start` is refused if the model trains more than a head, or if frozen layers change its inputs.
+    - Other layers before the head only get a note: frozen ones without a `start`, and those without parameters.
+    """
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
-        # Each entry has a parameter, one of its values, and the parameters that act only with that value.
+        # unless(parameter, value, *others) says that the others act only if the parameter has that value.
         unless("upload", "low_rank", "rank"),
-        replace(unless("pooling", "bounded", "bound"), when=_pools_without_bound),
         unless("start", "ridge", "penalty", "balanced", "sharpness"),
         unless("start", "lda", "shrinkage"),
         without("epsilon", "delta", "clip"),  # the last two act only with an epsilon
+        NoEffect(
+            settings=("bound",),
+            why=", as {pooling}",
+            remedy='set pooling = "bounded", or leave {them} out',
+            when=_pools_without_bound,
+        ),
     )
     run_info: RunInfo
     learner: Learner | None = None
@@ -153,8 +164,10 @@ class GgeurParameters(MethodWrapper):
 
     def check_new_run(self) -> None:
         super().check_new_run()
-        # `_is_linear` returns None if it cannot tell, and such a model is refused too.
-        if self.start != "none" and self._has_frozen_layers and self._is_linear() is not True:
+        if self.start == "none" or not self._has_frozen_layers:
+            return
+        is_surely_linear = self._is_linear() is True
+        if not is_surely_linear:
             raise SettingError(
                 f"training.wrappers 'ggeur': start = {self.start!r} fits the head to the model's inputs, and frozen "
                 f"layers change them; {ENCODER_ADVICE}"
@@ -212,9 +225,12 @@ class GgeurParameters(MethodWrapper):
     def _note_nonlinear_model(self) -> str:
         """Say if the model has layers before its head, whose outputs GGEUR does not see."""
         is_linear = self._is_linear()
-        if self._has_frozen_layers and not (is_linear or self.run_info.embedded):
+        is_surely_linear = is_linear is True
+        is_surely_nonlinear = is_linear is False
+        samples_come_from_encoder = self.run_info.embedded
+        if self._has_frozen_layers and not is_surely_linear and not samples_come_from_encoder:
             return f"training.wrappers 'ggeur' models the raw samples, not the head's inputs; {ENCODER_ADVICE}"
-        if self.start != "none" and is_linear is False:
+        if self.start != "none" and is_surely_nonlinear:
             return (
                 f"training.wrappers 'ggeur': start = {self.start!r} fits a linear model to the samples, and the model "
                 "has other layers that change its predictions; pass those before the head as data.encoder, or set "

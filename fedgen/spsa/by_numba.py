@@ -47,9 +47,10 @@ _KEY_INCREMENT0 = np.uint64(0x9E3779B9)
 _KEY_INCREMENT1 = np.uint64(0xBB67AE85)
 
 # Shifts and masks of the bit transposition. They are typed, as numba would widen plain integers to 64 bits.
-_1 = np.uint32(1)
-_2 = np.uint32(2)
-_4 = np.uint32(4)
+_LOWEST_BIT = np.uint32(1)
+_SHIFT_1 = np.uint32(1)
+_SHIFT_2 = np.uint32(2)
+_SHIFT_4 = np.uint32(4)
 _SINGLES = np.uint32(0x55555555)
 _PAIRS = np.uint32(0x33333333)
 _NIBBLES = np.uint32(0x0F0F0F0F)
@@ -134,7 +135,7 @@ def _clamp(weight: np.float32, limit: np.float32) -> np.float32:
     return -limit if lowered < -limit else lowered
 
 
-# The kernels get whole chunks of weights, the first of which begins at Philox block `first_block`. Their `chunk_offset`
+# The kernels get whole chunks of weights, the first of which begins at Philox block `first_block`. Their `block_offset`
 # counts the blocks from there to the current chunk.
 
 
@@ -145,15 +146,15 @@ def _add_one(
     """Add a single direction, keeping both table entries in registers."""
     minus, plus = table
     words = np.empty((4, BLOCKS), np.uint32)
-    for chunk_offset in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
-        chunk = weights[SIGNS_PER_BLOCK * chunk_offset :]
-        _generate_words(words, first_block + chunk_offset, numbers[0], philox_inputs)
+    for block_offset in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
+        chunk = weights[SIGNS_PER_BLOCK * block_offset :]  # only its first `BLOCKS` blocks are used
+        _generate_words(words, first_block + block_offset, numbers[0], philox_inputs)
         for b in range(BLOCKS):
             for q in range(4):
                 word = words[q, b]
                 for i in range(32):
                     position = SIGNS_PER_BLOCK * b + 32 * q + i
-                    change = plus if (word >> np.uint32(i)) & _1 else minus
+                    change = plus if (word >> np.uint32(i)) & _LOWEST_BIT else minus
                     chunk[position] = _clamp(chunk[position] + change, limit)
 
 
@@ -162,14 +163,16 @@ def _add_several(
     weights: Array, first_block: int, philox_inputs: Words, numbers: Words, table: Array, limit: np.float32
 ) -> None:
     """Add up to eight directions, whose bits for a weight together form its index into the table."""
+    # words[j, q, b] has the signs of 32 weights in direction j. The transposition rearranges the same bits so that each
+    # byte of `indices` has the signs of one weight in all directions.
     words = np.zeros((8, 4, BLOCKS), np.uint32)
     indices = np.empty((8, 4, BLOCKS), np.uint32)
-    for chunk_offset in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
+    for block_offset in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
         for j in range(len(numbers)):
-            _generate_words(words[j], first_block + chunk_offset, numbers[j], philox_inputs)
+            _generate_words(words[j], first_block + block_offset, numbers[j], philox_inputs)
         _transpose(words.reshape(8, 4 * BLOCKS), indices.reshape(8, 4 * BLOCKS))
         index_bytes = indices.reshape(-1).view(np.uint8)
-        _look_up(weights[SIGNS_PER_BLOCK * chunk_offset :], table, index_bytes, limit)
+        _look_up(weights[SIGNS_PER_BLOCK * block_offset :], table, index_bytes, limit)
 
 
 @compile_cached
@@ -187,25 +190,28 @@ def _transpose(words: Words32, indices: Words32) -> None:
     three stages exchange groups of four, two and single bits (Warren, "Hacker's Delight", 2012, section 7-3).
     """
     for p in range(4 * BLOCKS):
-        w0, w4 = _swap(words[0, p], words[4, p], _4, _NIBBLES)
-        w1, w5 = _swap(words[1, p], words[5, p], _4, _NIBBLES)
-        w2, w6 = _swap(words[2, p], words[6, p], _4, _NIBBLES)
-        w3, w7 = _swap(words[3, p], words[7, p], _4, _NIBBLES)
+        w0, w4 = _swap(words[0, p], words[4, p], _SHIFT_4, _NIBBLES)
+        w1, w5 = _swap(words[1, p], words[5, p], _SHIFT_4, _NIBBLES)
+        w2, w6 = _swap(words[2, p], words[6, p], _SHIFT_4, _NIBBLES)
+        w3, w7 = _swap(words[3, p], words[7, p], _SHIFT_4, _NIBBLES)
 
-        w0, w2 = _swap(w0, w2, _2, _PAIRS)
-        w1, w3 = _swap(w1, w3, _2, _PAIRS)
-        w4, w6 = _swap(w4, w6, _2, _PAIRS)
-        w5, w7 = _swap(w5, w7, _2, _PAIRS)
+        w0, w2 = _swap(w0, w2, _SHIFT_2, _PAIRS)
+        w1, w3 = _swap(w1, w3, _SHIFT_2, _PAIRS)
+        w4, w6 = _swap(w4, w6, _SHIFT_2, _PAIRS)
+        w5, w7 = _swap(w5, w7, _SHIFT_2, _PAIRS)
 
-        indices[0, p], indices[1, p] = _swap(w0, w1, _1, _SINGLES)
-        indices[2, p], indices[3, p] = _swap(w2, w3, _1, _SINGLES)
-        indices[4, p], indices[5, p] = _swap(w4, w5, _1, _SINGLES)
-        indices[6, p], indices[7, p] = _swap(w6, w7, _1, _SINGLES)
+        indices[0, p], indices[1, p] = _swap(w0, w1, _SHIFT_1, _SINGLES)
+        indices[2, p], indices[3, p] = _swap(w2, w3, _SHIFT_1, _SINGLES)
+        indices[4, p], indices[5, p] = _swap(w4, w5, _SHIFT_1, _SINGLES)
+        indices[6, p], indices[7, p] = _swap(w6, w7, _SHIFT_1, _SINGLES)
 
 
 @compile_cached
 def _look_up(weights: Array, table: Array, indices: Array, limit: np.float32) -> None:
-    """Add table[indices[r, q, b, k]] to weights[b, q, k, r], for one chunk. Both arrays are passed flat."""
+    """Add the table's entries to one chunk of weights, given the result of `_transpose` as flat bytes.
+
+    The weight that belongs to bit r of byte k of word q of block b has its index in byte k of indices[r, q, b].
+    """
     for b in range(BLOCKS):
         for q in range(4):
             for k in range(4):
@@ -222,11 +228,11 @@ def _add_bytes(
     """Add one direction whose entries are looked up by random bytes."""
     words = np.empty((4, BLOCKS), np.uint32)
     indices = words.reshape(-1).view(np.uint8)
-    for chunk_offset in range(0, len(weights) // BYTES_PER_BLOCK, BLOCKS):
-        _generate_words(words, first_block + chunk_offset, numbers[0], philox_inputs)
+    for block_offset in range(0, len(weights) // BYTES_PER_BLOCK, BLOCKS):
+        _generate_words(words, first_block + block_offset, numbers[0], philox_inputs)
         for b in range(BLOCKS):
             for q in range(4):
                 for k in range(4):
-                    position = BYTES_PER_BLOCK * (chunk_offset + b) + 4 * q + k
+                    position = BYTES_PER_BLOCK * (block_offset + b) + 4 * q + k
                     change = table[indices[_WORD_STRIDE * q + _BLOCK_STRIDE * b + k]]
                     weights[position] = _clamp(weights[position] + change, limit)

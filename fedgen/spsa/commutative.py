@@ -9,6 +9,8 @@ random bits. The grid's *limit* is `HALF_WIDTH` units.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -33,8 +35,8 @@ def compute_units(recipe: Recipe, grid: Grid, step: int, clients: Array, numbers
     units = -lr * (weight of the client / weight of all clients) / s * derivative / unit, rounded stochastically
     """
     # The code's scale never adapts here, as it would then depend on the messages that a peer has received so far.
-    fixed_scale = recipe.code.choose_first_level(recipe.typical)
-    derivatives = recipe.code.decode(numbers, fixed_scale)
+    fixed_level = recipe.code.choose_first_level(recipe.typical)
+    derivatives = recipe.code.decode(numbers, fixed_level)
     shares = recipe.counts[clients] / recipe.counts.sum() / recipe.samples
     exact_units = np.clip(-recipe.lr(step) * shares[:, None] * derivatives / grid.unit, -HALF_WIDTH, HALF_WIDTH)
     offsets = Streams(recipe.seed).uniform("spsa.rounding", step, torch.from_numpy(clients), recipe.samples)
@@ -44,21 +46,26 @@ def compute_units(recipe: Recipe, grid: Grid, step: int, clients: Array, numbers
 
 def add_units(recipe: Recipe, grid: Grid, weights: Tensor, steps: Array, directions: Array, units: Array) -> None:
     """Add m directions, named by steps[m] and directions[m], to weights[k, d] in place, by units int64[k, m]."""
-    moving_indices = np.flatnonzero(units.any(0))
+    # float32 holds grid values exactly up to twice the limit, and one pass adds at most the limit. So the weights are
+    # wrapped whenever they may have reached the limit. `magnitude_bound` shows that without reading them.
+    magnitude_bound = _wrap_and_measure(weights, grid)
+    for step, indices in _group_into_passes(recipe, steps, units):
+        tables = _build_tables(recipe, units[:, indices]) * grid.unit
+        stream_step = recipe.find_stream_step(step)
+        _add_tables(recipe, weights, stream_step, directions[indices].tolist(), torch.from_numpy(tables).float())
+        magnitude_bound += float(np.abs(tables).max())
+        if magnitude_bound >= grid.limit:
+            magnitude_bound = _wrap_and_measure(weights, grid)
+
+
+def _group_into_passes(recipe: Recipe, steps: Array, units: Array) -> Iterator[tuple[int, Array]]:
+    """Yield the step and the indices of directions that one pass over the weights can add. Zero moves are left out."""
     directions_per_pass = DIRECTIONS_PER_PASS if recipe.distribution == "signs" else 1
-    # float32 holds grid values exactly up to twice the limit, and one pass adds at most the limit. The weights are
-    # therefore wrapped whenever this bound on their magnitude has reached the limit.
-    magnitude_bound = _wrap_in_place(weights, grid)
-    for step in np.unique(steps[moving_indices]).tolist():
-        indices_of_step = moving_indices[steps[moving_indices] == step]
-        for start in range(0, len(indices_of_step), directions_per_pass):
-            indices = indices_of_step[start : start + directions_per_pass]
-            tables = _build_tables(recipe, units[:, indices]) * grid.unit
-            stream_step = recipe.find_stream_step(step)
-            _add_tables(recipe, weights, stream_step, directions[indices].tolist(), torch.from_numpy(tables).float())
-            magnitude_bound += float(np.abs(tables).max())
-            if magnitude_bound >= grid.limit:
-                magnitude_bound = _wrap_in_place(weights, grid)
+    is_moving = units.any(0)
+    for step in np.unique(steps[is_moving]).tolist():
+        indices = np.flatnonzero(is_moving & (steps == step))
+        for start in range(0, len(indices), directions_per_pass):
+            yield step, indices[start : start + directions_per_pass]
 
 
 def _build_tables(recipe: Recipe, units: Array) -> Array:
@@ -75,14 +82,14 @@ def _build_tables(recipe: Recipe, units: Array) -> Array:
     return wrapped
 
 
-def _add_tables(recipe: Recipe, weights: Tensor, step: int, directions: list[int], tables: Tensor) -> None:
+def _add_tables(recipe: Recipe, weights: Tensor, stream_step: int, directions: list[int], tables: Tensor) -> None:
     """Add to each of weights[k, d] the entry of its replica's table that the random bits of the directions select."""
 
     def add(vector: Tensor, table: Tensor) -> None:
         if recipe.distribution == "signs":
-            add_signs(vector, recipe.seed, step, directions, table)
+            add_signs(vector, recipe.seed, stream_step, directions, table)
         else:
-            add_bytes(vector, recipe.seed, step, directions[0], table)
+            add_bytes(vector, recipe.seed, stream_step, directions[0], table)
 
     if len(weights) == 1:
         add(weights[0], tables[0])
@@ -95,8 +102,8 @@ def _add_tables(recipe: Recipe, weights: Tensor, step: int, directions: list[int
         weights[:, columns] += tables.gather(1, table_indices[columns].long().expand(len(weights), -1))
 
 
-def _wrap_in_place(weights: Tensor, grid: Grid) -> float:
-    """Bring weights of up to twice the limit back into the grid, and return a bound on their magnitude."""
+def _wrap_and_measure(weights: Tensor, grid: Grid) -> float:
+    """Bring weights of up to twice the limit back into the grid in place, and return a bound on their magnitude."""
     lowest, highest = map(float, weights.aminmax())
     if -grid.limit <= lowest and highest < grid.limit:
         return max(-lowest, highest)

@@ -13,6 +13,7 @@ from fedgen.exhibits import ReportItem, Table
 from fedgen.parameters import Layout
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.log import HASH_BYTES, LogFormat
+from fedgen.spsa.replica import GROWTH_INTERVAL
 from fedgen.spsa.trust import Trust
 
 SECTION = "One-byte SPSA"
@@ -128,8 +129,9 @@ def tabulate_weights_at_limit(weights: Tensor, grid: Grid) -> Iterator[ReportIte
             "Weights at the limit of the grid",
             ("limit", "weights there", "share"),
             ((grid.limit, at_limit, f"{at_limit / len(weights):.1%}"),),
-            caption="No weight grows beyond the limit. It doubles every 64 steps if weights need it, but stays with "
-            "bounded = true or a pool. Weight decay, or a lower learning rate, keeps weights away from it.",
+            caption=f"No weight grows beyond the limit. It doubles every {GROWTH_INTERVAL} steps if weights need it, "
+            "but stays with bounded = true, commutative = true or a pool. Weight decay, or a lower learning rate, "
+            "keeps weights away from it.",
             section=SECTION,
         )
 

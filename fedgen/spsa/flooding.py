@@ -30,6 +30,9 @@ SIGNATURE_BYTES = 64
 """The length of an Ed25519 signature."""
 
 STATE_PREFIX = "flood."
+STORED_FIELD_NAMES = {"partner_offsets": "partners", "received_from": "sources", "is_in_sync": "complete"}
+"""A checkpoint stores each field of a `Flood` under this prefix and its name, or under the name that is given here."""
+
 NOBODY = -1
 
 
@@ -78,29 +81,27 @@ class Moves:
 class Flood:
     """The m messages that are in flight between the N peers, and the state of all links.
 
-    Checkpoints store the fields by their names.
-
     Attributes:
         steps, origins: int64[m], which identify the messages.
-        partners: int64[m], the offset from a message to the one that conflicts with it: 1 or -1, as the two are
+        partner_offsets: int64[m], the offset from a message to the one that conflicts with it: 1 or -1, as the two are
             adjacent, or 0 if there is none.
         contents: [m, s], what a message says about its s directions: grid units to move, or derivatives if a rule
             aggregates them.
         known: bool[N, m], whether a peer has a message.
-        sources: int32[N, m]. If a peer still has to forward a message, the neighbour from which it came, or the peer
-            itself for its own. Otherwise `NOBODY`.
-        complete: bool[receiver, sender], whether a link is in sync: the receiver has got all packets so far.
+        received_from: int32[N, m]. If a peer still has to forward a message, the neighbour from which it came, or the
+            peer itself for its own. Otherwise `NOBODY`.
+        is_in_sync: bool[receiver, sender], whether a link is in sync: the receiver has got all packets so far.
         sent: int64[receiver, sender], the bytes that were sent on each link since the run began.
         arrived: int64[], how many of all these bytes have arrived.
     """
 
     steps: Array
     origins: Array
-    partners: Array
+    partner_offsets: Array
     contents: Array
     known: Array
-    sources: Array
-    complete: Array
+    received_from: Array
+    is_in_sync: Array
     sent: Array
     arrived: Array
 
@@ -110,11 +111,11 @@ class Flood:
         return cls(
             steps=np.zeros(0, np.int64),
             origins=np.zeros(0, np.int64),
-            partners=np.zeros(0, np.int64),
+            partner_offsets=np.zeros(0, np.int64),
             contents=np.zeros((0, width), np.int64),
             known=np.zeros((peers, 0), bool),
-            sources=np.zeros((peers, 0), np.int32),
-            complete=np.ones((peers, peers), bool),
+            received_from=np.zeros((peers, 0), np.int32),
+            is_in_sync=np.ones((peers, peers), bool),
             sent=np.zeros((peers, peers), np.int64),
             arrived=np.zeros((), np.int64),
         )
@@ -122,20 +123,20 @@ class Flood:
     @classmethod
     def restore(cls, tensors: Tensors) -> Flood | None:
         """Read the result of `to_tensors` from a loop's state; None if that has none."""
-        keys = [STATE_PREFIX + field.name for field in fields(cls)]
+        keys = [_stored_key(field.name) for field in fields(cls)]
         if keys[0] not in tensors:
             return None
         return cls(*(tensors[key].numpy() for key in keys))
 
     def to_tensors(self) -> Tensors:
-        """Return the fields as a checkpoint stores them, by their names."""
-        return {STATE_PREFIX + name: torch.from_numpy(np.array(value, order="C")) for name, value in vars(self).items()}
+        """Return the fields as a checkpoint stores them."""
+        return {_stored_key(name): torch.from_numpy(np.array(value, order="C")) for name, value in vars(self).items()}
 
     @property
     def counted(self) -> Array:
         """The mask bool[N, m] of the messages that each peer counts."""
         counted = self.known.copy()
-        conflicting_messages = np.flatnonzero(self.partners)
+        conflicting_messages = np.flatnonzero(self.partner_offsets)
         knows_partner = self.known[:, self._partner_indices[conflicting_messages]]
         counted[:, conflicting_messages] &= ~knows_partner
         return counted
@@ -143,13 +144,13 @@ class Flood:
     @property
     def _partner_indices(self) -> Array:
         """The index int64[m] of the message that conflicts with each, or else its own."""
-        indices: Array = np.arange(len(self.partners)) + self.partners
+        indices: Array = np.arange(len(self.partner_offsets)) + self.partner_offsets
         return indices
 
     @property
     def _must_forward(self) -> Array:
         """The mask bool[N, m] of the messages that each peer forwards in the next hop."""
-        mask: Array = self.sources != NOBODY
+        mask: Array = self.received_from != NOBODY
         return mask
 
     def find_moves(self, applied: Array) -> Moves:
@@ -163,51 +164,73 @@ class Flood:
             signs=signs[:, changed],
         )
 
-    def with_messages(self, step: int, origins: Array, partners: Array, contents: Array) -> Flood:
+    def with_messages(self, step: int, origins: Array, partner_offsets: Array, contents: Array) -> Flood:
         """Add new messages, which only their origins know."""
         known = np.arange(len(self.known))[:, None] == origins
         return replace(
             self,
             steps=np.concatenate([self.steps, np.full(len(origins), step)]),
             origins=np.concatenate([self.origins, origins]),
-            partners=np.concatenate([self.partners, partners]),
+            partner_offsets=np.concatenate([self.partner_offsets, partner_offsets]),
             contents=np.concatenate([self.contents, contents]),
             known=np.hstack([self.known, known]),
-            sources=np.hstack([self.sources, np.where(known, origins, NOBODY).astype(np.int32)]),
+            received_from=np.hstack([self.received_from, np.where(known, origins, NOBODY).astype(np.int32)]),
         )
 
     def advance(self, hop: Hop) -> Flood:
         """Send one packet on every link, and return the state afterwards."""
-        receivers = hop.receivers
-        senders = hop.senders
-        # 1. A link carries the messages that its sender has just received, or else those that its receiver requests.
-        must_forward = self._must_forward
-        fresh_messages = np.flatnonzero(must_forward.any(0))
-        needs_repair = ~self.complete[receivers, senders]
-        is_pushed = self._mark_pushed_messages(hop, fresh_messages) & ~needs_repair[:, None]
-        is_requested = self.known[senders[needs_repair]] & ~self.known[receivers[needs_repair]]
-        message_counts = is_pushed.sum(1)
-        message_counts[needs_repair] = is_requested.sum(1)
+        # 1. A link that is in sync carries the messages that its sender has just received. Any other is repaired.
+        # A *transfer* is one message on one link; these arrays have one entry for each.
+        needs_repair = ~self.is_in_sync[hop.receivers, hop.senders]
+        push_links, pushed_messages = self._list_pushes(hop, is_pushing=~needs_repair)
+        repair_links, requested_messages = self._list_repairs(hop, needs_repair)
+        links = np.concatenate([push_links, repair_links])
+        messages = np.concatenate([pushed_messages, requested_messages])
 
         # 2. Packets and requests cost bytes, whether or not they arrive.
-        sent, arrived = self._add_traffic(hop, message_counts, needs_repair)
+        messages_per_link = np.bincount(links, minlength=len(hop.senders))
+        sent, arrived = self._add_traffic(hop, messages_per_link, needs_repair)
 
-        # 3. Each pair of a link and a message is a transfer. Receivers forward in the next hop what is new to them.
-        links, messages = _list_transfers(is_pushed, fresh_messages, is_requested, needs_repair)
-        is_working = ~(hop.fails | hop.forged)  # for each link, whether or not it has a packet
-        is_new = is_working[links] & ~self.known[receivers[links], messages]
-        new_links = links[is_new]
-        sources = np.full_like(self.sources, NOBODY)
-        # If several neighbours deliver the same message, the one with the highest number counts as its source.
-        np.maximum.at(sources, (receivers[new_links], messages[is_new]), senders[new_links].astype(np.int32))
-        known = self.known | (sources != NOBODY)
+        # 3. Receivers will forward in the next hop what is new to them.
+        is_link_working = ~(hop.fails | hop.forged)
+        receivers = hop.receivers[links]
+        senders = hop.senders[links].astype(np.int32)
+        is_new = is_link_working[links] & ~self.known[receivers, messages]
+        received_from = np.full_like(self.received_from, NOBODY)
+        # If several neighbours deliver the same message, the one with the highest number is recorded.
+        np.maximum.at(received_from, (receivers[is_new], messages[is_new]), senders[is_new])
+        is_newly_received = received_from != NOBODY
 
-        # 4. All links of a sender with messages to forward fall out of sync, except those that have worked in this hop.
-        has_forwarded = must_forward[:, fresh_messages].any(1)
-        complete = self.complete.copy()
-        complete[:, has_forwarded] = False
-        complete[receivers[is_working], senders[is_working]] = True
-        return replace(self, known=known, sources=sources, complete=complete, sent=sent, arrived=np.asarray(arrived))
+        # 4. If a sender has forwarded something, a receiver has missed it unless their link has worked in this hop.
+        # That includes links which were not in the hop at all, as a peer was absent or the graph was another.
+        has_forwarded = self._must_forward.any(1)
+        is_in_sync = self.is_in_sync.copy()
+        is_in_sync[:, has_forwarded] = False
+        is_in_sync[hop.receivers[is_link_working], hop.senders[is_link_working]] = True
+        return replace(
+            self,
+            known=self.known | is_newly_received,
+            received_from=received_from,
+            is_in_sync=is_in_sync,
+            sent=sent,
+            arrived=np.asarray(arrived),
+        )
+
+    def _list_pushes(self, hop: Hop, is_pushing: Array) -> tuple[Array, Array]:
+        """Return the link and the message of each transfer without a request, on the links of is_pushing bool[e]."""
+        fresh_messages = np.flatnonzero(self._must_forward.any(0))  # [k], which somebody has to forward
+        previous_peers = self.received_from[:, fresh_messages][hop.senders]  # [e, k]
+        is_carried = (previous_peers != NOBODY) & (previous_peers != hop.receivers[:, None])
+        self._split_conflicting_messages(hop, fresh_messages, is_carried)
+        links, columns = np.nonzero(is_carried & is_pushing[:, None])
+        return links, fresh_messages[columns]
+
+    def _list_repairs(self, hop: Hop, needs_repair: Array) -> tuple[Array, Array]:
+        """Return the link and the message of each requested transfer, on the links of needs_repair bool[e]."""
+        repair_links = np.flatnonzero(needs_repair)  # [r]
+        is_requested = self.known[hop.senders[repair_links]] & ~self.known[hop.receivers[repair_links]]  # [r, m]
+        rows, messages = np.nonzero(is_requested)
+        return repair_links[rows], messages
 
     def _add_traffic(self, hop: Hop, message_counts: Array, needs_repair: Array) -> tuple[Array, Array]:
         """Return `sent` and `arrived` after a hop with message_counts[e], and a request where needs_repair bool[e]."""
@@ -221,24 +244,17 @@ class Flood:
         arrived = self.arrived + (packet_bytes + request_bytes)[~hop.fails].sum()
         return sent, arrived
 
-    def _mark_pushed_messages(self, hop: Hop, fresh_messages: Array) -> Array:
-        """Return bool[e, k]: which of the fresh_messages[k] each link carries without a request."""
-        sources = self.sources[:, fresh_messages][hop.senders]
-        is_carried: Array = (sources != NOBODY) & (sources != hop.receivers[:, None])
-        self._split_conflicting_messages(hop, fresh_messages, is_carried)
-        return is_carried
-
     def _split_conflicting_messages(self, hop: Hop, fresh_messages: Array, is_carried: Array) -> None:
         """Simulate the attack of an origin with two conflicting messages, by changing is_carried bool[e, k] in place.
 
         Counting its links from 0, it sends the first message on the even ones, and the second on the odd ones.
         """
-        for column in np.flatnonzero(self.partners[fresh_messages]):
+        for column in np.flatnonzero(self.partner_offsets[fresh_messages]):
             message = fresh_messages[column]
             origin_links = np.flatnonzero(hop.senders == self.origins[message])
             if len(origin_links) <= 1:
                 continue
-            is_first_of_pair = self.partners[message] > 0
+            is_first_of_pair = self.partner_offsets[message] > 0
             links_without_it = origin_links[1::2] if is_first_of_pair else origin_links[0::2]
             is_carried[links_without_it, column] = False
 
@@ -260,27 +276,12 @@ class Flood:
             self,
             steps=self.steps[remaining],
             origins=self.origins[remaining],
-            partners=self.partners[remaining],
+            partner_offsets=self.partner_offsets[remaining],
             contents=self.contents[remaining],
             known=self.known[:, remaining],
-            sources=self.sources[:, remaining],
+            received_from=self.received_from[:, remaining],
         )
 
 
-def _list_transfers(
-    is_pushed: Array, fresh_messages: Array, is_requested: Array, needs_repair: Array
-) -> tuple[Array, Array]:
-    """Return the link and the message of each transfer in a hop, as two arrays of equal length.
-
-    Args:
-        is_pushed: bool[e, k], which of the fresh messages each of the e links carries without a request.
-        fresh_messages: [k], the numbers of those messages.
-        is_requested: bool[r, m], which of all m messages are requested on each of the r links that need repair.
-        needs_repair: bool[e], which marks those r links.
-    """
-    push_links, fresh_columns = np.nonzero(is_pushed)
-    repair_rows, requested_messages = np.nonzero(is_requested)
-    repair_links = np.flatnonzero(needs_repair)[repair_rows]
-    links = np.concatenate([push_links, repair_links])
-    messages = np.concatenate([fresh_messages[fresh_columns], requested_messages])
-    return links, messages
+def _stored_key(field_name: str) -> str:
+    return STATE_PREFIX + STORED_FIELD_NAMES.get(field_name, field_name)

@@ -7,7 +7,6 @@ through the simulated network. The state is that of SPSA with a server, but with
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
@@ -47,20 +46,8 @@ from fedgen.spsa.shared_flooding import build_round_message, check_quorum, decid
 from fedgen.spsa.star_loop import note_rounding_noise
 from fedgen.tracking.record import RoundRecord, Traffic
 
-
-@dataclass(frozen=True, kw_only=True)
-class PeersInRound:
-    """The peers at some point of a round, before anything is committed.
-
-    Attributes:
-        state: SPSA's state, with the models [N, d].
-        flood: The messages in flight. Each model contains those that its peer counts.
-        evaluation: The metrics over the honest peers and {metric: [N]} of every peer, if this state was evaluated.
-    """
-
-    state: Tensors
-    flood: Flood
-    evaluation: tuple[Metrics, Tensors] | None = None
+PeerEvaluation = tuple[Metrics, Tensors]
+"""The metrics over the honest peers, and {metric: float64[N]} of every peer."""
 
 
 class Flooding(Gossip):
@@ -104,43 +91,51 @@ class Flooding(Gossip):
         stopwatch.lap("train")
 
         # 2. The new messages join those in flight. The log gets what they will add up to once all have arrived.
-        old_flood = _load_flood(session)
-        new_flood, valid_messages = _add_messages(session, old_flood, method.read_inbox(outcome.inbox))
+        previous_flood = _load_flood(session)
+        flood, valid_messages = _add_messages(session, previous_flood, method.read_inbox(outcome.inbox))
         logged_messages, rule_metrics = _choose_logged_messages(session, valid_messages)
         state = method.with_record(session.run_state.state, round, logged_messages)
 
         # 3. The messages travel, and every peer applies those that are new to it.
-        peers = _apply_messages(
-            session, PeersInRound(state=state, flood=old_flood), network.spread(new_flood, is_absent)
-        )
+        flood = network.spread(flood, is_absent)
+        state = _apply_messages(session, state, before=previous_flood, after=flood)
         training_metrics = own_metrics(session, outcome.reports, weighted=True)
         stopwatch.lap("aggregate")
 
-        # 4. The peers are evaluated and committed. The last round first delivers all remaining messages.
-        peers = _evaluate_or_finish(session, network, peers, training_metrics, evaluate)
+        # 4. The peers are evaluated. If the run ends here, all remaining messages are delivered first.
+        evaluation, is_last = _evaluate_unless_last(session, state, training_metrics, evaluate)
+        if is_last:
+            drained_flood = network.drain(flood)
+            state = _apply_messages(session, state, before=flood, after=drained_flood)
+            flood = drained_flood
+            evaluation = _evaluate(session, state)
+            report_traffic(session, flood)
+            warn_near_limit(session, method, state)
+
+        # 5. The round is logged and committed, with the messages that are still in flight.
         has_step = bool(len(logged_messages.clients))
         if has_step:
-            log_header, log_entry = method.log().added(peers.state)
-            session.journal.update(log_header, log_entry)
+            _append_to_update_log(session, state)
         result = RoundResult(
-            state=peers.state,
+            state=state,
             broadcast=broadcast,
             inbox=outcome.inbox,
             asked=torch.cat([NO_CLIENTS, *blocks]),
             reports=outcome.reports,
             counts=outcome.counts,
             metrics=training_metrics,
-            commit=partial(_commit, federation, outcome, peers.flood),
+            commit=partial(_commit, federation, outcome, flood),
         )
+        newly_known_count = int(flood.known.sum() - previous_flood.known.sum())
         record = finish_round(
             session,
             result,
-            _defer(peers.evaluation),
+            _defer(evaluation),
             stopwatch,
             skipped=method.shared and not has_step,
             aggregation=rule_metrics,
-            bytes=_count_traffic(old_flood, peers.flood),
-            messages=int(peers.flood.known.sum() - old_flood.known.sum()),
+            bytes=_count_traffic(before=previous_flood, after=flood),
+            messages=newly_known_count,
         )
         return clock.commit(record)
 
@@ -198,12 +193,15 @@ def _add_messages(session: Session, flood: Flood, messages: SpsaMessages) -> tup
     sends_two = is_byzantine & federation.experiment.byzantine.per_neighbour
 
     # If the second of three senders sends two messages, then
-    # rows = [0, 1, 1, 2], signs = [1, 1, -1, 1], and partner_offsets = [0, 1, -1, 0].
-    rows = np.repeat(np.arange(len(senders)), np.where(sends_two, 2, 1))
-    repeats_previous_row = np.diff(rows, prepend=-1) == 0
-    signs = np.where(repeats_previous_row, -1, 1)
-    partner_offsets = np.where(sends_two[rows], signs, 0)
-    flood = flood.with_messages(round, senders[rows], partner_offsets, signs[:, None] * contents[rows])
+    # sender_indices = [0, 1, 1, 2], signs = [1, 1, -1, 1], and partner_offsets = [0, 1, -1, 0].
+    sender_indices = np.repeat(np.arange(len(senders)), np.where(sends_two, 2, 1))
+    is_second_of_pair = np.diff(sender_indices, prepend=-1) == 0
+    is_first_of_pair = sends_two[sender_indices] & ~is_second_of_pair
+    signs = np.where(is_second_of_pair, -1, 1)
+    partner_offsets = np.select([is_first_of_pair, is_second_of_pair], [1, -1], default=0)
+    flood = flood.with_messages(
+        round, senders[sender_indices], partner_offsets, signs[:, None] * contents[sender_indices]
+    )
     return flood, SpsaMessages(senders[~sends_two], messages.numbers[~sends_two])
 
 
@@ -235,21 +233,21 @@ def _choose_logged_messages(session: Session, valid_messages: SpsaMessages) -> t
     return aggregate, rule_metrics
 
 
-def _apply_messages(session: Session, peers: PeersInRound, later_flood: Flood) -> PeersInRound:
-    """Move every peer's weights from the messages that it counted in `peers.flood` to those in `later_flood`."""
+def _apply_messages(session: Session, state: Tensors, before: Flood, after: Flood) -> Tensors:
+    """Move every peer's weights from the messages that it counted in one flood to those in a later one."""
     recipe = _get_spsa(session.federation).recipe
-    grid = _read_grid(peers.state)
-    new_message_count = len(later_flood.steps) - len(peers.flood.steps)
-    applied = np.pad(peers.flood.counted, ((0, 0), (0, new_message_count)))  # no peer has applied the new ones
+    grid = _read_grid(state)
+    # Within a round, messages are only appended to the flood, and no peer has applied the new ones.
+    new_message_count = len(after.steps) - len(before.steps)
+    applied = np.pad(before.counted, ((0, 0), (0, new_message_count)))
     if recipe.shared:
-        moves = find_moves_with_rule(session.federation, recipe, grid, later_flood, applied)
+        moves = find_moves_with_rule(session.federation, recipe, grid, after, applied)
     else:
-        moves = later_flood.find_moves(applied)
-    state = peers.state
-    if len(moves.steps):
-        all_peers = torch.arange(len(applied))
-        state = state | session.peer_storage.transform(partial(_move_peers, grid, moves), all_peers, state["model"])
-    return PeersInRound(state=state, flood=later_flood)
+        moves = after.find_moves(applied)
+    if not len(moves.steps):
+        return state
+    all_peers = torch.arange(len(applied))
+    return state | session.peer_storage.transform(partial(_move_peers, grid, moves), all_peers, state["model"])
 
 
 def _move_peers(grid: Grid, moves: Moves, components: Components, peers: Tensor, models: Tensor) -> Tensors:
@@ -270,43 +268,40 @@ def _read_grid(state: Tensors) -> Grid:
     return Grid(float(state["unit"]))
 
 
-def _evaluate_or_finish(
-    session: Session, network: FloodingNetwork, peers: PeersInRound, training_metrics: Metrics, evaluate: bool
-) -> PeersInRound:
-    """Evaluate the peers if that is due. If the run ends here, let them agree first, and evaluate in any case."""
+def _evaluate_unless_last(
+    session: Session, state: Tensors, training_metrics: Metrics, is_due: bool
+) -> tuple[PeerEvaluation | None, bool]:
+    """Return the evaluation if one is due, and whether this is the last round, whose evaluation has to come later."""
     round = session.run_state.round
-    is_planned_end = round + 1 == session.federation.experiment.federation.rounds
-    if not is_planned_end:
-        # Early stopping is known only after an evaluation, which is then repeated below.
-        metrics: Metrics = {}
-        if evaluate:
-            metrics, metrics_by_peer = _evaluate(session, peers.state)
-            peers = replace(peers, evaluation=(metrics, metrics_by_peer))
-        if not session.is_last(round, metrics | training_metrics):
-            return peers
-    peers = _apply_messages(session, peers, network.drain(peers.flood))
-    peers = replace(peers, evaluation=_evaluate(session, peers.state))
-    report_traffic(session, peers.flood)
-    warn_near_limit(session, _get_spsa(session.federation), peers.state)
-    return peers
+    if round + 1 == session.federation.experiment.federation.rounds:
+        return None, True
+    if not is_due:
+        return None, session.is_last(round, training_metrics)
+    metrics, metrics_by_peer = _evaluate(session, state)  # early stopping needs this to decide
+    return (metrics, metrics_by_peer), session.is_last(round, metrics | training_metrics)
 
 
-def _evaluate(session: Session, state: Tensors) -> tuple[Metrics, Tensors]:
-    """Return the metrics over the honest peers, and {metric: float64[N]} of every peer."""
+def _evaluate(session: Session, state: Tensors) -> PeerEvaluation:
     metrics_by_peer = evaluate_all_peers(session, state)
-    return summarise_peers(session, state, metrics_by_peer, kept=()), metrics_by_peer
+    return summarise_peers(session, state, metrics_by_peer, kept=()), metrics_by_peer  # SPSA keeps no client state
 
 
-def _defer(evaluation: tuple[Metrics, Tensors] | None) -> Callable[[], tuple[Metrics, Tensors]] | None:
+def _defer(evaluation: PeerEvaluation | None) -> Callable[[], PeerEvaluation] | None:
     """Wrap a finished evaluation for `finish_round`, which expects a function that carries it out."""
     if evaluation is None:
         return None
     return lambda: evaluation
 
 
-def _count_traffic(old_flood: Flood, new_flood: Flood) -> Traffic:
-    sent_bytes = int(new_flood.sent.sum() - old_flood.sent.sum())
-    arrived_bytes = int(new_flood.arrived - old_flood.arrived)
+def _append_to_update_log(session: Session, state: Tensors) -> None:
+    build_entry = _get_spsa(session.federation).log().added
+    header, entry = build_entry(state)
+    session.journal.update(header, entry)
+
+
+def _count_traffic(before: Flood, after: Flood) -> Traffic:
+    sent_bytes = int(after.sent.sum() - before.sent.sum())
+    arrived_bytes = int(after.arrived - before.arrived)
     return Traffic(up=sent_bytes, down=arrived_bytes)
 
 

@@ -78,7 +78,9 @@ class FloodingNetwork:
         must_receive_all = mark_required_receivers(self.federation)
         peer_count = self.federation.network.peers
         nobody = np.zeros(peer_count, bool)
-        flood = replace(flood, complete=np.zeros_like(flood.complete))  # every peer asks each neighbour for a repair
+        flood = replace(
+            flood, is_in_sync=np.zeros_like(flood.is_in_sync)
+        )  # every peer asks each neighbour for a repair
         for hop_count in range(MOST_DRAIN_HOPS_PER_PEER * peer_count):
             has_message = flood.known[must_receive_all]
             if has_message.all():
@@ -87,7 +89,8 @@ class FloodingNetwork:
             hop = self._draw_hop(later_round, hop_number=0, is_absent=nobody)
             # Once the required receivers agree, only forgers have the missing messages. These are valid and in the log,
             # so the forgers now release them, as a real attacker could.
-            do_all_agree = (has_message.all(0) == has_message.any(0)).all()
+            is_known_to_all_or_none = has_message.all(0) | ~has_message.any(0)
+            do_all_agree = is_known_to_all_or_none.all()
             if do_all_agree:
                 hop = replace(hop, forged=np.zeros_like(hop.forged))
             flood = self._advance(flood, hop)

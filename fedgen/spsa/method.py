@@ -2,6 +2,12 @@
 
 The package's docstring defines the terms. `parameters.py` has the method's settings, and `state.py` its state. There
 are n clients in a block, each of which measures s directions, and the model has d values.
+
+A client's reply is a row of s numbers, which takes one of two ways:
+
+- With directions of its own, the numbers are quantised derivatives, and the server relays them unchanged.
+- With `shared` directions, the server decodes all rows, applies the rule, and relays the quantised aggregate. Simulated
+  clients then send their derivatives already decoded, so that an attack acts on the values and not on their codes.
 """
 
 from __future__ import annotations
@@ -77,7 +83,7 @@ class Spsa(SpsaParameters):
 
     @property
     def modes(self) -> frozenset[str]:
-        """The experiment's own mode, except that real sites need a server."""
+        """The federation modes that are accepted. Flooding is only simulated, so real sites must have a server."""
         is_simulated_gossip = self.run_info.gossip and not self.run_info.cross_silo
         return frozenset({"gossip" if is_simulated_gossip else "star"})
 
@@ -127,10 +133,7 @@ class Spsa(SpsaParameters):
 
     @property
     def _sends_floats(self) -> bool:
-        """Whether a reply holds the derivatives that its bytes stand for, instead of the bytes.
-
-        A simulated attack then scales or shifts the derivatives, and not their logarithmic codes.
-        """
+        """Whether a reply holds decoded derivatives instead of bytes."""
         return self.shared and not self.run_info.cross_silo
 
     @lazy_property
@@ -142,11 +145,11 @@ class Spsa(SpsaParameters):
         return GroupedProbe(trainer.model) if self.shared else StackedProbe(trainer.model)
 
     def client_update(self, broadcast: Broadcast, block: Block) -> Update:
-        if not self.run_info.gossip:
+        if not self.run_info.gossip:  # all clients have the server's weights
             return self._measure(broadcast.tensors, broadcast.start, block)
+        # Each peer has its own weights. A stacked probe takes them all at once, but a module holds only one set.
         if isinstance(self.probe, StackedProbe):
             return self._measure(broadcast.tensors, block.start, block)
-        # Each peer has its own weights, and a module holds only one set at a time.
         updates = []
         for index, peer_model in enumerate(block.start):
             updates.append(self._measure(broadcast.tensors, peer_model, one_client(block, index)))
@@ -245,7 +248,11 @@ class Spsa(SpsaParameters):
 
     def log(self) -> Log:
         state_format = self._state_format
-        return Log(added=state_format.build_log_entry, replayed=state_format.replay_log, stepped=self._step_in_place)
+        return Log(
+            added=state_format.build_log_entry,
+            replayed=state_format.replay_log,
+            stepped=self._step_in_place,  # how the replicas on the workers take a step
+        )
 
     def with_record(self, state: Tensors, round: int, received: SpsaMessages) -> Tensors:
         """Return the state with the log record of a round, for peers that apply its messages themselves."""

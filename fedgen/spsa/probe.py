@@ -3,9 +3,12 @@
 Each of n clients measures s directions z, and needs two losses for each: at w + eps z and at w - eps z. A row is a flat
 model of d values. These probes are unrelated to the trial of the model before a run, which has the same name.
 
-A large model must be in memory only once. A worker may therefore keep its replica's weights in the probe's own memory,
-which it gets from `reserve_row` (see `replica_tasks.py`). Any other use of that memory destroys the replica, so the
-probe counts such uses in `overwrite_count`, and the worker rebuilds its replica if the count has changed.
+A probe evaluates the weights in its own memory, so they are first copied there with `load`. To hold a large model only
+once, a worker can keep its replica in that memory instead (see `replica_tasks.py`):
+
+1. The worker gets the memory from `reserve_row`, fills it, and notes `overwrite_count`.
+2. `load` then has nothing to copy. Whenever it does copy, or another caller reserves the memory, the count rises.
+3. Before each task, the worker compares the count with its note, and rebuilds its replica if they differ.
 """
 
 from __future__ import annotations
@@ -57,7 +60,10 @@ class Probe(Protocol):
     def measure(
         self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
     ) -> tuple[Array, Array]:
-        """Return the numbers[n, s] that the clients send and their mean losses[n], each on its first batch."""
+        """Return the numbers[n, s] that the clients send and their mean losses[n], each on its first batch.
+
+        The replica's weights must be the tensor that `load` has returned, so that perturbing them perturbs the model.
+        """
 
 
 class ModuleProbe:
@@ -73,7 +79,8 @@ class ModuleProbe:
         self.overwrite_count = 0
 
     def reserve_row(self) -> Tensor | None:
-        is_copy_cheap = self._model.device == HOST and not isinstance(self._model, SavedModel)  # as those are large
+        is_pretrained = isinstance(self._model, SavedModel)  # such a model is too large to copy even on the host
+        is_copy_cheap = self._model.device == HOST and not is_pretrained
         if is_copy_cheap:
             return None
         self.overwrite_count += 1
@@ -159,9 +166,11 @@ class StackedProbe:
         first_batch_sizes = batches.sizes[:, 0]
         is_real = np.arange(y.shape[1]) < first_batch_sizes[:, None]  # [n, batch], false for padding
         models_per_client = direction_count * sign_count
-        batch_of_each_model = (np.repeat(array, models_per_client, axis=0) for array in (x.numpy(), y.numpy(), is_real))
+        x_by_model = np.repeat(x.numpy(), models_per_client, axis=0)
+        y_by_model = np.repeat(y.numpy(), models_per_client, axis=0)
+        is_real_by_model = np.repeat(is_real, models_per_client, axis=0)
         with np.errstate(all="ignore"):  # an overflow shows in the reported loss
-            losses = self._network.losses(perturbed_rows.flatten(0, 2), *batch_of_each_model)
+            losses = self._network.losses(perturbed_rows.flatten(0, 2), x_by_model, y_by_model, is_real_by_model)
         losses = losses.reshape(client_count, direction_count, sign_count)
         check_client(int(block.clients[0]))  # only copies were perturbed, so one check serves all clients
         return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
@@ -196,7 +205,7 @@ class GroupedProbe(StackedProbe):
         first_batch_sizes = batches.sizes[:, 0].tolist()
         for start in range(0, directions.shape[1], DIRECTIONS_AT_ONCE):
             chunk = slice(start, start + DIRECTIONS_AT_ONCE)
-            # Consecutive clients usually have the same directions, whose perturbations are then built only once.
+            # Shared directions are the same for all clients, so their perturbations are built only for the first.
             built_directions: Array | None = None
             for index, batch_size in enumerate(first_batch_sizes):
                 if built_directions is None or not np.array_equal(directions[index, chunk], built_directions):

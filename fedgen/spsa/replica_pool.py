@@ -34,8 +34,8 @@ from fedgen.spsa.replica_tasks import (
     StateSnapshot,
     TaskOnReplica,
     VersionedCall,
+    catch_up_and_report,
     copy_model,
-    report_changed_state,
 )
 
 RECENT_STEPS = 2
@@ -55,6 +55,9 @@ class InitialModel(Remote):
 
     def defer(self) -> TensorRecipe:
         return TensorRecipe(function=_build_initial_model, arguments=())
+
+
+# A worker calls the function of a `TensorRecipe` with its own `Components`, followed by the recipe's arguments.
 
 
 def _build_initial_model(components: Components) -> Tensor:
@@ -92,16 +95,39 @@ class ReplicatedModel(Remote):
     recent_steps: tuple[LoggedStep, ...]
 
     @classmethod
+    def create(
+        cls,
+        like: Tensor,
+        *,
+        pool: Pool,
+        version: int,
+        other_tensors: Tensors,
+        snapshot: StateSnapshot,
+        steps_since_snapshot: tuple[LoggedStep, ...] = (),
+        recent_steps: tuple[LoggedStep, ...] = (),
+    ) -> ReplicatedModel:
+        """Create one with the form of `like`. This takes the place of a constructor, which torch reserves."""
+        model = cls.blank(form_of(like))
+        model.pool = pool
+        model.version = version
+        model.other_tensors = other_tensors
+        model.snapshot = snapshot
+        model.steps_since_snapshot = steps_since_snapshot
+        model.recent_steps = recent_steps
+        return model
+
+    @classmethod
     def move_to_workers(cls, pool: Pool, state: Tensors, is_initial: bool) -> Tensors:
         """Return the state with its model on the workers. They build an initial state themselves."""
-        model = cls.blank(form_of(state["model"]))
-        model.pool = pool
-        model.version = randbits(63)  # workers may have served another run, or a round that was dropped
-        model.other_tensors = {name: value for name, value in state.items() if name != "model"}
+        version = randbits(63)  # workers may have served another run, or a round that was dropped
         state_on_host = None if is_initial else with_leaves(state, Tensor, on_host)
-        model.snapshot = StateSnapshot(model.version, state_on_host)
-        model.steps_since_snapshot = ()
-        model.recent_steps = ()
+        model = cls.create(
+            like=state["model"],
+            pool=pool,
+            version=version,
+            other_tensors={name: value for name, value in state.items() if name != "model"},
+            snapshot=StateSnapshot(version, state_on_host),
+        )
         return {**state, "model": model}
 
     def apply_step(self, inbox: Inbox, round: int) -> Tensors:
@@ -115,31 +141,30 @@ class ReplicatedModel(Remote):
             weights=on_host(inbox.weights).numpy().copy(),
             rows=on_host(inbox.updates.collect()).numpy().copy(),
         )
-        next_model = self._build_successor(step)
-
-        # A worker catches up with the version that a task needs, so calling each of them makes all take the step.
-        worker_nodes = self.pool.nodes or [ANY_NODE]
-        is_report_wanted = [index == 0 for index in range(len(worker_nodes))]  # as all would report the same
-        results = self.pool.map(report_changed_state, Placed.of(is_report_wanted, worker_nodes), shared=next_model)
-        changed_tensors, *_ = results_of(results, "a replica could not take its step")
-        next_model.other_tensors = self.other_tensors | {
-            name: canonical(value) for name, value in changed_tensors.items()
-        }
+        next_model = self.create(
+            like=self,
+            pool=self.pool,
+            version=step.after,
+            other_tensors=self.other_tensors,
+            snapshot=self.snapshot,
+            steps_since_snapshot=(*self.steps_since_snapshot, step),
+            recent_steps=(*self.recent_steps, step)[-RECENT_STEPS:],
+        )
+        next_model.other_tensors = self.other_tensors | next_model._bring_workers_up_to_date()
         return {"model": next_model, **next_model.other_tensors}
 
-    def _build_successor(self, step: LoggedStep) -> ReplicatedModel:
-        """Return the version after a step, still without its `other_tensors`."""
-        model = self.blank(form_of(self))
-        model.pool = self.pool
-        model.version = step.after
-        model.snapshot = self.snapshot
-        model.steps_since_snapshot = (*self.steps_since_snapshot, step)
-        model.recent_steps = (*self.recent_steps, step)[-RECENT_STEPS:]
-        return model
+    def _bring_workers_up_to_date(self) -> Tensors:
+        """Let every worker step its replica to this version, and return the other tensors that this has changed."""
+        worker_nodes = self.pool.nodes or [ANY_NODE]
+        is_report_wanted = [index == 0 for index in range(len(worker_nodes))]  # as all would report the same
+        results = self.pool.map(catch_up_and_report, Placed.of(is_report_wanted, worker_nodes), shared=self)
+        changed_tensors, *_ = results_of(results, "a replica could not take its step")
+        return {name: canonical(value) for name, value in changed_tensors.items()}
 
     def fetch(self) -> Tensor:
         """Fetch the model from a worker. It becomes the snapshot from which new workers catch up."""
-        if self.steps_since_snapshot or self.snapshot.state is None:
+        snapshot_has_these_values = self.snapshot.state is not None and not self.steps_since_snapshot
+        if not snapshot_has_these_values:
             results = self.pool.map(copy_model, items=[None], shared=self)
             (model,) = results_of(results, "the model could not be fetched")
             self.snapshot = StateSnapshot(self.version, {"model": canonical(model), **self.other_tensors})
@@ -157,7 +182,7 @@ def _return_model(components: Components, model: Tensor) -> Tensor:
 
 
 class ReplicaPool(PoolWrapper):
-    """A pool that replaces a `ReplicatedModel` model in a call's shared arguments by each worker's replica."""
+    """A pool that replaces a `ReplicatedModel` in a call's shared arguments by each worker's replica."""
 
     def map(
         self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0

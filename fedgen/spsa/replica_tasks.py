@@ -5,8 +5,11 @@ names the version of the model that the task needs, with the last steps that lea
 steps that it has missed. If it is further behind, it returns `NeedsSnapshot`, and is called again with an earlier state
 and all steps since.
 
-To hold a large model only once, a replica keeps its weights in the memory of SPSA's *probe*, the module with which
-losses are measured. Other work, such as an evaluation, can overwrite that memory, and the replica is then rebuilt.
+The worker's *replica* is here a `WorkerState`: the method's tensors, from which SPSA builds a `Replica` for each step.
+
+To hold a large model only once, SPSA's replica keeps its weights in the memory of the *probe*, which measures the
+losses (`probe.py`). Other work, such as an evaluation, can overwrite that memory, and the replica is then rebuilt.
+Other methods have no probe, and their replicas have memory of their own.
 """
 
 from __future__ import annotations
@@ -91,17 +94,17 @@ class WorkerState:
         version: The version of the model.
         state: The tensors.
         changed: The names of those that the last step has replaced.
-        probe_count_at_load: The probe's `overwrite_count` when the model was put into its memory. It is None if the
+        overwrite_count_at_load: The probe's `overwrite_count` when the model was put into its memory. It is None if the
             model has memory of its own.
     """
 
     version: int
     state: Tensors
     changed: frozenset[str] = frozenset()
-    probe_count_at_load: int | None = None
+    overwrite_count_at_load: int | None = None
 
 
-_REPLICAS = WeakKeyDictionary[Federation, WorkerState]()
+_WORKER_STATES = WeakKeyDictionary[Federation, WorkerState]()
 
 
 @dataclass(frozen=True)
@@ -111,10 +114,10 @@ class TaskOnReplica:
     task: Callable[[Federation, Any, Any], Any]
 
     def __call__(self, federation: Federation, call: VersionedCall, item: Any) -> Any:
-        replica = _catch_up(federation, call)
-        if replica is None:
+        worker_state = _catch_up(federation, call)
+        if worker_state is None:
             return NeedsSnapshot()
-        shared_with_model = with_leaves(call.shared, ModelPlaceholder, lambda _: replica.state["model"])
+        shared_with_model = with_leaves(call.shared, ModelPlaceholder, lambda _: worker_state.state["model"])
         return self.task(federation, shared_with_model, item)
 
 
@@ -123,31 +126,31 @@ def _catch_up(federation: Federation, call: VersionedCall) -> WorkerState | None
     step_from_version = {step.before: step for step in call.steps}
     current_version = _find_intact_version(federation)
     if current_version == call.version:
-        return _REPLICAS[federation]
+        return _WORKER_STATES[federation]
 
     # The replica is unregistered while it changes, so that an exception leaves no half-updated one.
     if current_version in step_from_version:
-        replica = _REPLICAS.pop(federation)
+        worker_state = _WORKER_STATES.pop(federation)
     elif call.snapshot is not None:
-        _REPLICAS.pop(federation, None)  # frees the old replica before the new one needs memory
-        replica = _restore_replica(federation, call.snapshot)
+        _WORKER_STATES.pop(federation, None)  # frees the old replica before the new one needs memory
+        worker_state = _restore_replica(federation, call.snapshot)
     else:
         return None
-    while replica.version != call.version:
-        replica = _step_replica(federation, replica, step_from_version[replica.version])
-    _REPLICAS[federation] = replica
-    return replica
+    while worker_state.version != call.version:
+        worker_state = _step_replica(federation, worker_state, step_from_version[worker_state.version])
+    _WORKER_STATES[federation] = worker_state
+    return worker_state
 
 
 def _find_intact_version(federation: Federation) -> int | None:
     """Return the version of this worker's replica; None if it has none, or if other work has overwritten it."""
-    replica = _REPLICAS.get(federation)
-    if replica is None:
+    worker_state = _WORKER_STATES.get(federation)
+    if worker_state is None:
         return None
-    is_in_probe_memory = replica.probe_count_at_load is not None
-    if is_in_probe_memory and replica.probe_count_at_load != _count_overwrites(federation):
+    is_in_probe_memory = worker_state.overwrite_count_at_load is not None
+    if is_in_probe_memory and worker_state.overwrite_count_at_load != _count_overwrites(federation):
         return None
-    return replica.version
+    return worker_state.version
 
 
 def _count_overwrites(federation: Federation) -> int:
@@ -162,8 +165,8 @@ def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerS
         state = _build_initial_state(federation, probe_memory)
     else:
         state = _copy_to_device(federation, snapshot.state, probe_memory)
-    probe_count = None if probe_memory is None else _count_overwrites(federation)
-    return WorkerState(version=snapshot.version, state=state, probe_count_at_load=probe_count)
+    overwrite_count = None if probe_memory is None else _count_overwrites(federation)
+    return WorkerState(version=snapshot.version, state=state, overwrite_count_at_load=overwrite_count)
 
 
 def borrow_initial_state(federation: Federation) -> Tensors:
@@ -198,7 +201,7 @@ def _copy_to_device(federation: Federation, state: Tensors, probe_memory: Tensor
     return copied_state
 
 
-def _step_replica(federation: Federation, replica: WorkerState, step: LoggedStep) -> WorkerState:
+def _step_replica(federation: Federation, worker_state: WorkerState, step: LoggedStep) -> WorkerState:
     """Apply a step's messages to the replica, in place if the method can do so."""
 
     def combine() -> NoReturn:
@@ -208,22 +211,22 @@ def _step_replica(federation: Federation, replica: WorkerState, step: LoggedStep
     inbox = Inbox(clients=torch.tensor(step.clients), weights=torch.tensor(step.weights), updates=rows, combine=combine)
     log = federation.method.log()
     if log is not None and log.stepped is not None:  # the method's form of `server_update` that works in place
-        state = log.stepped(replica.state, inbox, step.round)
+        state = log.stepped(worker_state.state, inbox, step.round)
     else:
-        state = federation.method.server_update(replica.state, inbox, step.round)
-    changed = frozenset(name for name in state if state[name] is not replica.state.get(name))
-    return replace(replica, version=step.after, state=state, changed=changed)
+        state = federation.method.server_update(worker_state.state, inbox, step.round)
+    changed = frozenset(name for name in state if state[name] is not worker_state.state.get(name))
+    return replace(worker_state, version=step.after, state=state, changed=changed)
 
 
 # Two tasks for `TaskOnReplica`. As they take the model, the replica has caught up before they run.
 
 
-def report_changed_state(federation: Federation, model: Tensor, is_wanted: bool) -> Tensors:
+def catch_up_and_report(federation: Federation, model: Tensor, is_wanted: bool) -> Tensors:
     """Return the tensors other than the model that the last step changed; nothing unless they are wanted."""
     if not is_wanted:
         return {}
-    replica = _REPLICAS[federation]
-    return {name: replica.state[name] for name in sorted(replica.changed - {"model"})}
+    worker_state = _WORKER_STATES[federation]
+    return {name: worker_state.state[name] for name in sorted(worker_state.changed - {"model"})}
 
 
 def copy_model(federation: Federation, model: Tensor, item: None) -> Tensor:

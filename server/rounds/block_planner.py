@@ -136,7 +136,7 @@ class BlockPlanner:
         if may_have_large_state and (has_same_blocks_every_round or model_bytes >= OWN_PAGE_BYTES):
             return Paging.of(self._blocks, model_bytes)
         if self._session.transport.resident and federation.run_info.clients * model_bytes > IN_MEMORY_BYTES:
-            return Paging(rows=1, pages=max(self._block_sizes, default=1))
+            return Paging(rows_per_page=1, pages_per_block=max(self._block_sizes, default=1))
         return None
 
     def _send_plans(self, block_nodes: list[str], plans: list[Plan]) -> Iterator[TrainedPlan | BlockFailure]:
@@ -187,5 +187,5 @@ class BlockPlanner:
         if training.holds_rows:
             count += self._count_stripes()
         if training.paging:
-            count += training.paging.pages * max(map(len, plans))
+            count += training.paging.pages_per_block * max(map(len, plans))
         return count

@@ -37,7 +37,7 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         names=federation.owners,
         metrics=record.metrics,
         common=federation.common_state,
-        training=federation.real_numbers,
+        training=federation.real_indices,
     )
     rule_memory = run_state.rule_memory | flat(run_state.memories.rule)
     attack_memory = run_state.attack_memory | flat(run_state.memories.attack)

@@ -19,7 +19,7 @@ from functools import partial
 
 from torch import Tensor
 
-from fedgen.aggregation.admission import AsSent, Decision, HonestMean, Quorum, decide
+from fedgen.aggregation.admission import Decision, HonestMean, Quorum, decide
 from fedgen.basics.once import run_once
 from fedgen.clients.attacking import apply_attack, build_attack_context, find_honest_mean
 from fedgen.clients.cohort import (
@@ -29,9 +29,8 @@ from fedgen.clients.cohort import (
     RootUpdate,
     train_root,
 )
-from fedgen.clients.compressing import ROWS, Resend, resent_sizes
 from fedgen.clients.reduction import reduction_of
-from fedgen.contracts import Aggregation, Broadcast, Inbox, Rows
+from fedgen.contracts import Aggregation, Broadcast, Inbox
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
@@ -39,6 +38,7 @@ from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows, Select, total
 from fedgen.server.pools.pool import BlockFailure, Result, results_of
+from fedgen.server.rounds.attacked_rows import encode_attacked_rows
 from fedgen.server.rounds.collect_results import ExchangeResults, collect_results
 from fedgen.server.rounds.derived import (
     RowDerivation,
@@ -270,15 +270,14 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
     # 1. An omniscient attack replaces updates, which then have to be admitted again.
     rows = results.updates
     weights = results.weights
-    limits = None  # without limits, there is no second admission: the blocks have checked the updates already
     crafted_sizes: dict[int, int] = {}
     # The attack is told the f that the rule will use, which rejections in the blocks may have lowered.
     effective_f = federation.quorum(len(weights), len(results.rejected)).f
     attack_context = build_attack_context(federation, replace(context, f=effective_f), weights, memory=attack_memory)
-    if federation.attack.omniscient and bool(attack_context.byzantine.any()):
+    is_attacked = federation.attack.omniscient and bool(attack_context.byzantine.any())
+    if is_attacked:
         rows, weights, attack_memory = apply_attack(federation, rows, attack_context)
-        rows, crafted_sizes = _encode_attacked_rows(session, broadcast, results, rows, attack_context.byzantine)
-        limits = federation.limits(broadcast.changes)
+        rows, crafted_sizes = encode_attacked_rows(session, broadcast, results, rows, attack_context.byzantine)
 
     # 2. The network loses or delays messages. Only SPSA simulates that here, and its rows are never summed.
     is_lost = federation.participants.lost(results.clients, run_state.round)
@@ -289,7 +288,8 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
         weights = weights[is_received]
         context = replace(context, clients=results.clients[is_received])
 
-    # 3. The server admits what has arrived, and checks the quorum.
+    # 3. The server checks the quorum. The blocks have admitted the updates, so only attacked ones need limits again.
+    limits = federation.limits(broadcast.changes) if is_attacked else None
     decision = decide(federation.rule, rows, weights, context, limits=limits, rejected=len(results.rejected))
     rejected = {} if decision.admission is None else decision.admission.reasons_by_client(context.clients)
     for client, reason in rejected.items():
@@ -303,29 +303,10 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
         late=int(is_late.sum()),
         lost=int(is_lost.sum()),
         attack_memory=attack_memory if has_memories else None,
-        root=root if broadcast.reduce == "derive" else None,
+        root=root if _server_keeps_client_state(broadcast) else None,
         honest=find_honest_mean(federation, decision) if broadcast.uses_aggregator else None,
         crafted_sizes=crafted_sizes,
     )
-
-
-def _encode_attacked_rows(
-    session: Session, broadcast: Broadcast, results: ExchangeResults, updates: Rows, is_byzantine: Tensor
-) -> tuple[Rows, dict[int, int]]:
-    """Encode the rows that an omniscient attack has changed. Return all rows, and the sizes of compressed messages."""
-    updates = updates.map(AsSent(broadcast.reply_layout.dtype))
-    if not session.federation.channel(broadcast.reply_layout, broadcast.local, broadcast.phase):
-        return updates, {}
-    # A message is compressed as a whole row, which the storage of gossip can assemble on any backend. It compares the
-    # rows before and after the attack, because those that have not changed are compressed already.
-    storage = session.peer_storage
-    attackers = results.clients[is_byzantine]
-    rows_before_attack = storage.to_table(results.updates.map(Select(is_byzantine)), attackers)
-    rows_after_attack = storage.to_table(updates.map(Select(is_byzantine)), attackers)
-    compress = Resend(broadcast.reply_layout, broadcast.local, session.run_state.round)
-    compressed = storage.transform(compress, attackers, rows_before_attack, rows_after_attack)
-    updates = storage.replace_rows(updates, is_byzantine.nonzero().flatten(), compressed[ROWS])
-    return updates, resent_sizes(attackers, compressed)
 
 
 def _relax_quorum_without_rule(inputs: ExchangeInputs, quorum: Quorum) -> Quorum:
@@ -380,12 +361,17 @@ def _call_with_learner(
     return function(federation.learner, tensors)
 
 
+def _server_keeps_client_state(broadcast: Broadcast) -> bool:
+    """Return whether the server's root training continues from round to round, as its own discriminator must."""
+    return broadcast.reduce == "derive"
+
+
 def _train_on_root_samples(session: Session, inputs: ExchangeInputs) -> RootUpdate | None:
     """Compute the server's own update, if the rule needs one. Raises FedgenError if that fails."""
     if session.federation.root is None or not inputs.broadcast.uses_aggregator:
         return None
     server = session.federation.server
-    client_state = session.run_state.clients.take(server) if inputs.broadcast.reduce == "derive" else {}
+    client_state = session.run_state.clients.take(server) if _server_keeps_client_state(inputs.broadcast) else {}
     try:
         (root,) = session.pool.map(train_root, [BlockClients(server, client_state)], inputs)
         if not isinstance(root, BlockFailure):

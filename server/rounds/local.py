@@ -38,7 +38,8 @@ class LocalLoop(StarLoop):
 
         nodes = [session.node_of(clients) for clients in blocks] if session.pool.remote else []
         items = Placed.of_blocks(blocks, with_client_state, nodes)
-        measuring = Measuring(session.run_state.round + 1, session.shared_state(state))
+        next_round = session.run_state.round + 1  # the models are those with which the clients would begin it
+        measuring = Measuring(next_round, session.shared_state(state))
         results = session.evaluated(evaluate_own_models, items, measuring)  # one task for each block
         by_client: Tensors = {}
         session.tallies = {}

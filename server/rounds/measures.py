@@ -129,27 +129,21 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
     for part, measured in zip(parts, session.evaluated(evaluate_state, parts, state), strict=True):
         blocks[part.number].append(measured)
     measures = session.federation.learner.model.measures
-    values_by_set = [_join_blocks(set_blocks) for set_blocks in blocks]
     session.tallies = {}
-    for name, values in values_by_set[0].items():  # only the test set has tallies
+    # Only the test set has tallies. They get their own copy of the values, as a custom measure may work in place.
+    for name, values in _join_blocks(blocks[0]).items():
         tally = tally_of(measures.get(name), values)
         if tally is not None:
             session.tallies[name] = tally
-    return _finish_metrics(session.federation, values_by_set)
+    return reduce_to_metrics(session.federation, lambda number, _: blocks[number])
 
 
 def reduce_to_metrics(federation: Federation, measure: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
     """Compute the metrics of all held-out sets. measure(number, set) gives the values per sample, in blocks."""
-    numbered_sets = enumerate(federation.evaluations)
-    return _finish_metrics(federation, (_join_blocks(list(measure(*numbered_set))) for numbered_set in numbered_sets))
-
-
-def _finish_metrics(federation: Federation, values_by_set: Iterable[Tensors]) -> Metrics:
-    """Reduce the values {measure: [samples, ...]} of each held-out set to its metrics."""
     measures = federation.learner.model.measures
     metrics: dict[str, float] = {}
-    for evaluation, values_by_measure in zip(federation.evaluations, values_by_set, strict=True):
-        for name, values in values_by_measure.items():
+    for number, evaluation in enumerate(federation.evaluations):
+        for name, values in _join_blocks(list(measure(number, evaluation))).items():
             metrics[evaluation.report_name(name)] = finish_metric(measures.get(name), values, evaluation.y)
     return {**with_domain_means(federation.evaluations, metrics)}
 

@@ -11,6 +11,8 @@ which refer to the pages. A rule or an attack needs the same values split by col
     +--------------------+                  +----------+----------+
 
 Both conversions cut the values into *chunks*, which are some rows of one stripe. Chunks move directly between workers.
+`SlicedRows.parts[stripe]` are the stored chunks of a stripe, and they never change. `Rows.map` only appends to a list
+of pending `functions`, which a worker applies when it reads the stripe, to a few columns (a *slice*) at a time.
 """
 
 from __future__ import annotations
@@ -72,7 +74,7 @@ class NodePeerStorage(PeerStorage):
         shape = tuple(like.shape)
         if column_count is not None:
             shape = (len(like), column_count)
-        return Sharded.zeros((shape, like.dtype))
+        return Sharded.zeros(form=(shape, like.dtype))
 
     def make_plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
         node_of_block = {number: self.node_of(peers) for number, peers in blocks.items()}
@@ -86,18 +88,22 @@ class NodePeerStorage(PeerStorage):
         return concatenate_tables(self._run(summarise_rows, arguments_by_block, function))
 
     def transform(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
-        # Each row counts as a block of its own, so that a plan is the positions of some rows of one node.
         row_bytes = tables[0].nbytes // max(1, len(peers))
-        single_peers = dict(enumerate(peers[:, None]))
-        plans = [torch.tensor(plan) for plan in self.make_plans(single_peers, row_bytes * len(tables))]
-        paging = Paging.of(plans, row_bytes)
-        arguments_by_plan = self._place_arguments(peers, tables, plans)
-        results = self._run(transform_rows, arguments_by_plan, (function, paging), max_references=paging.pages)
+        row_groups = self._group_rows_by_node(peers, bytes_per_peer=row_bytes * len(tables))
+        paging = Paging.of(row_groups, row_bytes)
+        arguments = self._place_arguments(peers, tables, row_groups)
+        results = self._run(transform_rows, arguments, (function, paging), max_references=paging.pages_per_block)
 
         # A result with one number per peer is returned as it is, and the others as references to pages.
-        results_by_plan = [join_pages(pages, self._pool.fetch) | small_results for pages, small_results in results]
-        original_order = torch.cat(plans).argsort()
-        return {name: select_rows(table, original_order) for name, table in concatenate_tables(results_by_plan).items()}
+        results_by_group = [join_pages(pages, self._pool.fetch) | small_results for pages, small_results in results]
+        grouped_results = concatenate_tables(results_by_group)
+        original_order = torch.cat(row_groups).argsort()
+        return {name: select_rows(table, original_order) for name, table in grouped_results.items()}
+
+    def _group_rows_by_node(self, peers: Tensor, bytes_per_peer: int) -> list[Tensor]:
+        """Split the positions of peers[n] into groups that each suit one task on one node."""
+        one_block_per_peer = dict(enumerate(peers.split(1)))  # the number of a block is then the peer's position
+        return [torch.tensor(plan) for plan in self.make_plans(one_block_per_peer, bytes_per_peer)]
 
     def to_rows(self, table: Tensor, peers: Tensor) -> Rows:
         stripe_width = self._transport.chunk_width(table.shape[1], self.components.slice_width)
@@ -136,7 +142,8 @@ class NodePeerStorage(PeerStorage):
 
         # 1. The nodes compute each stripe, and cut it into one chunk per block of peers.
         blocks = self._split_into_blocks(len(peers))
-        computation = SliceComputation(Tensor.contiguous, rows.functions, rows.slice)
+        keep_values = Tensor.contiguous  # the last step for each slice, where a rule would reduce it
+        computation = SliceComputation(last=keep_values, functions=rows.functions, width=rows.slice)
         block_size = len(blocks[0])
         chunks_by_stripe = self._run(
             cut_into_blocks, rows.stripes, (computation, block_size), max_references=len(blocks)
@@ -146,7 +153,9 @@ class NodePeerStorage(PeerStorage):
         chunks_by_block = list(zip(*chunks_by_stripe, strict=True))
         nodes = [self.node_of(peers[block]) for block in blocks]
         paging = Paging.of(blocks, row_bytes=torch.float32.itemsize * rows.size)
-        pages_by_block = self._run(join_stripes, Placed.of(chunks_by_block, nodes), paging, max_references=paging.pages)
+        pages_by_block = self._run(
+            join_stripes, Placed.of(chunks_by_block, nodes), paging, max_references=paging.pages_per_block
+        )
         return concatenate_tables([join_pages(pages, self._pool.fetch) for pages in pages_by_block])[MODEL]
 
     def replace_rows(self, rows: Rows, positions: Tensor, replacements: Tensor) -> Rows:
@@ -154,8 +163,9 @@ class NodePeerStorage(PeerStorage):
             return super().replace_rows(rows, positions, replacements)
         # Stored chunks never change. The replacements are appended to each stripe, and swapped in when it is read.
         keeps_rows_on_gpu = self._transport.resident
-        appended = self._split_by_columns(as_sharded(replacements), rows.chunk_width, to_host=not keeps_rows_on_gpu)
-        chunks_by_stripe = tuple(old + new for old, new in zip(rows.parts, appended.parts, strict=True))
+        stripe_width = rows.chunk_width
+        appended = self._split_by_columns(as_sharded(replacements), stripe_width, to_host=not keeps_rows_on_gpu)
+        chunks_by_stripe = tuple((*old, *new) for old, new in zip(rows.parts, appended.parts, strict=True))
         swap = SwapInAppendedRows(positions, old_functions=rows.functions, new_functions=appended.functions)
         return replace(rows, parts=chunks_by_stripe, functions=(swap,))
 

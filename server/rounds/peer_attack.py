@@ -74,7 +74,8 @@ def attack_all_messages(
         crafted = select_rows(models, attacker_positions)
         compressed = _compress_crafted(session, layout, start, messages, trained_peers[attacker_positions], crafted)
     if compressed is not None:
-        is_replaced = torch.isin(trained_peers, torch.tensor(list(compressed.sizes)))
+        crafting_peers = torch.tensor(list(compressed.sizes.keys()))
+        is_replaced = torch.isin(trained_peers, crafting_peers)
         models = replace_rows(models, is_replaced.nonzero().flatten(), compressed.rows)
     return AttackedMessages(models=models, weights=weights, memory=memory, compressed=compressed)
 

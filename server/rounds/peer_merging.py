@@ -185,7 +185,7 @@ def _merge_on_nodes(
     federation = session.federation
     row_bytes = inputs.own.nbytes // len(inputs.own)
     paging = Paging.of(blocks, row_bytes)
-    pages_per_block = paging.pages
+    pages_per_block = paging.pages_per_block
     if not federation.merges_batched or federation.attacks_inboxes("train"):
         pages_per_block += 1  # for the memories of single inboxes
 

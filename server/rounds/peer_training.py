@@ -48,7 +48,7 @@ class PeersAfterTraining:
     """All peers after local training, before anything is committed.
 
     Attributes:
-        own: [N, d], their models.
+        own: [N, d], their models, in the layout of a message.
         own_seen: {name: [N, ...]}, the statistics of these.
         sent: One message per peer. Without an attack or compression, its models are `own` itself.
         silent: The peers that send no readable message.
@@ -94,8 +94,9 @@ class PeersAfterTraining:
     def count_outcomes(self, refused: Collection[int]) -> dict[str, int]:
         """Count the admitted, rejected and failed peers. `refused` are the senders that a receiver has rejected."""
         unreadable = {peer for report in self.reports for peer in report.rejected}
-        rejected = len(unreadable | set(refused))
-        return {"admitted": len(self.peers) - rejected, "rejected": rejected, "failed": self.failed}
+        rejected = unreadable | set(refused)  # may include senders of late messages, who have not trained in this round
+        admitted = set(self.peers.tolist()) - rejected
+        return {"admitted": len(admitted), "rejected": len(rejected), "failed": self.failed}
 
     def commit(self, run_state: RunState) -> None:
         commit_clients(run_state, self.reports)

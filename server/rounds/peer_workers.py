@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -47,10 +48,10 @@ def train_blocks(
     if session.pool.remote:
         # The shared broadcast has no models, as each task gets only those of its own peers.
         without_models = replace(inputs, broadcast=replace(broadcast, start=torch.empty(0)))
-        training = PeerTraining(without_models, Paging.of(blocks, row_bytes), into=None)
+        training = PeerTraining(without_models, Paging.of(blocks, row_bytes), output_table=None)
         return _train_in_plans(session, training, broadcast.start, blocks, row_bytes)
     if is_in_shared_memory(own_models):
-        training = PeerTraining(inputs, Paging.of(blocks, row_bytes), into=own_models)
+        training = PeerTraining(inputs, Paging.of(blocks, row_bytes), output_table=own_models)
         return _train_in_plans(session, training, broadcast.start, blocks, row_bytes)
     return _train_block_by_block(session, inputs, blocks)
 
@@ -69,17 +70,7 @@ def _train_in_plans(
 ) -> Iterator[BlockResult]:
     """Train from the models start[N, d]. Blocks that failed before the run was resumed count as failed again."""
 
-    def make_input(peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
-        block_inputs = session.build_block_inputs(peers)
-        own_start = session.own_state({MODEL: start}, peers)  # None, unless the table is on the nodes
-        return replace(block_inputs, state=own_start), block_sizes
-
-    def run(plans: list[Plan]) -> Iterator[list[PagedPeers] | BlockFailure]:
-        items = place_plans(session, plans, blocks, make_input)
-        items.readers = _plan_prefetches(session, training.paging)
-        max_references = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
-        return session.transport.broadcast(train_on_worker, items, shared=training, keep=max_references)
-
+    run = partial(_run_plans, session, training, start, blocks)
     earlier_failures = find_earlier_failures(session, blocks)
     remaining_blocks = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
     bytes_per_peer = row_bytes + session.run_state.clients.row_bytes
@@ -91,20 +82,40 @@ def _train_in_plans(
             yield result.join(session.pool.fetch)
 
 
+def _run_plans(
+    session: Session, training: PeerTraining, start: Tensor, blocks: list[Tensor], plans: list[Plan]
+) -> Iterator[list[PagedPeers] | BlockFailure]:
+    """Call `train_on_worker` for each plan, and yield the results of its blocks."""
+    items = place_plans(session, plans, blocks, make_input=partial(_build_plan_input, session, start))
+    # The pool sends a result on to the nodes that will read it, as soon as it is ready.
+    items.readers = _plan_prefetches(session, training.paging)
+    max_references = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
+    # The transport first distributes `training` to all workers, and then runs the tasks as `Pool.map` does.
+    return session.transport.broadcast(train_on_worker, items, shared=training, keep=max_references)
+
+
+def _build_plan_input(session: Session, start: Tensor, peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
+    """Return the inputs of all peers of a plan, and the sizes of the blocks into which the worker cuts them."""
+    peer_inputs = session.build_block_inputs(peers)
+    # On a cluster, each plan gets the models of its own peers. Otherwise this is None, as the broadcast has all models.
+    own_models = session.own_state({MODEL: start}, peers)
+    return replace(peer_inputs, state=own_models), block_sizes
+
+
 def _count_pages_per_block(session: Session, paging: Paging) -> int:
     """Return the most pages that a block leaves on its node. The pool has to know this before the call."""
     experiment = session.federation.experiment
     table_count = 2  # the models and the client state
     if experiment.compresses or experiment.byzantine.clients:
         table_count += 1  # the messages, which may differ from the models
-    return paging.pages * table_count
+    return paging.pages_per_block * table_count
 
 
 def _plan_prefetches(session: Session, paging: Paging) -> FindPrefetches | None:
     """Let each message start travelling to its receivers while other peers still train; None if that cannot be."""
     federation = session.federation
     storage = session.peer_storage
-    has_page_per_model = paging.rows == 1  # only large models have
+    has_page_per_model = paging.rows_per_page == 1  # small models share a page, and are not worth sending early
     is_synchronous = federation.experiment.gossip.clock == "rounds"
     may_be_replaced = federation.attack.omniscient
     if not isinstance(storage, NodePeerStorage) or not has_page_per_model or not is_synchronous or may_be_replaced:
@@ -112,10 +123,10 @@ def _plan_prefetches(session: Session, paging: Paging) -> FindPrefetches | None:
     edges_by_sender = federation.network.graph(session.run_state.round).in_weights.tocsc()
     home_nodes = storage.home_nodes
 
-    def find_prefetches(plan: list[PagedPeers]) -> Iterator[tuple[RemoteRef[Tensors], str]]:
-        for block in plan:
-            message_pages = block.sent or block.own  # `sent` is empty if the messages are the models
-            for peer, page in zip(block.report.clients.tolist(), message_pages, strict=True):
+    def find_prefetches(block_results: list[PagedPeers]) -> Iterator[tuple[RemoteRef[Tensors], str]]:
+        for result in block_results:
+            message_pages = result.sent or result.own  # `sent` is empty if the messages are the models
+            for peer, page in zip(result.report.clients.tolist(), message_pages, strict=True):
                 entries = slice(edges_by_sender.indptr[peer], edges_by_sender.indptr[peer + 1])
                 receivers = edges_by_sender.indices[entries].tolist()
                 for node in {home_nodes[receiver] for receiver in receivers}:

@@ -8,6 +8,9 @@ commands. Each command is called on all ranks, and the coordinator receives the 
 3. `run_round` runs a round. Its report has a `TensorPlaceholder` in place of each large tensor of the new state.
 4. The `read_` commands fetch such tensors when the coordinator needs them, as for a checkpoint.
 
+The *state tree*, `RunState.state_tree`, is all tensors that a round replaces, in nested dictionaries: the method's
+state, the memories of the rule and the attack, and the messages in flight. Assigning to it sets these fields.
+
 Tensors with a row for each gossip peer or client are too large to copy to every rank. The coordinator sends them in
 pieces, and each rank keeps only some rows. On a rank, such a tensor is `Sharded`: it records who has which rows.
 """
@@ -76,9 +79,11 @@ class RankJournal:
         self.calls.append(("table", (name, text), {}))
 
     def update(self, header: bytes, entry: bytes) -> None:
+        """Record an entry for the update log."""
         self.calls.append(("update", (header, entry), {}))
 
     def updates(self) -> bytes:
+        """Return the whole update log."""
         return bytes(self.log)
 
     def commit(self) -> None:
@@ -226,13 +231,17 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
     def join_pieces(placeholder: TensorPlaceholder) -> Tensor:
         return concat_rows(rank_state.loaded_pieces.pop(placeholder.number))
 
+    # 1. The run state is filled with tensors, some of which may not have their values yet.
     if state_tree is None:
         run_state.state = rank_state.loop.initial_handles(session.federation)
     else:
         state_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
         run_state.state_tree = with_leaves(state_tree, TensorPlaceholder, join_pieces)
-    # The initial state is built lazily. Now every tensor gets its values, except that sharded ones stay distributed.
+
+    # 2. The loop gives this rank the values of the method's state, except that sharded tensors stay distributed.
     run_state.state = rank_state.loop.resident_state(session)
+
+    # 3. The tensors move to the rank's device.
     run_state.on_host = host_names
     session.run_state = run_state.on(session.federation.learner.device)
     rank.checksums = compute_checksums(session.run_state)
@@ -320,7 +329,7 @@ def _state_before(rank: Rank, round: int) -> RunState:
 
 def _gather_on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
     """Return the tensor's values on rank 0, and None on the others, which only contribute their parts."""
-    # All ranks describe how to assemble the tensor, because that can change their state, which has to stay equal.
+    # All ranks describe how to assemble the tensor. For SPSA's model, that renews a snapshot, which all must do alike.
     assembly_plan = portable(tensor)
     # All ranks take part in the transfer too. One that asks for None receives nothing, but sends the parts that it has.
     request = assembly_plan if pool.link.rank == 0 else None

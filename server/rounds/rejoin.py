@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import admission_of
-from fedgen.clients.attacking import apply_attack, build_attack_context, decode_arrivals
+from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context
 from fedgen.clients.peer_tasks import MODEL
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.federation.components import Components
@@ -96,7 +96,7 @@ def _admit_answers(
     """Keep the answers[n, d] that can be decoded and pass admission; use the own models[n, d] for the others."""
     layout = components.method.layout
     equal = torch.ones(len(models), dtype=torch.float64)
-    answers, _, malformed = decode_arrivals(components, layout, round, neighbours, answers.to(models.dtype), equal)
+    answers, _, malformed = apply_byte_forgery(components, layout, round, neighbours, answers.to(models.dtype), equal)
     admission = admission_of(LocalRows(answers - models), equal, models, layout, components.limits()).also_rejecting(
         malformed
     )

@@ -71,7 +71,7 @@ def ledger_expected(session: Session) -> Ledger:
     asked = torch.cat(
         [NO_CLIENTS, *federation.cohort(round, everyone=round < 0 or bool(federation.experiment.resampled_by))]
     )
-    return _charge_ledger(session, method.planned(round), asked, method.aggregates, federation.planned_steps)
+    return _charge_ledger(session, method.planned(round), asked, method.aggregates, federation.dp_sgd_steps_per_round)
 
 
 def overspent(session: Session) -> str:

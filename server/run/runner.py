@@ -1,7 +1,14 @@
 """Execution of a run in this process: its rounds, its checkpoints, and its end.
 
-The `Runner` is the same for every mode. Its `Loop` computes a round, and the runner then commits that round: it writes
-the round's record to the journal (the run's logs), saves a checkpoint if one is due, and calls the observers.
+The `Runner` is the same for every mode. Its `Loop` computes a round and installs the new state. The runner then
+publishes that round: it writes its record to the journal (the run's logs), saves a checkpoint if one is due, and calls
+the observers. The way to a round is:
+
+    run                  the folder, before and after the training
+      _train_until_end   turns errors into the run's final state
+        _train           starts and stops the pool
+          _run_rounds    repeats rounds that were lost with a node
+            _run_round   calls `Loop.run_round` through `_attempt_round`, and then `_publish_round`
 """
 
 from __future__ import annotations
@@ -277,9 +284,10 @@ class Runner:
             self._log_initial_metrics(session)
             control = Control(
                 run_rounds=partial(self._run_rounds, session),
-                commit=partial(self._commit_round, session),
+                commit=partial(self._publish_round, session),
                 note=partial(self._log_event, journal, "note"),
             )
+            # Most loops only call `control.run_rounds`. A Flower app drives its rounds itself, and publishes each.
             self.loop.run(session, control)
             if not self._count_rounds_left(run_state):
                 self._log_final_notes(run_state, journal)
@@ -323,6 +331,7 @@ class Runner:
             self.interrupt.check()
             try:
                 if self.loop.changes_workers(session):
+                    # The old workers hand over their state. If that fails, the run is back at its last checkpoint.
                     self.recovery.retrieve(run_state, session.journal)
                     session.stopping = self.recovery.stopping
                 if not self._reserve_privacy_budget(session):
@@ -354,7 +363,7 @@ class Runner:
         """Record that the next round will draw noise. Return False if the privacy budget does not allow that round."""
         run_state = session.run_state
         has_noise = draws_noise(self.federation, run_state.round)
-        session.tries = 1
+        session.tries = 1  # how often this round's noise is drawn, including by earlier processes that were killed
         if has_noise:
             session.tries += tries_before(self.folder, run_state.round)
         if session.tries > 1:
@@ -373,7 +382,7 @@ class Runner:
         return True
 
     def _run_round(self, session: Session) -> None:
-        """Compute and commit one round."""
+        """Compute and publish one round."""
         evaluate = self._is_evaluation_due(session)
         earlier_ledger = session.run_state.ledger
         self._usage.reset_worker_times()  # what the workers did between the rounds does not count
@@ -383,7 +392,7 @@ class Runner:
         must_save = has_spent_privacy and not self.federation.run_info.repeatable_noise
         with self._usage.outside_rounds("logs and observers"):
             self._suggest_transport(session.journal, sum(record.seconds.values()))
-            self._commit_round(session, record, must_save)
+            self._publish_round(session, record, must_save)
 
     def _is_evaluation_due(self, session: Session) -> bool:
         experiment = self.federation.experiment
@@ -391,7 +400,8 @@ class Runner:
         is_scheduled = (round + 1) % self.federation.evaluate_every == 0
         is_last = round + 1 == experiment.federation.rounds
         ends_attack = round == experiment.byzantine.stop  # the durability of a backdoor is counted from there
-        return is_scheduled or is_last or ends_attack or session.stopping.may_give_up
+        may_end_now = session.stopping.may_give_up  # after many rounds in which all updates were rejected
+        return is_scheduled or is_last or ends_attack or may_end_now
 
     def _attempt_round(self, session: Session, evaluate: bool) -> RoundRecord:
         """Let the loop compute a round. It is attempted again if a GPU kernel turns out not to be deterministic."""
@@ -406,7 +416,7 @@ class Runner:
         self._usage.record_time("sending state and commands", overhead_s)
         return record
 
-    def _commit_round(self, session: Session, record: RoundRecord, must_save: bool = False) -> None:
+    def _publish_round(self, session: Session, record: RoundRecord, must_save: bool = False) -> None:
         """Log a round, write a checkpoint if one is due or `must_save`, and report the round to the observers."""
         self._log_notes(session.journal, take_gpu_notes())
         record = self._complete_record(record, session.journal)

@@ -269,7 +269,7 @@ class RunGenerators:
         """The audit of the class statistics that the generators hold; None if they hold none."""
         if not isinstance(self.generators, Generators):
             return None
-        return audit_generator(self.generators.constants, self.federation.dataset, self.federation.real_numbers)
+        return audit_generator(self.generators.constants, self.federation.dataset, self.federation.real_indices)
 
     @property
     def rounds(self) -> int:

@@ -54,7 +54,7 @@ def test_clients_validation_and_local_test_sets_follow_from_the_keys():
     assert of_clients(federation) == {"south": [1], "north": [2]}
     assert federation.counts.tolist() == [10, 20]
     assert [marks(each.x) for each in federation.evaluations] == [[3, 4], [5]]
-    assert [marks(federation.held_out_by(torch.tensor([client]))[0]) for client in (0, 1)] == [[3], [4]]
+    assert [marks(federation.local_test_samples(torch.tensor([client]))[0]) for client in (0, 1)] == [[3], [4]]
     assert any("'extra'" in note for note in notes(federation))
 
 

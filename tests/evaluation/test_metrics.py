@@ -219,7 +219,7 @@ def test_metrics_of_sequences_count_their_tokens(
         for name in found[0]:
             expected = np.mean([each[name] for each in found])
             assert result.metrics[held.report_name(name)] == pytest.approx(expected, rel=1e-5), held.report_name(name)
-    own = [of(rows[client], *federation.held_out_by(torch.tensor([client]))[:2]) for client in range(5)]
+    own = [of(rows[client], *federation.local_test_samples(torch.tensor([client]))[:2]) for client in range(5)]
     for name in own[0]:
         assert result.metrics[f"client_{name}"] == pytest.approx(np.mean([each[name] for each in own]), rel=1e-5), name
 

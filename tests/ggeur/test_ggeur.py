@@ -547,7 +547,11 @@ def test_impossible_statistics_leave_a_plain_pool_finite(upload: str, precision:
     assert all(value.isfinite().all() for value in state_after_setup(Federation(attacked)).values())
 
 
-@pytest.mark.parametrize(("rule", "is_noted"), [("mean", True), ("median", False)])
-def test_the_bound_is_said_to_have_no_effect_only_without_a_robust_rule(rule, is_noted):
-    notes = without_effect(experiment({"bound": 5.0}, aggregation={"rule": rule}), refused=False)
+@pytest.mark.parametrize(
+    ("aggregation", "is_noted"),
+    [({"rule": "mean"}, True), ({"rule": "median"}, False), ({"rule": "median", "scope": "update"}, True)],
+    ids=["mean", "median", "median-for-updates-only"],
+)
+def test_the_bound_is_said_to_have_no_effect_only_without_a_robust_rule(aggregation, is_noted):
+    notes = without_effect(experiment({"bound": 5.0}, aggregation=aggregation), refused=False)
     assert any("bound = 5.0 has no effect" in note for note in notes) == is_noted

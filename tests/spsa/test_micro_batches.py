@@ -18,5 +18,5 @@ def test_micro_batches_give_the_loss_of_the_whole_batch(weigh, tiny):
     with torch.no_grad():
         whole = float(model.batch_loss(model.scratch, x, y))
         model.scratch.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
-        assert ModuleProbe(federation.learner.trainer)._compute_loss(x, y, []) == pytest.approx(whole)
+        assert ModuleProbe(federation.learner.trainer)._compute_batch_loss(x, y) == pytest.approx(whole)
     assert (federation.engine, sizes) == ("sequential", [5, 5, 5, 1])

@@ -14,7 +14,7 @@ from flwr.app import Array, Message
 from torch import Tensor
 
 from fedgen.aggregation.admission import Decision, as_sent, decide
-from fedgen.clients.attacking import apply_attack, build_attack_context, decode_arrivals, find_honest_mean
+from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context, find_honest_mean
 from fedgen.contracts import Context
 from fedgen.errors import SettingError
 from fedgen.flower import private
@@ -287,7 +287,7 @@ class Screening:
             federation, LocalRows(rows, federation.slice_width), attack_context
         )
         rows = as_sent(attacked.collect(), rows.dtype)
-        rows, claimed, malformed = decode_arrivals(
+        rows, claimed, malformed = apply_byte_forgery(
             federation, context.layout, state.round, context.clients, rows, claimed
         )
         for position in attack_context.byzantine.nonzero().flatten().tolist():

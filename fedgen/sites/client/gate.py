@@ -224,7 +224,7 @@ class Gate:
             return (*by_method,) if by_method and federation.method.setup_protected else EXACT
         clients = torch.tensor([self.client])
         context = federation.mechanism_context(clients, torch.ones(1).double(), federation.method.layout, round)
-        noisy_steps = federation.planned_steps if steps is None else steps
+        noisy_steps = federation.dp_sgd_steps_per_round if steps is None else steps
         release = federation.privacy_mechanism
         # Linear releases add their noise at the server.
         added = () if release.linear else release.spent(replace(context, steps=noisy_steps))

@@ -250,7 +250,7 @@ class ServerFederation(Federation):
     """The federation of a server that has only its own samples, and the counts that the sites have reported."""
 
     @lazy_property
-    def real_numbers(self) -> Tensor:
+    def real_indices(self) -> Tensor:
         return self.client_split.held_out
 
     @property

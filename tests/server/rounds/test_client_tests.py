@@ -31,7 +31,7 @@ def rows_of(result: Result) -> list[dict[str, str]]:
 
 
 def accuracy(federation: Federation, model: torch.Tensor, client: int) -> float:
-    x, y, _ = federation.held_out_by(torch.tensor([client]))
+    x, y, _ = federation.local_test_samples(torch.tensor([client]))
     return float(federation.method.evaluate({"model": model}, x, y)["accuracy"].mean())
 
 
@@ -102,7 +102,7 @@ def test_metrics_that_some_clients_lack_say_how_many_were_evaluated(
     model = federation.learner.model
     expected = {}
     for client, held in enumerate(federation.client_tests):
-        x, y, _ = federation.held_out_by(torch.tensor([client]))
+        x, y, _ = federation.local_test_samples(torch.tensor([client]))
         if len(held) and len(y.unique()) > 1:
             predicted = model.forward(model.layout.view(loaded[0].state["model"]), x).argmax(1)
             expected[client] = f1_score(y, predicted, average="macro")

@@ -62,7 +62,9 @@ def test_clients_are_scored_with_their_local_statistics(tiny, run_in):
     result = run_in(experiment)
     federation = Federation(experiment)
     models = [result.model(client=client) for client in range(experiment.data.clients)]
-    scores = [accuracy(model, *federation.held_out_by(torch.tensor([index]))[:2]) for index, model in enumerate(models)]
+    scores = [
+        accuracy(model, *federation.local_test_samples(torch.tensor([index]))[:2]) for index, model in enumerate(models)
+    ]
     assert not torch.equal(models[0][2].running_mean, models[1][2].running_mean)
     assert result.metrics["client_accuracy"] == pytest.approx(fmean(scores))
     assert leading_metric(result.metrics) == "client_accuracy"

@@ -295,7 +295,7 @@ def test_rows_are_read_only_inside_the_outlet(
         monkeypatch.setattr(owner, name, watched)
 
     monkeypatch.setattr(Outlet, "release", released)
-    for owner, name in ((samples, "read_labelled"), (Federation, "block"), (Federation, "held_out_by")):
+    for owner, name in ((samples, "read_labelled"), (Federation, "block"), (Federation, "local_test_samples")):
         watch(owner, name)
     joined(sites.shared_out(fedgen.Experiment(data={"clients": 3}), tmp_path))
     gossips = "federation" in tables

@@ -92,7 +92,9 @@ def test_no_server_gets_more_than_is_allowed(
         assert given_answers.setdefault(request, answer.message) == answer.message
         if len(given_answers) > len(taken):
             release = server.federation.privacy_mechanism
-            taken.append(PrivacyCost("", release.multiplier, rate=release.rate, times=server.federation.planned_steps))
+            taken.append(
+                PrivacyCost("", release.multiplier, rate=release.rate, times=server.federation.dp_sgd_steps_per_round)
+            )
     assert compose_epsilon(tuple(taken), 1e-5) <= 1.5 * 1.0001
 
 
