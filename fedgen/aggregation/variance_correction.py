@@ -60,8 +60,8 @@ class VarianceCorrection(RuleWrapper):
 
         (v - mean(v)) * factor + mean(v),  factor = sqrt(target / Var(v))
 
-    With the policy "paper", the target is the mean of the received models' variances, or under a robust rule their
-    median. Biases stay as they are.
+    With the policy "paper", the target is the mean of the received models' variances, or their median if the inner rule
+    is robust. Biases stay as they are.
 
     The policy "auto" differs in four ways:
 
@@ -164,7 +164,7 @@ class VarianceCorrection(RuleWrapper):
         layout = inboxes.layout
         merged = inner_result.models
 
-        # 2. Choose the targets, from the variances that `observe` has measured. No built-in defence has a batched form.
+        # 2. Choose the targets, from the variances that `observe` has measured. No built-in defence defines `batched`.
         sent_variances = inboxes.seen[VARIANCE].numpy()
         own_variances = inboxes.own_seen[VARIANCE].numpy()
         targets = np.empty_like(own_variances)

@@ -262,7 +262,7 @@ class Generative(Method):
 
     @property
     def label_counts(self) -> Tensor:
-        """The true label counts int64[clients, classes], or ones. They would bypass noise, so any rules them out."""
+        """The true label counts int64[clients, classes], or ones. They would bypass the privacy mechanism, if any."""
         if self.run_info.class_counts is None or self.run_info.private or self.run_info.noisy_updates:
             return torch.ones(self.run_info.clients, self.classes, dtype=torch.int64)
         return self.run_info.class_counts
@@ -270,7 +270,7 @@ class Generative(Method):
     def label_distribution_of(self, block: Block) -> Tensor:
         """Return the label frequencies [n, classes] that clients send, or uniform ones.
 
-        They are a part of the update and get its noise, so only a target epsilon rules them out.
+        They are a part of the update, to which the privacy mechanism applies, so only a target epsilon rules them out.
         """
         shape = (len(block.counts), self.classes)
         if self.run_info.private or self.run_info.class_counts is None:

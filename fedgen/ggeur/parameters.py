@@ -86,7 +86,9 @@ class GgeurParameters(MethodWrapper):
     ] = 0
     client_effects: Annotated[
         bool,
-        Field(description="remove each client's domain from the pooled class means; the server sees its own means"),
+        Field(
+            description="remove the clients' domains from the pooled means; the server sees each client's class means"
+        ),
     ] = False
     minimum_count: Annotated[
         int,

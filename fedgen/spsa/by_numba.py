@@ -58,19 +58,19 @@ _NIBBLES = np.uint32(0x0F0F0F0F)
 
 def add_signs(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
     """Add up to eight directions of signs in place. Bit j of a weight's index is its sign in direction j."""
-    add = _add_one if len(streams.numbers) == 1 else _add_several
-    philox_inputs, numbers = _pack_philox_inputs(streams)
+    add = _add_one if len(streams.ids) == 1 else _add_several
+    philox_inputs, ids = _pack_philox_inputs(streams)
     changes = on_host(table).numpy()
     for start, values in _pad_to_chunks(weights, SIGNS_PER_BLOCK * BLOCKS):
-        add(values, start // SIGNS_PER_BLOCK, philox_inputs, numbers, changes, np.float32(limit))
+        add(values, start // SIGNS_PER_BLOCK, philox_inputs, ids, changes, np.float32(limit))
 
 
 def add_bytes(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
     """Add one normal direction in place. A weight's index is its random byte."""
-    philox_inputs, numbers = _pack_philox_inputs(streams)
+    philox_inputs, ids = _pack_philox_inputs(streams)
     changes = on_host(table).numpy()
     for start, values in _pad_to_chunks(weights, BYTES_PER_BLOCK * BLOCKS):
-        _add_bytes(values, start // BYTES_PER_BLOCK, philox_inputs, numbers, changes, np.float32(limit))
+        _add_bytes(values, start // BYTES_PER_BLOCK, philox_inputs, ids, changes, np.float32(limit))
 
 
 def _pad_to_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]:
@@ -90,8 +90,8 @@ def _pad_to_chunks(vector: Tensor, size: int) -> Iterator[tuple[int, Array]]:
 
 
 def _pack_philox_inputs(streams: DirectionStreams) -> tuple[Words, Words]:
-    """Return the four inputs of Philox that all directions share, and the number of each direction."""
-    return np.array([*streams.counter, *streams.key], np.uint64), np.array(streams.numbers, np.uint64)
+    """Return the four inputs of Philox that all directions share, and the id of each direction."""
+    return np.array([*streams.counter, *streams.key], np.uint64), np.array(streams.ids, np.uint64)
 
 
 def compile_cached(function: F) -> F:
@@ -104,12 +104,12 @@ def compile_cached(function: F) -> F:
 
 
 @compile_cached
-def _generate_words(words: Words32, first_block: int, number: np.uint64, philox_inputs: Words) -> None:
+def _generate_words(words: Words32, first_block: int, direction_id: np.uint64, philox_inputs: Words) -> None:
     """Fill words[4, BLOCKS] for one direction, from `first_block` on."""
     stream_step, purpose, low_key, high_key = philox_inputs
     for b in range(BLOCKS):
         word0 = np.uint64(first_block + b) & _WORD_MASK
-        word1 = number
+        word1 = direction_id
         word2 = stream_step
         word3 = purpose
         key0 = low_key
@@ -141,14 +141,14 @@ def _clamp(weight: np.float32, limit: np.float32) -> np.float32:
 
 @compile_cached
 def _add_one(
-    weights: Array, first_block: int, philox_inputs: Words, numbers: Words, table: Array, limit: np.float32
+    weights: Array, first_block: int, philox_inputs: Words, ids: Words, table: Array, limit: np.float32
 ) -> None:
     """Add a single direction, keeping both table entries in registers."""
     minus, plus = table
     words = np.empty((4, BLOCKS), np.uint32)
     for block_offset in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
         chunk = weights[SIGNS_PER_BLOCK * block_offset :]  # only its first `BLOCKS` blocks are used
-        _generate_words(words, first_block + block_offset, numbers[0], philox_inputs)
+        _generate_words(words, first_block + block_offset, ids[0], philox_inputs)
         for b in range(BLOCKS):
             for q in range(4):
                 word = words[q, b]
@@ -160,7 +160,7 @@ def _add_one(
 
 @compile_cached
 def _add_several(
-    weights: Array, first_block: int, philox_inputs: Words, numbers: Words, table: Array, limit: np.float32
+    weights: Array, first_block: int, philox_inputs: Words, ids: Words, table: Array, limit: np.float32
 ) -> None:
     """Add up to eight directions, whose bits for a weight together form its index into the table."""
     # words[j, q, b] has the signs of 32 weights in direction j. The transposition rearranges the same bits so that each
@@ -168,8 +168,8 @@ def _add_several(
     words = np.zeros((8, 4, BLOCKS), np.uint32)
     indices = np.empty((8, 4, BLOCKS), np.uint32)
     for block_offset in range(0, len(weights) // SIGNS_PER_BLOCK, BLOCKS):
-        for j in range(len(numbers)):
-            _generate_words(words[j], first_block + block_offset, numbers[j], philox_inputs)
+        for j in range(len(ids)):
+            _generate_words(words[j], first_block + block_offset, ids[j], philox_inputs)
         _transpose(words.reshape(8, 4 * BLOCKS), indices.reshape(8, 4 * BLOCKS))
         index_bytes = indices.reshape(-1).view(np.uint8)
         _look_up(weights[SIGNS_PER_BLOCK * block_offset :], table, index_bytes, limit)
@@ -223,13 +223,13 @@ def _look_up(weights: Array, table: Array, indices: Array, limit: np.float32) ->
 
 @compile_cached
 def _add_bytes(
-    weights: Array, first_block: int, philox_inputs: Words, numbers: Words, table: Array, limit: np.float32
+    weights: Array, first_block: int, philox_inputs: Words, ids: Words, table: Array, limit: np.float32
 ) -> None:
     """Add one direction whose entries are looked up by random bytes."""
     words = np.empty((4, BLOCKS), np.uint32)
     indices = words.reshape(-1).view(np.uint8)
     for block_offset in range(0, len(weights) // BYTES_PER_BLOCK, BLOCKS):
-        _generate_words(words, first_block + block_offset, numbers[0], philox_inputs)
+        _generate_words(words, first_block + block_offset, ids[0], philox_inputs)
         for b in range(BLOCKS):
             for q in range(4):
                 for k in range(4):

@@ -30,7 +30,7 @@ Bytes = NDArray[np.uint8]
 def add_signs(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None:
     """Compute weights[i] += table[sum_j bit_j(i) << j], where bit_j(i) is direction j's random bit for weight i."""
     changes = on_host(table).numpy()
-    is_single_direction = len(streams.numbers) == 1
+    is_single_direction = len(streams.ids) == 1
     if is_single_direction:
         # The table becomes [256, 8], so that one random byte looks up the changes of 8 weights.
         all_bytes = np.arange(256, dtype=np.uint8)[:, None]

@@ -3,7 +3,7 @@
 The random bits must equal those of the other kernels, so this file implements the generator Philox4x32-10 (J. Salmon et
 al., Parallel random numbers: as easy as 1, 2, 3, SC 2011). Philox has no state. It scrambles a *counter* of four 32-bit
 words with a *key* of two, and the result is a *block* of four random words. Any block can thus be computed by itself.
-The key is the seed. The counter is (index of the block, number of the direction, step, purpose).
+The key is the seed. The counter is (index of the block, id of the direction, step, purpose).
 
 Torch lacks arithmetic on unsigned 32-bit integers, so each word is held in an int64.
 """
@@ -67,7 +67,7 @@ def _generate_words(streams: DirectionStreams, first_word: int, word_count: int,
     """Return the random words int64[k, word_count] of the k directions. `first_word` is a multiple of 4."""
     # The four words of the counters, in shapes that broadcast to [k, blocks].
     word0 = torch.arange(first_word // 4, ceil((first_word + word_count) / 4), device=device)[None]
-    word1 = to_without_waiting(torch.tensor(streams.numbers), device)[:, None]
+    word1 = to_without_waiting(torch.tensor(streams.ids), device)[:, None]
     word2, word3 = to_without_waiting(torch.tensor(streams.counter), device)[:, None, None]
     key0, key1 = streams.key
     for _ in range(_PHILOX_ROUNDS):

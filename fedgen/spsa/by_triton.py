@@ -30,11 +30,11 @@ def _launch(weights: Tensor, streams: DirectionStreams, table: Tensor, limit: fl
     """Launch the kernel. Varying arguments go in one tensor, as Triton would recompile for some integer values."""
     if not len(weights):
         return
-    philox_inputs = np.array([*streams.key, *streams.counter, *streams.numbers], np.uint32).view(np.int32)
+    philox_inputs = np.array([*streams.key, *streams.counter, *streams.ids], np.uint32).view(np.int32)
     arguments = torch.cat([torch.from_numpy(philox_inputs), on_host(table).view(torch.int32)])
     arguments = arguments.to(weights.device, non_blocking=True)
     programs = triton.cdiv(len(weights), TILE)
-    add_directions[(programs,)](weights, len(weights), arguments, limit, len(streams.numbers), bits, TILE)
+    add_directions[(programs,)](weights, len(weights), arguments, limit, len(streams.ids), bits, TILE)
 
 
 @triton.jit  # type: ignore[untyped-decorator]
@@ -43,7 +43,7 @@ def add_directions(  # type: ignore[no-untyped-def]
 ):
     """weights[i] <- clamp(weights[i] + table[the BITS random bits of each direction at i], -limit, limit).
 
-    The int32 `arguments` are Philox's key (2 words), the end of its counter (2 words), the numbers of the directions,
+    The int32 `arguments` are Philox's key (2 words), the end of its counter (2 words), the ids of the directions,
     and the bits of the float32 table.
     """
     # A program changes TILE = BLOCKS * PER_BLOCK weights, as a matrix with one row per block of Philox.

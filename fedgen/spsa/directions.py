@@ -1,8 +1,11 @@
-"""Random directions generated from (seed, step, number) and added to the weights in place.
+"""Random directions generated from (seed, step, id) and added to the weights in place.
 
 A direction has one random bit or byte per weight. The host uses numpy until numba would have repaid its compilation; a
 GPU uses Triton, or else torch. All these *kernels* give the same bits, in memory that does not grow with the weights.
-`by_torch` explains the random generator. A kernel adds to each weight the entry of a *table* that its bits select.
+`by_torch` explains the random generator.
+
+A kernel does not multiply. It uses a weight's random bits as an index into a *table* of changes, and adds that entry.
+To add eps times one direction of signs, for example, the table is [-eps, +eps].
 """
 
 from __future__ import annotations
@@ -32,9 +35,11 @@ PURPOSE = "spsa"
 DIRECTIONS_PER_PASS = 8
 """The number of directions of signs that one pass over the weights can add."""
 
-LONGEST_CACHED_WORDS = 1 << 10
-MOST_CACHED_DIRECTIONS = 1 << 8
-"""The limits of the cache that keeps short directions during a step."""
+MAX_WORDS_PER_CACHED_DIRECTION = 1 << 10
+"""Only directions of up to so many random words are cached."""
+
+MAX_CACHED_DIRECTIONS = 1 << 8
+"""The cache starts again when it holds more directions."""
 
 
 @dataclass(frozen=True)
@@ -44,22 +49,22 @@ class DirectionStreams:
     Attributes:
         seed: The seed that all clients share.
         step: The step in which the directions are drawn.
-        numbers: The index of each direction within that step. These are not the quantised numbers that clients send.
+        ids: The id of each direction within that step.
     """
 
     seed: int
     step: int
-    numbers: Sequence[int]
+    ids: Sequence[int]
 
     def generate_words(self, first_word: int, size: int) -> Words32:
         """Return the random words uint32[k, size] of the k directions, from `first_word` on."""
-        if size > LONGEST_CACHED_WORDS:
-            return Streams(self.seed).words(PURPOSE, self.step, torch.tensor(self.numbers), size, first_word)
+        if size > MAX_WORDS_PER_CACHED_DIRECTION:
+            return Streams(self.seed).words(PURPOSE, self.step, torch.tensor(self.ids), size, first_word)
         return _WORD_CACHE.generate_words(self, first_word, size)
 
     @property
     def counter(self) -> tuple[int, int]:
-        """The last two words of Philox's counter; the first two are the block and the direction's number."""
+        """The last two words of Philox's counter; the first two are the position and the direction's id."""
         return self.step & 0xFFFFFFFF, crc32(PURPOSE.encode())
 
     @property
@@ -77,17 +82,15 @@ class WordCache:
 
     def generate_words(self, streams: DirectionStreams, first_word: int, size: int) -> Words32:
         key = streams.seed, streams.step, first_word, size
-        cached_key, words_by_number = self._entry
-        if cached_key != key or len(words_by_number) > MOST_CACHED_DIRECTIONS:
-            words_by_number = {}
-        missing_numbers = [number for number in streams.numbers if number not in words_by_number]
-        if missing_numbers:
-            new_words = Streams(streams.seed).words(
-                PURPOSE, streams.step, torch.tensor(missing_numbers), size, first_word
-            )
-            words_by_number = {**words_by_number, **dict(zip(missing_numbers, new_words, strict=True))}
-            self._entry = key, words_by_number
-        return np.stack([words_by_number[number] for number in streams.numbers])
+        cached_key, words_by_id = self._entry
+        if cached_key != key or len(words_by_id) > MAX_CACHED_DIRECTIONS:
+            words_by_id = {}
+        missing_ids = [direction_id for direction_id in streams.ids if direction_id not in words_by_id]
+        if missing_ids:
+            new_words = Streams(streams.seed).words(PURPOSE, streams.step, torch.tensor(missing_ids), size, first_word)
+            words_by_id = {**words_by_id, **dict(zip(missing_ids, new_words, strict=True))}
+            self._entry = key, words_by_id
+        return np.stack([words_by_id[direction_id] for direction_id in streams.ids])
 
 
 _WORD_CACHE = WordCache()
@@ -117,25 +120,25 @@ class Kernel(Protocol):
     def add_bytes(self, weights: Tensor, streams: DirectionStreams, table: Tensor, limit: float) -> None: ...
 
 
-def add_signs(weights: Tensor, seed: int, step: int, numbers: Sequence[int], table: Tensor, limit: float = inf) -> None:
+def add_signs(weights: Tensor, seed: int, step: int, ids: Sequence[int], table: Tensor, limit: float = inf) -> None:
     """Add a function of the signs of up to 8 directions to weights float32[d], in place.
 
-    weights_i <- clamp(weights_i + table[sum_j 2**j [direction numbers[j] is +1 at i]], -limit, limit)
+    weights_i <- clamp(weights_i + table[sum_j 2**j [direction ids[j] is +1 at i]], -limit, limit)
 
     >>> weights = torch.zeros(6)
-    >>> add_signs(weights, seed=7, step=0, numbers=[3], table=torch.tensor([-0.5, 0.5]))
+    >>> add_signs(weights, seed=7, step=0, ids=[3], table=torch.tensor([-0.5, 0.5]))
     >>> weights
     tensor([-0.5000,  0.5000,  0.5000, -0.5000,  0.5000,  0.5000])
     """
-    streams = _build_streams(seed, step, numbers)
+    streams = _build_streams(seed, step, ids)
     _check_weights(weights)
     kernel = choose_kernel(weights)
-    kernel.add_signs(weights.detach(), streams, _check_table(table, 2 ** len(numbers)), _round_limit(limit))
+    kernel.add_signs(weights.detach(), streams, _check_table(table, 2 ** len(ids)), _round_limit(limit))
 
 
-def add_bytes(weights: Tensor, seed: int, step: int, number: int, table: Tensor, limit: float = inf) -> None:
+def add_bytes(weights: Tensor, seed: int, step: int, direction_id: int, table: Tensor, limit: float = inf) -> None:
     """Apply weights_i <- clamp(weights_i + table[byte_i], -limit, limit) in place, with one direction's bytes."""
-    streams = _build_streams(seed, step, [number])
+    streams = _build_streams(seed, step, [direction_id])
     _check_weights(weights)
     choose_kernel(weights).add_bytes(weights.detach(), streams, _check_table(table, 256), _round_limit(limit))
 
@@ -168,8 +171,8 @@ def choose_gpu_kernel(device: torch.device) -> Kernel:
 def _run_example(kernel: Kernel, device: torch.device) -> Tensor:
     """Return the result of both functions of a kernel on a small vector."""
     weights = torch.zeros(5000, device=device)
-    # The seed and the number have their highest bits set, which shows any confusion of signed and unsigned integers.
-    streams = DirectionStreams(seed=2**63 + 1, step=2, numbers=(2**31 + 3,))
+    # The seed and the id have their highest bits set, which shows any confusion of signed and unsigned integers.
+    streams = DirectionStreams(seed=2**63 + 1, step=2, ids=(2**31 + 3,))
     kernel.add_signs(weights, streams, torch.tensor([-0.5, 0.5]), inf)
     kernel.add_bytes(weights, streams, torch.arange(256.0), 250.0)
     return weights.cpu()
@@ -184,13 +187,13 @@ def _numba_is_installed() -> bool:
     return find_spec("numba") is not None
 
 
-def _build_streams(seed: int, step: int, numbers: Sequence[int]) -> DirectionStreams:
-    if not 1 <= len(numbers) <= DIRECTIONS_PER_PASS:
-        raise SettingError(f"numbers: expected 1 to 8 directions, got {len(numbers)}; call once for every 8")
+def _build_streams(seed: int, step: int, ids: Sequence[int]) -> DirectionStreams:
+    if not 1 <= len(ids) <= DIRECTIONS_PER_PASS:
+        raise SettingError(f"ids: expected 1 to 8 directions, got {len(ids)}; call once for every 8")
     _check_unsigned("seed", seed, bits=64)
-    for number in numbers:
-        _check_unsigned("numbers", number, bits=32)
-    return DirectionStreams(seed, step, tuple(numbers))
+    for direction_id in ids:
+        _check_unsigned("ids", direction_id, bits=32)
+    return DirectionStreams(seed, step, tuple(ids))
 
 
 def _check_unsigned(name: str, value: int, bits: int) -> None:

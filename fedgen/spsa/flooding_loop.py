@@ -1,7 +1,12 @@
 """SPSA without a server: peers flood their bytes and apply each once (after SeedFlood, arXiv 2602.18181).
 
-The `Flood` holds the messages in flight, and says which peer has which (`flooding.py`). `flooding_network.py` moves it
-through the simulated network. The state is that of SPSA with a server, but with one model for each of the N peers.
+The state is that of SPSA with a server, but with one model for each of the N peers. `flooding_network.py` moves the
+messages through the simulated network. A `Flood` (`flooding.py`) holds the m messages that are in flight:
+
+- `known`, bool[N, m], says which peer has received which message.
+- `counted` is the same without conflicts: if a Byzantine peer signs two messages for one step, a peer that knows both
+  counts neither. A peer's model contains exactly the messages that it counts.
+- `sent` and `arrived` are the bytes on the network since the run began.
 """
 
 from __future__ import annotations
@@ -179,15 +184,15 @@ def _load_flood(session: Session) -> Flood:
 def _add_messages(session: Session, flood: Flood, messages: SpsaMessages) -> tuple[Flood, SpsaMessages]:
     """Add the messages of a round to the flood. Also return the valid ones, which all peers will count in the end.
 
-    With `byzantine.per_neighbour`, a Byzantine peer also signs the opposite numbers, so that its two messages conflict.
+    With `byzantine.per_neighbour`, a Byzantine peer also signs the opposite numbers. Neither message is then valid.
     """
     federation = session.federation
     round = session.run_state.round
     recipe = _get_spsa(federation).recipe
     senders = messages.clients
-    if recipe.shared:
+    if recipe.shared:  # a message holds derivatives, which the rule needs
         contents = decode(recipe, messages.numbers)
-    else:
+    else:  # it holds the grid units by which it moves the weights
         contents = compute_units(recipe, _read_grid(session.run_state.state), round, senders, messages.numbers)
     is_byzantine = federation.byzantine_among(torch.from_numpy(senders), round).numpy()
     sends_two = is_byzantine & federation.experiment.byzantine.per_neighbour

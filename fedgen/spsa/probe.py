@@ -2,13 +2,6 @@
 
 Each of n clients measures s directions z, and needs two losses for each: at w + eps z and at w - eps z. A row is a flat
 model of d values. These probes are unrelated to the trial of the model before a run, which has the same name.
-
-A probe evaluates the weights in its own memory, so they are first copied there with `load`. To hold a large model only
-once, a worker can keep its replica in that memory instead (see `replica_tasks.py`):
-
-1. The worker gets the memory from `reserve_row`, fills it, and notes `overwrite_count`.
-2. `load` then has nothing to copy. Whenever it does copy, or another caller reserves the memory, the count rises.
-3. Before each task, the worker compares the count with its note, and rebuilds its replica if they differ.
 """
 
 from __future__ import annotations
@@ -35,8 +28,8 @@ from fedgen.training.batches import Batches
 from fedgen.training.loader import client_batches, lockstep_batches
 from fedgen.training.trainer import Trainer
 
-ClientCheck = Callable[[int], None]
-"""Checks the replica's weights after a client has measured. It gets the client's number for its error message."""
+WeightsCheck = Callable[[int], None]
+"""Raises an error, which names the given client, if measuring has changed the replica's weights."""
 
 DIRECTIONS_AT_ONCE = 8
 """The directions that `GroupedProbe` evaluates at once. More are no faster, as activations then leave the cache."""
@@ -46,7 +39,12 @@ CHANNELWISE_LAYERS = (nn.Conv2d, nn.MaxPool2d, nn.AvgPool2d, nn.ReLU)
 
 
 class Probe(Protocol):
-    """The evaluator of perturbed losses in one process."""
+    """The evaluator of perturbed losses in one process. A caller first calls `load`, and then `measure`.
+
+    `reserve_row` and `overwrite_count` only save memory for large models. A worker can keep its replica's weights in
+    the probe's own memory, so that `load` has nothing to copy. If the count has changed since, other work has
+    overwritten them, and the worker rebuilds its replica (`replica_tasks.py`).
+    """
 
     overwrite_count: int
     """How often the probe's memory was given out or filled with other weights."""
@@ -58,7 +56,7 @@ class Probe(Protocol):
         """Load row[d] into the memory in which losses are measured, and return that; it may be the row itself."""
 
     def measure(
-        self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
+        self, replica: Replica, block: Block, batches: Batches, check_weights_unchanged: WeightsCheck
     ) -> tuple[Array, Array]:
         """Return the numbers[n, s] that the clients send and their mean losses[n], each on its first batch.
 
@@ -94,7 +92,7 @@ class ModuleProbe:
         return working_row
 
     def measure(
-        self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
+        self, replica: Replica, block: Block, batches: Batches, check_weights_unchanged: WeightsCheck
     ) -> tuple[Array, Array]:
         numbers = []
         losses = []
@@ -105,7 +103,7 @@ class ModuleProbe:
                 x, y = next(client_batches(block.samples, batches, index))
                 client_numbers, loss = self._measure_client(replica, block.round, client, x, y)
                 self._model.check_views()  # raises if the module has replaced one of its parameters
-                check_client(client)
+                check_weights_unchanged(client)
                 numbers.append(client_numbers)
                 losses.append(loss)
         return np.stack(numbers), np.array(losses)
@@ -140,7 +138,10 @@ class ModuleProbe:
         loss_sums = []
         micro_batches = zip(weights.double().split(size), x.split(size), y.split(size), strict=True)
         for micro_weights, micro_x, micro_y in micro_batches:
-            loss_sums.append(micro_weights.sum() * model.batch_loss(model.scratch, micro_x, micro_y))
+            total_weight = micro_weights.sum()
+            loss_sum = total_weight * model.batch_loss(model.scratch, micro_x, micro_y)
+            # If no sample counts, as when all targets are ignored, the mean loss is NaN.
+            loss_sums.append(torch.where(total_weight == 0, 0.0, loss_sum))
         return torch.stack(loss_sums).sum() / weights.sum()
 
 
@@ -158,7 +159,7 @@ class StackedProbe:
         return row.clone()
 
     def measure(
-        self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
+        self, replica: Replica, block: Block, batches: Batches, check_weights_unchanged: WeightsCheck
     ) -> tuple[Array, Array]:
         perturbed_rows = replica.copy_perturbed(block.round, block.clients.numpy())  # [n, s, 2, d]
         client_count, direction_count, sign_count, _ = perturbed_rows.shape
@@ -172,7 +173,7 @@ class StackedProbe:
         with np.errstate(all="ignore"):  # an overflow shows in the reported loss
             losses = self._network.losses(perturbed_rows.flatten(0, 2), x_by_model, y_by_model, is_real_by_model)
         losses = losses.reshape(client_count, direction_count, sign_count)
-        check_client(int(block.clients[0]))  # only copies were perturbed, so one check serves all clients
+        check_weights_unchanged(int(block.clients[0]))  # only copies were perturbed, so one check serves all clients
         return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
 
 
@@ -196,10 +197,10 @@ class GroupedProbe(StackedProbe):
         self._remaining_network = replace(self._network, layers=self._network.layers[len(self._leading_layers) :])
 
     def measure(
-        self, replica: Replica, block: Block, batches: Batches, check_client: ClientCheck
+        self, replica: Replica, block: Block, batches: Batches, check_weights_unchanged: WeightsCheck
     ) -> tuple[Array, Array]:
-        directions = replica.recipe.choose_directions(block.round, block.clients.numpy())
-        weights = replica.weights.expand(len(directions), -1)
+        directions = replica.recipe.choose_directions(block.round, block.clients.numpy())  # [n, s]
+        weights = replica.weights.expand(len(block.clients), -1)  # [n, d]; in gossip, each peer has its own
         x, y = next(lockstep_batches(block.samples, batches))
         losses = np.empty((*directions.shape, 2))
         first_batch_sizes = batches.sizes[:, 0].tolist()
@@ -214,7 +215,7 @@ class GroupedProbe(StackedProbe):
                 perturbed_rows = weights[index] + perturbations
                 chunk_losses = self._compute_losses(perturbed_rows, x[index, :batch_size], y[index, :batch_size])
                 losses[index, chunk] = chunk_losses.reshape(-1, 2)
-        check_client(int(block.clients[0]))
+        check_weights_unchanged(int(block.clients[0]))
         return replica.quantise_derivatives(block.round, losses), losses.mean((1, 2))
 
     def _compute_losses(self, rows: Tensor, x: Tensor, y: Tensor) -> Array:

@@ -31,7 +31,7 @@ NORMAL_VALUES = _compute_normal_values()
 
 @dataclass(frozen=True, eq=False)
 class Recipe:
-    """The settings of SPSA that all clients share. A direction is named by a number, from which it is generated.
+    """The settings of SPSA that all clients share. A direction is named by an integer id, from which it is generated.
 
     Attributes:
         seed: The seed of all directions.
@@ -78,12 +78,12 @@ class Recipe:
         return self.audit_every > 0 and step % self.audit_every == 0
 
     def choose_directions(self, step: int, clients: Sequence[int] | Array) -> Array:
-        """Return int64[n, s], the numbers of the directions that clients[n] measure."""
+        """Return int64[n, s], the ids of the directions that clients[n] measure."""
         group_size = len(self.counts) if self.is_audited(step) else self.group
         groups = np.asarray(clients, np.int64) // group_size
         if self.shared:
             groups = np.zeros_like(groups)
-        if not self.pool:  # each group has s consecutive numbers
+        if not self.pool:  # each group has s consecutive ids
             return groups[:, None] * self.samples + np.arange(self.samples)
         random_words = Streams(self.seed).words("spsa.pool", step, torch.from_numpy(groups), self.samples)
         return random_words.astype(np.int64) % self.pool

@@ -2,7 +2,7 @@
 
 In a step, each of n clients measures s directions z of the d weights w. All weights and their changes are whole
 multiples of the grid's *unit* (see `grid`). A *pool* is a fixed set of directions from which every step chooses.
-A direction is generated from its number and a *stream step*: the step itself, or always 0 with a pool.
+A direction is generated from its id and a *stream step*: the step itself, or always 0 with a pool.
 """
 
 from __future__ import annotations

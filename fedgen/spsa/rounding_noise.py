@@ -98,9 +98,13 @@ def estimate_noise(federation: Federation, method: Spsa) -> NoiseEstimate:
         block = federation.block(torch.tensor([0]), start, {}, step)
         batches = method.draw_batches(block)
         _shift_weights(replica, shift)
-        at_shifted_weights, _ = method.probe.measure(replica, block, batches, check_client=lambda client: None)
+        at_shifted_weights, _ = method.probe.measure(
+            replica, block, batches, check_weights_unchanged=lambda client: None
+        )
         _shift_weights(replica, -shift)
-        at_initial_weights, _ = method.probe.measure(replica, block, batches, check_client=lambda client: None)
+        at_initial_weights, _ = method.probe.measure(
+            replica, block, batches, check_weights_unchanged=lambda client: None
+        )
         derivatives = [at_shifted_weights[0], at_initial_weights[0]]
         pairs = np.concatenate([pairs, np.stack(derivatives, axis=1)])
         if NoiseEstimate.from_pairs(pairs).ratio < CLEARLY_SMALL_NOISE:
@@ -118,4 +122,4 @@ def _build_trial_replica(method: Spsa, start: Tensor) -> Replica:
 
 def _shift_weights(replica: Replica, size: float) -> None:
     """Move the replica's weights in place along one fixed direction, which no step of the trial or the run measures."""
-    add_signs(replica.weights, replica.recipe.seed, step=-1, numbers=[0], table=torch.tensor([-size, size]))
+    add_signs(replica.weights, replica.recipe.seed, step=-1, ids=[0], table=torch.tensor([-size, size]))

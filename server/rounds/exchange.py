@@ -6,6 +6,9 @@ A *row* is one client's update as a flat vector. The *quorum* says whether enoug
 tolerate f Byzantine ones. An *omniscient* attack sees all honest rows. The *root* update is the one that the server
 computes on trusted samples of its own, for rules such as FLTrust.
 
+The bound f is normally the *configured* one, `aggregation.f`. If so many rows are rejected that too few remain for it,
+some of these are taken to be Byzantine, and the quorum has a lower *effective* f. The rule and the attack get that one.
+
 Most methods let the rule combine the rows as they arrive. Some first *derive* other rows from them: the server of
 `servergen` receives discriminators, and lets the rule combine the generator's gradients against these. The inbox then
 has a `RowDerivation` (`derived.py`), which admits and aggregates such rows, and keeps the last result for the log.
@@ -323,7 +326,7 @@ def _build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> 
     weights = decision.weights
     context = decision.context
     derivation = None
-    once = partial(run_once, collect=rows.collect)
+    once = partial(run_once, collect=rows.collect)  # for `Inbox.once`, which only the collective transport needs
     if broadcast.reduce == "derive":
         # Derived rows are admitted again, which decides on their own f.
         context_with_configured_f = replace(context, f=decision.quorum.configured_f)

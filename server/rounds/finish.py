@@ -66,7 +66,7 @@ def finish_round(
     round = run_state.round
     _collect_worker_reports(session, result.reports)
 
-    # 1. Everything that can fail comes first, so that an interrupted round leaves no trace.
+    # 1. Evaluation and accounting, which can fail, come first, so that an interrupted round leaves no trace.
     held_out_metrics: Metrics = {}
     by_peer: Tensors = {}
     if evaluate is not None:

@@ -32,7 +32,7 @@ from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure, Placed
 from fedgen.server.pools.shared_memory import is_in_shared_memory
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peers import TableBuilder, copy_table, place_plans, run_blocks
+from fedgen.server.rounds.peers import TableBuilder, copy_table, place_plans, run_plans_by_block
 from fedgen.server.rounds.plans import Plan
 from fedgen.server.words import round_name
 from fedgen.topology.graph import Matrix
@@ -197,7 +197,7 @@ def _merge_on_nodes(
         max_pages = pages_per_block * max(len(plan) for plan in plans)
         return session.pool.map(merge_on_node, place_plans(session, plans, blocks, make_input), paging, max_pages)
 
-    results = run_blocks(session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes), run)
+    results = run_plans_by_block(session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes), run)
     for _, result in sorted(results.items()):
         yield result if isinstance(result, BlockFailure) else result.join(session.pool.fetch)
 

@@ -1,4 +1,4 @@
-"""Runs the local training of blocks of gossip peers on the pool, without sending large models to the coordinator.
+"""Runs the local training of blocks of gossip peers on the pool, without copying large models between processes.
 
 The trained models take one of three ways into the table [N, d] of all peers:
 
@@ -30,7 +30,7 @@ from fedgen.server.pools.shared_memory import is_in_shared_memory
 from fedgen.server.rounds.collect_results import find_earlier_failures, map_blocks
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.node_storage import NodePeerStorage
-from fedgen.server.rounds.peers import place_plans, run_blocks
+from fedgen.server.rounds.peers import place_plans, run_plans_by_block
 from fedgen.server.rounds.plans import Plan
 
 BlockResult = tuple[BlockReport, Models] | BlockFailure
@@ -40,18 +40,18 @@ FindPrefetches = Callable[[list[PagedPeers]], Iterator[tuple[RemoteRef[Tensors],
 
 
 def train_blocks(
-    session: Session, broadcast: Broadcast, blocks: list[Tensor], own_models: Tensor
+    session: Session, broadcast: Broadcast, blocks: list[Tensor], output_table: Tensor
 ) -> Iterator[BlockResult]:
-    """Yield each block's result. Its models have no rows if a worker has written them into own_models[N, d]."""
+    """Yield each block's result. Its models have no rows if a worker has written them into output_table[N, d]."""
     inputs = ExchangeInputs(session.run_state.round, broadcast)
-    row_bytes = own_models.nbytes // len(own_models)
+    row_bytes = output_table.nbytes // len(output_table)
     if session.pool.remote:
         # The shared broadcast has no models, as each task gets only those of its own peers.
         without_models = replace(inputs, broadcast=replace(broadcast, start=torch.empty(0)))
         training = PeerTraining(without_models, Paging.of(blocks, row_bytes), output_table=None)
         return _train_in_plans(session, training, broadcast.start, blocks, row_bytes)
-    if is_in_shared_memory(own_models):
-        training = PeerTraining(inputs, Paging.of(blocks, row_bytes), output_table=own_models)
+    if is_in_shared_memory(output_table):
+        training = PeerTraining(inputs, Paging.of(blocks, row_bytes), output_table=output_table)
         return _train_in_plans(session, training, broadcast.start, blocks, row_bytes)
     return _train_block_by_block(session, inputs, blocks)
 
@@ -74,7 +74,7 @@ def _train_in_plans(
     earlier_failures = find_earlier_failures(session, blocks)
     remaining_blocks = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
     bytes_per_peer = row_bytes + session.run_state.clients.row_bytes
-    results = run_blocks(session.peer_storage.make_plans(remaining_blocks, bytes_per_peer), run)
+    results = run_plans_by_block(session.peer_storage.make_plans(remaining_blocks, bytes_per_peer), run)
     for _, result in sorted((earlier_failures | results).items()):
         if isinstance(result, BlockFailure):
             yield result
@@ -98,8 +98,8 @@ def _build_plan_input(session: Session, start: Tensor, peers: Tensor, block_size
     """Return the inputs of all peers of a plan, and the sizes of the blocks into which the worker cuts them."""
     peer_inputs = session.build_block_inputs(peers)
     # On a cluster, each plan gets the models of its own peers. Otherwise this is None, as the broadcast has all models.
-    own_models = session.own_state({MODEL: start}, peers)
-    return replace(peer_inputs, state=own_models), block_sizes
+    start_models = session.own_state({MODEL: start}, peers)
+    return replace(peer_inputs, state=start_models), block_sizes
 
 
 def _count_pages_per_block(session: Session, paging: Paging) -> int:

@@ -95,7 +95,7 @@ def place_plans(
     return Placed(count=len(plans), make=make_item, nodes=nodes, sizes=sizes)
 
 
-def run_blocks(
+def run_plans_by_block(
     plans: list[Plan], run: Callable[[list[Plan]], Iterator[list[Result] | BlockFailure]]
 ) -> dict[int, Result | BlockFailure]:
     """Run the plans, and return the result of each block by its number."""

@@ -12,7 +12,8 @@ The *state tree*, `RunState.state_tree`, is all tensors that a round replaces, i
 state, the memories of the rule and the attack, and the messages in flight. Assigning to it sets these fields.
 
 Tensors with a row for each gossip peer or client are too large to copy to every rank. The coordinator sends them in
-pieces, and each rank keeps only some rows. On a rank, such a tensor is `Sharded`: it records who has which rows.
+pieces, and each rank keeps only some *pages* of a few rows. A `Remote` tensor stands for values that are elsewhere:
+a `NodeTensor` for one page, and a `Sharded` tensor for all pages of such a table.
 """
 
 from __future__ import annotations
@@ -272,7 +273,7 @@ def run_round(
 
     record = rank_state.loop.run_round(session, evaluate)
     rank_state.journal.commit()
-    rank.checksums = compute_checksums(run_state)
+    rank.checksums = compute_checksums(run_state)  # the ranks compare these at the end of the command
     if rank.link.rank != 0:
         return None
 

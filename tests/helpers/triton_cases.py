@@ -31,9 +31,9 @@ STREAMS = st.builds(DirectionStreams, st.integers(0, 2**64 - 1), WORDS, st.lists
 @settings(max_examples=15)
 def test_the_kernel_has_the_bits_of_numpy(name: str, stream: DirectionStreams, size: int, limit: float) -> None:
     if name == "add_bytes":
-        stream = DirectionStreams(stream.seed, stream.step, stream.numbers[:1])
+        stream = DirectionStreams(stream.seed, stream.step, stream.ids[:1])
     generator = torch.Generator().manual_seed(size)
-    table = torch.randn(2 ** len(stream.numbers) if name == "add_signs" else 256, generator=generator)
+    table = torch.randn(2 ** len(stream.ids) if name == "add_signs" else 256, generator=generator)
     expected = torch.randn(size + 2, generator=generator)
     expected[2::97] = torch.nan
     row = expected.clone()

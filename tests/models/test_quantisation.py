@@ -98,8 +98,8 @@ def test_the_saved_model_and_the_exports_compute_what_was_trained(folder, tmp_pa
 @pytest.mark.parametrize(
     "tables",
     [
-        slow({"aggregation": {"rule": "median"}, "training": {"checkpoint_activations": True}}, id="median"),
-        slow({"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}, id="gossip"),
+        pytest.param({"aggregation": {"rule": "median"}, "training": {"checkpoint_activations": True}}, id="median"),
+        pytest.param({"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}, id="gossip"),
         slow({"training": {"method": "spsa", "steps": None, "keep_optimizer": None, "optimizer": "sgd"}}, id="spsa"),
         slow(
             {"training": {"batch_size": 2}, "privacy": {"epsilon": 8.0, "unit": "sample", "noise": "repeatable"}},

@@ -160,7 +160,7 @@ ROOMS: dict[str, set[str]] = {
         *("topology", "training"),
     },
     "flower": {"data", "machine", "methods", "training"},
-    "ggeur": {"geometry", "machine", "methods", "privacy", "settings", "training"},
+    "ggeur": {"aggregation", "geometry", "machine", "methods", "privacy", "settings", "training"},
     "fedsyn": {
         *("evaluation", "generative", "geometry", "ggeur", "judging", "machine", "methods", "models", "settings"),
         "training",

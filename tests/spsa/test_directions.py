@@ -151,7 +151,7 @@ def test_numba_compiles_without_a_cache_folder() -> None:
     [
         ("1 to 8 directions, got 9", lambda: add_signs(torch.zeros(4), 0, 0, range(9), torch.zeros(512))),
         ("1 to 8 directions, got 0", lambda: add_signs(torch.zeros(4), 0, 0, [], torch.zeros(1))),
-        (r"numbers: expected 0 .. 2\*\*32 - 1, got 4294967296",
+        (r"ids: expected 0 .. 2\*\*32 - 1, got 4294967296",
          lambda: add_signs(torch.zeros(4), 0, 0, [2**32], torch.zeros(2))),
         (r"seed: expected 0 .. 2\*\*64 - 1, got -1", lambda: add_signs(torch.zeros(4), -1, 0, [0], torch.zeros(2))),
         (r"table: expected torch.float32\[4\], got torch.float32\[2\]",

@@ -9,6 +9,15 @@ from fedgen.federation import Federation
 from fedgen.spsa.probe import ModuleProbe
 
 
+def test_a_micro_batch_whose_samples_all_have_weight_zero_adds_nothing(tiny):
+    federation = Federation(tiny(training={"method": "spsa", "steps": None, "micro_batch_size": 2}))
+    model, x, y = federation.learner.model, federation.dataset.x[:4], torch.tensor([0, 0, 1, 2])
+    vars(model)["objectives"] = (replace(model.objectives[0], weigh=lambda y: y),)
+    with torch.no_grad():
+        whole = float(model.batch_loss(model.scratch, x, y))
+        assert ModuleProbe(federation.learner.trainer)._compute_batch_loss(x, y) == pytest.approx(whole)
+
+
 @pytest.mark.parametrize("weigh", [None, lambda y: y + 1], ids=["mean", "weighted"])
 def test_micro_batches_give_the_loss_of_the_whole_batch(weigh, tiny):
     federation = Federation(tiny(training={"method": "spsa", "steps": None, "micro_batch_size": 5}))

@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 import torch
 
+from fedgen.clients.cohort import BlockReport
 from fedgen.federation import Federation
+from fedgen.server.rounds.peer_training import PeersAfterTraining
 from fedgen.server.run.start import Result, resume
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.settings.experiment import Experiment
@@ -99,3 +101,11 @@ def test_peers_may_join_late(clock: str, tiny: Callable[..., Experiment], run_in
     }
     assert sum(sent[20, 20][:20]) * 12 * 11 == sum(sent[()][:20]) * 10 * 9, "each of those that are there to all others"
     assert sum(sent[20, 20][20:]) > 0.7 * sum(sent[()][20:])
+
+
+def test_a_rejected_late_message_does_not_lower_the_admitted_count_if_its_sender_is_away():
+    report = BlockReport(clients=torch.tensor([0, 1]), weights=torch.ones(2))
+    trained = PeersAfterTraining(
+        own=None, own_seen={}, sent=None, silent=[2], failed=0, reports=[report], attack_memory={}
+    )
+    assert trained.count_outcomes(refused=[1, 2]) == {"admitted": 1, "rejected": 2, "failed": 0}
