@@ -70,7 +70,7 @@ def new_samples(name: str, folder: Path) -> Path:
     return data / "new.npy"
 
 
-@pytest.mark.ci_budget(50)
+@pytest.mark.ci_budget(25)
 @pytest.mark.extra
 @pytest.mark.parametrize("name", [*RUNS, *KINDS])
 def test_every_command_opens_a_stored_run(
