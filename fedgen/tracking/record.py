@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from fedgen.basics.json_types import Json as Json
+from fedgen.basics.notes import WarningNote
 
 VERSION = 1
 """The version of the lines of metrics.jsonl. It increases when a field changes its meaning or is removed."""
@@ -253,4 +254,5 @@ class Event:
 
     def to_json(self) -> dict[str, Json]:
         at: dict[str, Json] = {} if self.round is None else {"round": self.round}
-        return {"event": self.event, **at, **self.details}
+        level = {"level": "warning"} if isinstance(self.details.get("reason"), WarningNote) else {}
+        return {"event": self.event, **at, **level, **self.details}
