@@ -17,19 +17,21 @@ from collections.abc import Callable
 
 from benchmarks.gossip import label_skew, rounds
 from benchmarks.gossip.byzantine import byzantine
+from benchmarks.gossip.cifar_ring import diffusion_cifar
 from benchmarks.gossip.curves import curves, example
 from benchmarks.gossip.speed import speed
 from benchmarks.harness import run_benchmark
 
 PARTS: dict[str, Callable[[list[int], bool], str]] = {
     **label_skew.PARTS,
+    "diffusion_cifar": diffusion_cifar,
     **rounds.PARTS,
     "byzantine": byzantine,
     "example": example,
     "curves": curves,
     "speed": speed,
 }
-SEEDED = {*label_skew.PARTS, *rounds.PARTS, "byzantine", "curves"}
+SEEDED = {*label_skew.PARTS, *rounds.PARTS, "diffusion_cifar", "byzantine", "curves"}
 
 
 if __name__ == "__main__":

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from functools import cache
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks.cifar.setting import SCRATCH, subset
+from benchmarks.cifar.setting import SCRATCH
 from benchmarks.gossip.setting import CORRECTED, Tables, experiment
 from benchmarks.harness import ROOT, spread, table
 from benchmarks.kept_runs import kept_run
@@ -23,6 +23,7 @@ SHARDS: Tables = {
     "runtime": {"backend": "serial", "checkpoint_every": 10_000},
     "tracking": {"report": False},
 }
+FIRST_RATES = {"constant": 0.2, "cosine": 0.4}
 RING: Tables = {"gossip": {"topology": "ring", "seed_agreement": True}}
 SERVER: Tables = {"federation": {"mode": "star", "cohort": 1.0}}
 METHODS: dict[str, Tables] = {"plain gossip": {}, "exact diffusion": {"training": {"method": "exact_diffusion"}}}
@@ -54,19 +55,28 @@ def tune(validated: Callable[[float], float], rate: float) -> float:
     return rate
 
 
-def tuned_runs(seeds: Sequence[int], tiny: bool, *changes: Tables, rate: float = 0.2) -> list[Result]:
-    """Run each seed with the learning rate that is best on the validation data of the first."""
+def tuned_runs(
+    seeds: Sequence[int], tiny: bool, *changes: Tables, rates: Mapping[str, float] = FIRST_RATES
+) -> list[Result]:
+    """Run each seed with the schedule and the learning rate that are best on the validation data of the first.
+
+    `rates` has the schedules to try, each with the rate at which its search starts.
+    """
     home = Path(SCRATCH.name) if tiny else ROOT / "runs" / "gossip"
     length: Tables = {"federation": {"rounds": 1}} if tiny else {}
 
     @cache
-    def run(seed: int, lr: float) -> Result:
-        own: Tables = {"experiment": {"seed": seed}, "training": {"optimizer": {"lr": lr}}}
+    def run(seed: int, schedule: str, lr: float) -> Result:
+        own: Tables = {"experiment": {"seed": seed}, "training": {"optimizer": {"lr": lr}, "schedule": schedule}}
         return kept_run(experiment(*changes, length, own, base=SHARDS), home)
 
-    best = rate if tiny else tune(lambda lr: run(seeds[0], lr).metrics.get("validation_accuracy") or 0, rate)
-    results = [run(seed, best) for seed in seeds]
-    print(f"rate {best}: {peers_accuracy(results)}", file=sys.stderr, flush=True)
+    def validated(schedule: str, lr: float) -> float:
+        return 0 if tiny else run(seeds[0], schedule, lr).metrics.get("validation_accuracy") or 0
+
+    tuned = {schedule: tune(partial(validated, schedule), rate) for schedule, rate in rates.items()}
+    best = max(tuned, key=lambda schedule: validated(schedule, tuned[schedule]))
+    results = [run(seed, best, tuned[best]) for seed in seeds]
+    print(f"{best} rate {tuned[best]}: {peers_accuracy(results)}", file=sys.stderr, flush=True)
     return results
 
 
@@ -80,10 +90,10 @@ def with_mean_model(results: Sequence[Result]) -> str:
     return f"{peers_accuracy(results)} ({mean_model:.1f})"
 
 
-def against_server(seeds: list[int], tiny: bool, task: Tables, *network: Tables, rate: float = 0.2) -> list[str]:
+def against_server(seeds: list[int], tiny: bool, task: Tables, *network: Tables) -> list[str]:
     """Return the cells of the server and of each method on a ring."""
-    server = tuned_runs(seeds, tiny, task, SERVER, rate=rate)
-    of_peers = [tuned_runs(seeds, tiny, task, RING, *network, method, rate=rate) for method in METHODS.values()]
+    server = tuned_runs(seeds, tiny, task, SERVER)
+    of_peers = [tuned_runs(seeds, tiny, task, RING, *network, method) for method in METHODS.values()]
     return [peers_accuracy(server), *map(with_mean_model, of_peers)]
 
 
@@ -97,17 +107,6 @@ def diffusion(seeds: list[int], tiny: bool) -> str:
     }
     rows = [[name, *against_server(seeds, tiny, *case)] for name, case in list(cases.items())[: 1 if tiny else None]]
     return table(("setting", "server", *METHODS), rows)
-
-
-def diffusion_cifar(seeds: list[int], tiny: bool) -> str:
-    """A small CNN on 8,000 images of CIFAR-10, on a ring: the peers' mean accuracy in % (that of their mean model)."""
-    task: Tables = {
-        "data": {"dataset": subset(tiny, 800, 200), "validation": 0.1, "clients": 4 if tiny else 16},
-        "model": {"name": "cnn", "channels": [8, 16], "hidden": 32},
-        "federation": {"rounds": 150},
-    }
-    row = ["ring of 16, a CNN on CIFAR-10", *against_server(seeds, tiny, task, rate=0.05)]
-    return table(("setting", "server", *METHODS), [row])
 
 
 def attacked(name: str) -> Tables:
@@ -138,4 +137,4 @@ def rules(seeds: list[int], tiny: bool) -> str:
     return table(("rule", *attacks), rows)
 
 
-PARTS = {part.__name__: part for part in (diffusion, diffusion_cifar, diffusion_attacked, rules)}
+PARTS = {part.__name__: part for part in (diffusion, diffusion_attacked, rules)}

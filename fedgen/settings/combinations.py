@@ -266,7 +266,9 @@ TABLE: tuple[Combination, ...] = (
          'set training.optimizer = "sgd" without momentum'),
         (_DIFFUSION, f.EVENTS, "it would take the lag of old messages for a difference of the data",
          'set gossip.clock = "rounds"'),
-        (any_set("training.compression", "federation.server_optimizer") | f.RELEASE
+        (f.COARSE_COMPRESSION, _DIFFUSION, "the correction adds up the compression errors",
+         'set training.compression = { name = "qsgd", levels = 63, bucket = 128 }'),
+        (any_set("federation.server_optimizer") | f.RELEASE
          | part_is("training.wrappers", "worker_momentum") | part_is("aggregation.wrappers", "delta_sum"), _DIFFUSION,
          "the correction needs a merge that only mixes the trained models", _OTHER),
         (f.SPSA, f.NOT_PLAIN_SGD, "it takes plain steps with lr and weight_decay",

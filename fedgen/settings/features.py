@@ -226,6 +226,13 @@ def _has_plain_sgd(setup: ExperimentSetup) -> bool:
     return any(not each.params.get("momentum") for each in setup.choices("training.optimizer", "sgd"))
 
 
+def _compresses_coarsely(setup: ExperimentSetup) -> bool:
+    """Exact diffusion fails under QSGD near levels^2 = bucket, so the limit leaves a factor of four."""
+    quantisers = setup.choices("training.compression", "qsgd")
+    is_fine = any(each.params["levels"] ** 2 >= 4 * each.params["bucket"] for each in quantisers)
+    return setup.experiment.compresses and not is_fine
+
+
 def _contradicts_method(setup: ExperimentSetup) -> FeatureMatch | None:
     implied = setup.declared("training.method").traits.implied
     tables = implied(setup["training.method"].params) if implied else {}
@@ -239,6 +246,9 @@ NO_FLOWER_APP = feature("another method than `flower_app`", lambda s: not FLOWER
 NOT_IMPLIED = Feature(
     "`data.dataset`, `validation`, `training.block`, `engine`, `federation.rounds`, `cohort`, `evaluate_every`",
     _contradicts_method,
+)
+COARSE_COMPRESSION = feature(
+    "compression other than `qsgd` with levels^2 >= 4 bucket", _compresses_coarsely, "training.compression"
 )
 RESUMING = feature("`fedgen resume`", lambda s: s.built("resumes"))
 MODEL_COMMANDS = feature("`fedgen predict`, `export`, `sample`, `audit` or `replay`", lambda s: s.built("uses_model"))
