@@ -48,6 +48,7 @@ from fedgen.server.run.changes import (
 )
 from fedgen.server.run.loops import deployment_of
 from fedgen.server.store import file_names, old_formats, own_sources
+from fedgen.server.store.corrections import CORRECTED, correction_names
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
@@ -371,6 +372,7 @@ def describe_environment(
     return {
         "format": old_formats.FORMAT,
         "fedgen": __version__,
+        CORRECTED: [*correction_names()],
         "python": platform.python_version(),
         "platform": platform.platform(),
         "cpu": processor_name(),

@@ -49,6 +49,7 @@ from fedgen.server.run.result import RunStopped as RunStopped
 from fedgen.server.run.runner import Runner
 from fedgen.server.screen.view_base import show_progress
 from fedgen.server.store import file_names, own_sources, run_folder
+from fedgen.server.store.corrections import warnings_for_run
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer
@@ -231,7 +232,7 @@ def resume(
         with show_progress(observers):
             runner = _rebuild_runner(recorded, resumed_experiment, all_observers, interrupt, start_time)
         run_state = runner.restore()
-        for note in project_notes:
+        for note in (*project_notes, *warnings_for_run(folder)):
             runner.startup_events.add("note", note)
         _check_planned_rounds(runner, recorded, run_state.round)
         _note_changed_code(runner, recorded, resumed_experiment, code_changes, accept_code)

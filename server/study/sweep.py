@@ -48,6 +48,7 @@ from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import (
     ROUNDS,
     check_unchanged,
+    fault_warnings,
     is_done,
     legacy_notes,
     revisions_of,
@@ -180,7 +181,7 @@ def study_of(
     warning_texts = [*warning_texts, *legacy_notes(folder, runs)]
     for warning_text in warning_texts if view is None else ():
         warnings.warn(warning_text, stacklevel=3)
-    notes = [*_old_key_notes(tables, runs), *warning_texts, *idle_gpu_notes(first)]
+    notes = [*_old_key_notes(tables, runs), *warning_texts, *fault_warnings(index), *idle_gpu_notes(first)]
     continued = sweep_table.select if sweep_table.select and sweep_table.select.rounds else None
     if continued and options.part != (1, 1):
         notes.append("sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued")
