@@ -29,6 +29,7 @@ from paths import ROOT
 from fedgen import registry
 from fedgen.custom.bugs import BUG_LOG
 from fedgen.federation import Federation
+from fedgen.files.reading_day import reading_on
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.process import prepare_process
@@ -164,6 +165,13 @@ def pytest_xdist_auto_num_workers() -> int:
 def process() -> None:
     """Threads and denormals as in every process of a run."""
     prepare_process(threads=1)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def fixed_day() -> Iterator[None]:
+    """Read the dates of tables on the same day, whatever the clock says."""
+    with reading_on("2026-06-15"):
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from functools import partial
 
 import numpy as np
 
 from fedgen.basics.arrays import Array
+from fedgen.files.reading_day import reading_day
 from fedgen.tables.hours import DAY, HOURS, TIME, are_ratios, clock, hours_at, times_of
 
 YEAR = 365.2425
@@ -194,22 +195,33 @@ def days_by(
 class Shorthand:
     """The rules for abbreviated dates.
 
-    `last` and `last_beside_names` are the latest years that two digits may mean, alone and beside a month's name.
+    `last` and `last_beside_names` are the latest days that two digits may mean, alone and beside a month's name.
     `months` accepts 11/2024, May-24 and further formats that reader versions 1 and 2 lack.
     """
 
-    last: int
-    last_beside_names: int
+    last: date
+    last_beside_names: date
     months: bool
 
     @classmethod
-    def of(cls, name: str) -> Shorthand:
-        """Return the rules for a column name: two-digit years are in the past, unless the dates are planned ones.
+    def up_to(cls, year: int, year_beside_names: int) -> Shorthand:
+        """Return the rules of reader versions 1 and 2, which have fixed years."""
+        return cls(date(year, 12, 31), date(year_beside_names, 12, 31), months=False)
 
-        >>> Shorthand.of("next_visit").last - Shorthand.of("birth").last == MAX_YEARS_AHEAD
+    @classmethod
+    def of(cls, name: str) -> Shorthand:
+        """Return the rules for a column name: births are not after today, and only plans are after this year.
+
+        >>> Shorthand.of("next_visit").last.year - Shorthand.of("birth").last.year == MAX_YEARS_AHEAD
         True
         """
-        last = datetime.now(UTC).year + MAX_YEARS_AHEAD * bool(_words(name) & PLANS)
+        today = reading_day()
+        if _words(name) & PLANS:
+            last = date(today.year + MAX_YEARS_AHEAD, 12, 31)
+        elif _words(name) & BIRTH or re.search("birth|geburt|geboorte", name, re.IGNORECASE):
+            last = today
+        else:
+            last = date(today.year, 12, 31)
         return cls(last, last, True)
 
 
@@ -256,10 +268,10 @@ def format_of(cells: Collection[str], name: str = "") -> tuple[str, ...]:
     return tuple(format for format, of_form in read.items() if of_form in likeliest)
 
 
-def _is_previous_century(day: str, since: int, last: int) -> bool:
+def _is_previous_century(day: str, since: int, last: date) -> bool:
     """Return whether a two-digit year belongs to the previous century."""
     has_two_digits = re.fullmatch("[0-9]{6}", day) or not re.search("[0-9]{4}", day)
-    return since >= (last + 1 - 2000) * YEAR and bool(has_two_digits)
+    return since > (last - START.date()).days and bool(has_two_digits)
 
 
 PLACEHOLDER_DAYS = {
@@ -306,7 +318,7 @@ def future_dates(name: str, values: Mapping[str, float]) -> list[str]:
     >>> future_dates("birth", {f"{year}-01-01": year - 2000.0 for year in (*range(1950, 2000), 2999)})
     ['2999-01-01']
     """
-    today = (datetime.now(UTC) - START).days / YEAR
+    today = (reading_day() - START.date()).days / YEAR
     ahead = sorted(cell for cell, value in values.items() if value > today + 1.5 / YEAR)
     are_plans = len(ahead) > MAX_FUTURE_FRACTION * len(values) or _words(name) & PLANS
     return [] if are_plans and not is_birth_date_name(name) else ahead
@@ -365,7 +377,7 @@ def full_year(cell: str) -> str:
     """
     if not re.fullmatch("[0-9]{2}", cell):
         return cell
-    return str(int(cell) + (2000 if int(cell) + 2000 <= datetime.now(UTC).year else 1900))
+    return str(int(cell) + (2000 if int(cell) + 2000 <= reading_day().year else 1900))
 
 
 def serials_of(name: str, cells: Collection[str], days: range = SERIALS) -> Dates | None:
@@ -405,7 +417,7 @@ def _separator(day: str) -> str:
     return next((mark for mark in "-./" if mark in day), "")
 
 
-def _readings_by_separator(days: Collection[str], named_like_date: bool, last: int) -> Readings:
+def _readings_by_separator(days: Collection[str], named_like_date: bool, last: date) -> Readings:
     """Apply `readings_of` per separator. Raises ConflictingFormats if dates with one separator conflict."""
     by_separator = []
     for mark in sorted({*map(_separator, days)}):
@@ -420,11 +432,12 @@ def _readings_by_separator(days: Collection[str], named_like_date: bool, last: i
     return combined + [reading for readings in by_separator for reading in readings[1:]]
 
 
-def _likeliest(readings: Readings, last: int) -> Readings:
+def _likeliest(readings: Readings, last: date) -> Readings:
     """Return the readings with the fewest dates in the future or in the previous century.
 
-    >>> [[*read] for read in _likeliest([{"31-05-23": 11465}, {"31-05-23": 8551}], 2026)], len(_likeliest([], 2026))
-    ([['31-05-23']], 0)
+    >>> last = date(2026, 12, 31)
+    >>> _likeliest([{"31-05-23": 11465}, {"31-05-23": 8551}], last), _likeliest([], last)
+    ([{'31-05-23': 8551}], [])
     """
     later = [sum(_is_previous_century(day, since, last) for day, since in read.items()) for read in readings]
     return [read for read, count in zip(readings, later, strict=True) if count == min(later)]
@@ -502,7 +515,10 @@ def _numeric_date(day: str, shorthand: Shorthand) -> str:
         return "-".join([years[0], f"{month:02}", *(number for number in numbers if number != years[0])])
     if month and len(words) == 1 and len(numbers) == 2 and len(numbers[1]) == 2:  # 5-May-24
         year = 2000 + int(numbers[1])
-        return f"{year - 100 * (year > shorthand.last_beside_names)}-{month:02}-{numbers[0]}"
+        last = shorthand.last_beside_names
+        if (year, month, int(numbers[0])) > (last.year, last.month, last.day):
+            year -= 100
+        return f"{year}-{month:02}-{numbers[0]}"
     if shorthand.months and (parts := MONTH_OF_YEAR.fullmatch(day)):
         return f"{parts[2]}-{parts[1]:0>2}"
     if words == ["年", "月", "日"]:

@@ -81,7 +81,7 @@ class SecondReader(TableReader):
 
     @staticmethod
     def _shorthand(name: str) -> Shorthand:
-        return Shorthand(2029 if re.search("birth|born|dob|geb", name, re.IGNORECASE) else 2039, 2040, False)
+        return Shorthand.up_to(2029 if re.search("birth|born|dob|geb", name, re.IGNORECASE) else 2039, 2040)
 
 
 CURRENT_READER = TableReader()

@@ -40,8 +40,8 @@ UPPER_PARTS = {
     **{f"fedgen.spsa.{name}": "fedgen.server" for name in ("star_loop", "replica_pool")},
     **{f"fedgen.spsa.flooding_{name}": "fedgen.server" for name in ("loop", "network", "report")},
 }
-# They read days that files name, and never the clock.
-DAYS = {("fedgen.tables.dates", "datetime"), ("fedgen.files.workbook", "datetime")}
+# They read days that files name, and only `reading_day` reads the clock.
+DAYS = {(f"fedgen.{name}", "datetime") for name in ("tables.dates", "files.workbook", "files.reading_day")}
 
 # They call a ClientApp in the process, and are imported only when a Flower app runs.
 FLOWER = {(f"fedgen.flower.{name}", "flwr") for name in ("private", "messages", "loading")}

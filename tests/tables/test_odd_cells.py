@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +33,7 @@ def first(folder: Path, content: str, **settings: Any) -> Column:
     return schema.columns[0]
 
 
-NOW = datetime.now(UTC).year
+NOW = 2026  # see the fixture `fixed_day`
 
 CENTURIES: dict[str, tuple[str, list[str], list[int]]] = {
     "births, with months in English": ("birth_date", ["12-MAR-35", "01-JAN-72"], [1935, 1972]),
