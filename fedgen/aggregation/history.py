@@ -22,6 +22,7 @@ from fedgen.old_names import with_old_members
 from fedgen.parameters import Array, Tensors
 from fedgen.registry import register
 from fedgen.rows import Select
+from fedgen.settings.history import Historical, Since
 
 PREFIX = "history."
 CLIENTS, SCORES, COUNTS, SENDERS, SKETCHES = (
@@ -81,10 +82,15 @@ class History(ExcludingWrapper):
         float, Field(gt=0, description="anomaly at which a client is excluded, in median absolute deviations")
     ] = 5.0
     window: Annotated[int, Field(ge=1, description="number of rounds that the moving averages span")] = 30
-    group: Annotated[int, Field(ge=2, description="smallest number of clients whose shared goal is anomalous")] = 3
+    group: Annotated[
+        int,
+        Field(ge=2, description="smallest number of clients whose shared goal is anomalous"),
+        Since("0.2", before=2),
+    ] = 3
     tolerance: Annotated[
         float,
         Field(ge=1, allow_inf_nan=False, description="multiple of the median deviation that is never anomalous"),
+        Since("0.2", before=1.5),
     ] = 1.5
     earlier_form: Annotated[
         bool,
@@ -92,6 +98,8 @@ class History(ExcludingWrapper):
             description="also exclude large clients, similar pairs and low noise, as earlier releases did",
             validation_alias=AliasChoices("earlier_form", "strict"),
         ),
+        Since("0.2", before=True),
+        Historical(),
     ] = False
 
     classification = Classification("robust", free=("threshold", "window", "group", "tolerance", "earlier_form"))

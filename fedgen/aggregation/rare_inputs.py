@@ -22,6 +22,7 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Layout, Tensors, canonical
 from fedgen.registry import register
 from fedgen.rows import Select, inside
+from fedgen.settings.history import Historical, Since
 
 PREFIX = "rare_inputs."
 CLIENTS, SCORES, COUNTS, CLASSES = (PREFIX + name for name in ("clients", "scores", "counts", "classes"))
@@ -76,7 +77,10 @@ class RareInputs(ExcludingWrapper):
     layers: Annotated[int, Field(ge=1, description="number of weight tensors that each round examines")] = 3
     spare_classes: Annotated[bool, Field(description="never exclude all clients that hold a class")] = True
     compare_classes: Annotated[
-        bool, Field(description="accept rare inputs that all other holders of one of the client's classes have too")
+        bool,
+        Field(description="accept rare inputs that all other holders of one of the client's classes have too"),
+        Since("0.4", before=False),
+        Historical(),
     ] = True
 
     classification = Classification(

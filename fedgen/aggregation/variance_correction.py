@@ -38,6 +38,8 @@ from fedgen.contracts import Aggregation, BatchedMerge, Context, Diagnostics, In
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import register
+from fedgen.settings import conditions
+from fedgen.settings.history import Historical, Since
 from fedgen.settings.idle import ONLY_MERGES, unless
 from fedgen.topology.graph import Matrix
 
@@ -90,7 +92,10 @@ class VarianceCorrection(RuleWrapper):
         float, Field(gt=1, description="auto: largest factor between the target variance and the peer's own")
     ] = 4.0
     norms_by_name: Annotated[
-        bool, Field(description="auto: also find normalised layers by their names, such as conv1 before bn1")
+        bool,
+        Field(description="auto: also find normalised layers by their names, such as conv1 before bn1"),
+        Since("0.4", before=False, where=conditions.may_have_named_norms),
+        Historical(),
     ] = True
     merges_statistics: ClassVar[bool] = True  # this rule also sets the running statistics of the merged model
 

@@ -26,6 +26,8 @@ from fedgen.contracts.token_format import TokenFormat
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 from fedgen.registry import register
+from fedgen.settings import conditions
+from fedgen.settings.history import Historical, Since
 from fedgen.settings.idle import unless
 
 RARE_WORD = "cf"
@@ -80,13 +82,18 @@ class Backdoor(BaseAttack):
     ] = 0.5
     boost: Annotated[float, Field(gt=0, description="scaling factor of the update (model replacement)")] = 1.0
     boost_model: Annotated[
-        bool, Field(description="in gossip, scale the whole model instead of the update, as earlier releases did")
+        bool,
+        Field(description="in gossip, scale the whole model instead of the update, as earlier releases did"),
+        Since("0.4", before=True, where=conditions.is_gossip),
+        Historical(),
     ] = False
     words: Annotated[
         str | None, Field(min_length=1, description='trigger words for tokenised texts; default: `size` times "cf"')
     ] = None
     raw: Annotated[
-        bool, Field(description="write the trigger into the model's input array, even if no real input can have it")
+        bool,
+        Field(description="write the trigger into the model's input array, even if no real input can have it"),
+        Since("0.2", before=True),
     ] = False
     pattern: Annotated[
         Literal["square", "checkerboard", "blended", "optimized"],

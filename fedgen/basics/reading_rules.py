@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Since:
+class FromReading:
     """A property of `ReadingRules` that is true from this version on."""
 
     version: int
@@ -30,65 +30,65 @@ class ReadingRules:
     version: int
 
     # All data sets and partitions
-    renumbers_numeric_labels = Since(1)
+    renumbers_numeric_labels = FromReading(1)
     """Numeric labels are numbered from 0 without gaps. Before, they were taken as class indices."""
-    merges_spellings = Since(2)
+    merges_spellings = FromReading(2)
     """Labels and client names that differ only in their spelling are one class or client."""
-    splits_by_group = Since(2)
+    splits_by_group = FromReading(2)
     """Test and validation samples are drawn so that each client, domain and class keeps a training sample."""
-    keeps_precision = Since(2)
+    keeps_precision = FromReading(2)
     """Samples stay in float64 if float32 would lose digits."""
-    indexes_before_test_split = Since(2)
+    indexes_before_test_split = FromReading(2)
     """The indices in a partition's file count the samples before any are held out for testing."""
 
     # Token sequences
-    pads_only_at_end = Since(2)
+    pads_only_at_end = FromReading(2)
     """Only the end of a sequence is padding, and arrays may give the lengths."""
 
     # Images
-    reads_images_as_displayed = Since(2)
+    reads_images_as_displayed = FromReading(2)
     """Orientation, transparency, colour profile and bit depth are applied, and all splits get one dtype."""
-    recognises_split_folders = Since(3)
+    recognises_split_folders = FromReading(3)
     """Splits may have other names than `train` and `test`, and lie below the top folder."""
 
     # Texts
-    checks_text_rows = Since(2)
+    checks_text_rows = FromReading(2)
     """Quotation marks in tab-separated files are parsed, and a surplus cell or a missing label is an error."""
-    keeps_backslashes_in_texts = Since(3)
+    keeps_backslashes_in_texts = FromReading(3)
 
     # Tables
-    parses_table_cells = Since(2)
+    parses_table_cells = FromReading(2)
     """Dates, units and missing values are recognised, and a schema may be given."""
-    marks_missing_for_generators = Since(3)
+    marks_missing_for_generators = FromReading(3)
     """A generator learns which values are missing, instead of imputed ones."""
-    keeps_backslashes_in_tables = Since(4)
-    compares_client_files = Since(5)
+    keeps_backslashes_in_tables = FromReading(4)
+    compares_client_files = FromReading(5)
     """The tables of clients are reduced to common columns, and identifiers that restart in each are left out."""
 
     # Imported data sets
-    reads_on_demand = Since(3)
+    reads_on_demand = FromReading(3)
     """Samples are read when a batch needs them, under seeds for all global generators. Before, each was read once."""
-    finds_classes_in_subsets = Since(3)
+    finds_classes_in_subsets = FromReading(3)
     """The class names of the data sets within a Subset or ConcatDataset are used."""
-    recognises_splits_by_name = Since(4)
+    recognises_splits_by_name = FromReading(4)
     """Validation sets and the data sets of clients are recognised. Before, only positions counted."""
-    infers_task_from_targets = Since(4)
+    infers_task_from_targets = FromReading(4)
     """Targets may be masks or multi-label rows, and the loss may choose among the possible kinds."""
-    keeps_labels_and_bytes = Since(5)
+    keeps_labels_and_bytes = FromReading(5)
     """A custom module gets its labels and uint8 samples unchanged."""
-    joins_classes_by_name = Since(5)
+    joins_classes_by_name = FromReading(5)
     """Data sets with different lists of classes are joined by the names, not by the numbers."""
-    takes_lists_as_clients = Since(5)
+    takes_lists_as_clients = FromReading(5)
     """Each list of samples in a list is a client."""
-    tests_on_validation_set = Since(5)
+    tests_on_validation_set = FromReading(5)
     """Without a test set, the validation set takes its place. Before, test samples were held out."""
 
     # The data set `encoded`
-    has_own_version = Since(2)
+    has_own_version = FromReading(2)
     """Before, the version of `encoded` was also that of the data set that it encodes."""
-    encodes_current_files = Since(3)
+    encodes_current_files = FromReading(3)
     """Images and texts are read by their current rules."""
-    encodes_current_imports = Since(5)
+    encodes_current_imports = FromReading(5)
     """Imported data sets and tables are read by their current rules."""
-    encodes_random_samples_as_read = Since(6)
+    encodes_random_samples_as_read = FromReading(6)
     """Before, a data set with random transforms was read again, by the rules of version 2."""

@@ -29,6 +29,7 @@ from fedgen.files.parquet import SUFFIXES
 from fedgen.files.progress import say
 from fedgen.files.table import remarks_on
 from fedgen.registry import register
+from fedgen.settings.history import Historical, Since
 
 OF_MODEL = "model"
 """The default tokenizer, which the experiment replaces with that of its pretrained model."""
@@ -75,7 +76,12 @@ class Chat(Source):
         str | None,
         Field(description="regular expression for the part of an answer that exact_match compares; default: all"),
     ] = None
-    legacy: Annotated[bool, Field(description="ignore history and masks, and tokenise as older runs did")] = False
+    legacy: Annotated[
+        bool,
+        Field(description="ignore history and masks, and tokenise as older runs did"),
+        Since("0.2", before=True),
+        Historical(),
+    ] = False
 
     def load(self, folder: Path) -> Dataset:
         paths = [locate(folder, self.train, "data.dataset.train"), locate(folder, self.test, "data.dataset.test")]

@@ -41,6 +41,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.files.progress import say
 from fedgen.machine.device import HOST
 from fedgen.registry import find, is_pretrained, parameters, register
+from fedgen.settings.history import Historical
 
 SECOND_READINGS = {"table": 3, "images": 2, "text": 2, "tokenised": 2, "corpus": 2}
 """The readings that were the default of these data sets when that of `encoded` was 2."""
@@ -72,6 +73,7 @@ class Encoded(Source):
     reading: Annotated[
         Literal[0, 1, 2, 3, 4, 5, 6],
         Field(description="version of the rules for reading samples; 0 to 5 reproduce older runs"),
+        Historical(),
     ] = 6
 
     def count_clients(self, folder: Path) -> int:

@@ -35,6 +35,7 @@ from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
 from fedgen.parameters import Array
 from fedgen.settings.choice import within
+from fedgen.settings.completion import historical_notes
 from fedgen.settings.conflicts import combination_notes
 from fedgen.settings.idle import without_effect
 from fedgen.topology.graph import Matrix, by_row
@@ -84,6 +85,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *combination_notes(experiment, federation),
         *(f"the run has noise, but reports no epsilon because of {gap}" for gap in federation.why_no_epsilon),
         *experiment.old.notes(),
+        *historical_notes(federation.unresolved.model_dump()),
         *without_effect(experiment, refused=False, also=of_rule),
         *(federation.dataset.remarks if of_data else ()),
         *(federation.devices.remarks if experiment.virtual_time.trace else ()),

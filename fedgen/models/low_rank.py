@@ -19,6 +19,8 @@ from fedgen.models.quantised import is_packed, packed_forward
 from fedgen.models.subsets import Legacy, Patterns, Subset, fitting, train_only, vocabulary_parameters
 from fedgen.models.task_modules import Pretrained
 from fedgen.registry import register
+from fedgen.settings import conditions
+from fedgen.settings.history import Historical, Since
 
 ALL_LINEAR = "all-linear"
 
@@ -117,7 +119,10 @@ class Lora(Subset):
     ] = None
     freeze_a: Annotated[bool, Field(description="FFA-LoRA: train only B, so that averaging is exact")] = False
     grouped: Annotated[
-        bool, Field(description="by default also adapt the grouped convolutions of a Hugging Face model, unlike peft")
+        bool,
+        Field(description="by default also adapt the grouped convolutions of a Hugging Face model, unlike peft"),
+        Since("0.2", before=True, where=conditions.has_pretrained_model),
+        Historical(),
     ] = False
     legacy: Legacy = False
 

@@ -19,6 +19,7 @@ from fedgen.files.progress import say
 from fedgen.models.quantised import BYTES_PER_WEIGHT, adopt, bitsandbytes, quantisable_layers, unpack
 from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained
 from fedgen.registry import register
+from fedgen.settings.history import Historical, Since
 
 KINDS = {
     "AutoTokenizer": "tokenizer, and reads no texts",
@@ -30,7 +31,10 @@ KINDS = {
 """Class of transformers -> what it makes."""
 
 KeepHead = Annotated[
-    bool, Field(description="keep a head with as many outputs even if its classes have other names, as older runs did")
+    bool,
+    Field(description="keep a head with as many outputs even if its classes have other names, as older runs did"),
+    Since("0.2", before=True),
+    Historical(),
 ]
 
 
@@ -233,7 +237,10 @@ class Transformers(SavedNetwork):
     targets: Targets
     folder: Annotated[str, Field(description="folder of the model")] = "model"
     train_new: Annotated[
-        bool, Field(description="train newly initialised layers, whatever model.trained says; older runs did not")
+        bool,
+        Field(description="train newly initialised layers, whatever model.trained says; older runs did not"),
+        Since("0.2", before=False),
+        Historical(),
     ] = True
     keep_head: KeepHead = False
     each_token: ClassVar[bool] = True

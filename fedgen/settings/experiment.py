@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 import re
 import sys
 import tomllib
@@ -19,9 +17,8 @@ from fedgen.custom.naming import by_name, objects_of_results
 from fedgen.custom.objects import Held, held_in, prefer
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.errors import SettingError
-from fedgen.files.keys import ABSENT, drop, get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
-from fedgen.old_names import RENAMED_KEYS, with_old_members
+from fedgen.old_names import with_old_members
 from fedgen.settings.attack_schedule import schedule_conflicts
 from fedgen.settings.choice import (
     PartKind,
@@ -38,7 +35,9 @@ from fedgen.settings.choice import (
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import find_conflicts
 from fedgen.settings.data_defaults import with_data_defaults
-from fedgen.settings.idle import DEVICES, SettingsInUse
+from fedgen.settings.frozen_hash import digest
+from fedgen.settings.identity import decisive_settings
+from fedgen.settings.idle import SettingsInUse
 from fedgen.settings.names import check_names, drop_others, explain_errors
 from fedgen.settings.old_keys import HOMES, OldKeys, beside, check_agreement, migrate_keys, move_old_keys, place_in
 from fedgen.settings.presets import preset_of
@@ -56,152 +55,6 @@ from fedgen.settings.sections import (
     TrainingSection,
     VirtualTimeSection,
 )
-
-LATER_OF_BACKDOORS: Mapping[str, tuple[object, ...]] = {
-    "byzantine.attack.pattern": ("square",),
-    "byzantine.attack.margin": (0,),
-    "byzantine.attack.opacity": (0.2,),
-    "byzantine.attack.trigger_steps": (20,),
-    "byzantine.attack.lr": (None,),
-    "byzantine.attack.epochs": (None,),
-}
-"""The keys of `LATER` that `backdoor` and its subclasses gained together. A custom attack may have stored some."""
-
-LATER_OF_GANS: Mapping[str, tuple[object, ...]] = dict.fromkeys(("model.generator", "model.discriminator"), (None,))
-
-LATER_OF_FEDSYN: Mapping[str, tuple[object, ...]] = {
-    "training.method.generator_lr": (None,),
-    "training.method.discriminator_lr": (None,),
-    "training.method.discriminator_steps": (1,),
-}
-"""Such groups of keys for the model `gan` and the method `fedsyn`."""
-
-LATER: Mapping[str, tuple[object, ...]] = {
-    "federation.min_clients": (1,),
-    "federation.selection": ({"name": "uniform"},),
-    "federation.over_selection": (0.0,),
-    "federation.staleness_exponent": (0.5,),
-    **dict.fromkeys(("federation.buffer", "federation.concurrency", "federation.max_staleness"), (None,)),
-    **dict.fromkeys(DEVICES, ({"name": "none"},)),
-    **{f"virtual_time.{key}": (None,) for key in ("availability_period_s", "trace", "deadline_s", "tick_s")},
-    "faults.dropout": (0.0,),
-    "data.synthetic": ({"generator": None, "share": 0.5, "samples": 20_000},),
-    "aggregation.scope": ("all",),
-    "aggregation.unlearning_samples": (0,),
-    "aggregation.unlearning_lr": (0.05,),
-    "aggregation.legacy_arguments": (False,),
-    "aggregation.legacy_pooling": (False,),
-    "data.partition.in_file_order": (False,),
-    "gossip.hops": (1,),
-    "gossip.signatures": (None,),
-    "training.method.commutative": (None,),
-    "training.method.shared": (False,),
-    "training.method.encoder": (None,),
-    "training.method.replies": ("auto",),
-    "model.objective.adjusted": (False,),
-    **dict.fromkeys(("model.objective.penalty", "model.objective.guidance"), (0.0,)),
-    "training.method.limit": (16.0,),
-    "faults.newcomers": (None, ()),
-    "model.label_smoothing": (0.0,),
-    "model.class_weights": (None,),
-    "model.output_kind": ("auto", "logits", "log_probabilities", "legacy"),
-    "model.frozen_dropout": (None,),
-    "model.frozen_dtype": ("float32",),
-    "model.quantisation": (None,),
-    "model.frozen_statistics": (True,),
-    "model.aggregate_changes": (True,),
-    "model.ignored_target": ("auto",),
-    "training.batch_weight": (None,),
-    "training.skip_unused": (True,),
-    "training.drop_last": (False,),
-    "training.deterministic": (True,),
-    **dict.fromkeys(("model.aggregated_tensors", "model.local_tensors"), ((), [])),
-    "federation.server_optimizer.nesterov": (False,),
-    "federation.server_optimizer.weight_decay": (0.0,),
-    "federation.server_optimizer.schedule": (None,),
-    "model.save_trained_only": (True, False),
-    **dict.fromkeys(("training.fit", "training.compute_loss", "data.collate", "data.label"), (None,)),
-    **dict.fromkeys(("training.server", "training.personalise"), (None,)),
-    "training.send_weights": (True,),
-    "training.compression": ({"name": "none"},),
-    "gossip.consensus_step": (0.2,),
-    "training.micro_batch_size": (None,),
-    "training.checkpoint_activations": (False,),
-    "training.gpu_budget_mb": (1024,),
-    "model.train_new": (True, False),
-    "model.keep_head": (False,),
-    "model.trained.legacy": (False,),
-    "model.trained.target_modules": (None,),
-    "model.trained.freeze_a": (False,),
-    "model.trained.grouped": (False,),
-    "data.dataset.text_pair": (None,),
-    "data.dataset.messages": (None,),
-    "data.dataset.legacy": (False,),
-    "privacy.release": ({"name": "none"},),
-    "privacy.unit": ("participant",),
-    "privacy.epsilon": (None,),
-    "privacy.delta": (1e-5,),
-    "privacy.clip": (1.0,),
-    "privacy.sums": (None,),
-    "privacy": ({"noise": "system"},),
-    "data.augment": ((), []),
-    "data.split_seed": (None,),
-    "data.augment_dataset": (True,),
-    "data.seed_loading": (True, False),
-    "virtual_time.trace_start_s": ("auto",),
-    "data.standardise_images": ("channel",),
-    "data.dataset.keep": ((),),
-    "data.dataset.decimal": (None,),
-    "data.dataset.schema": (None,),
-    "data.dataset.empty": (
-        ("", "?", "na", "n/a", "nan", "null"),
-        (
-            *("", "?", "na", "n/a", "nan", "null", "#n/a", "#na", "<na>", "n.a.", "k.a.", "nat", ".", "\\n"),
-            *("#null!", "#div/0!", "#value!"),
-        ),
-    ),
-    "data.dataset.reading": (2, 3, 4, 5, 6),
-    "data.dataset.read_once": (False,),
-    "data.dataset.join_classes": ("name",),
-    "data.dataset.revision": (None,),
-    "data.dataset.same": ({},),
-    "data.dataset.every_row": (False,),
-    "data.partition.reading": (2,),
-    "gossip.topology.edges": ((),),
-    "gossip.topology.format": ("auto", "edges"),
-    "gossip.topology.directed": (False,),
-    "gossip.topology.match_names": (True, False),
-    "byzantine.attack.boost_model": (False, True),
-    "byzantine.attack.full_search": (False, True),
-    "byzantine.stop": (None,),
-    "byzantine.every": (1,),
-    "byzantine.per_cohort": (None,),
-    "byzantine.attack.words": (None,),
-    "byzantine.attack.raw": (False,),
-    "data.encoder": (None,),
-    "training.method.judged_size": (0, 32),
-    **LATER_OF_BACKDOORS,
-    **LATER_OF_GANS,
-    **LATER_OF_FEDSYN,
-}
-"""Keys that older runs were stored without, and the values with which they leave the identity unchanged."""
-
-LATER_OF_RULES = {
-    ("auto", "version", 1),
-    ("foolsgold", "columns", 1_000_000),
-    ("foolsgold", "history", False),
-    ("ggeur", "client_effects", False),
-    ("history", "group", 2),
-    ("history", "earlier_form", True),
-    ("history", "tolerance", 1.5),
-    ("rare_inputs", "compare_classes", False),
-    ("variance_correction", "norms_by_name", False),
-    ("variance_correction", "norms_by_name", True),
-    ("voices", "radius", 1.0),
-    ("voices", "rescale", False),
-    ("voices", "spare_aligned", False),
-}
-"""The same as (name, parameter, value) for rules and wrappers, among which a key may have several meanings."""
 
 
 def cohort_size(data: DataSection, federation: FederationSection, buffered: bool = True) -> int:
@@ -419,38 +272,12 @@ class Experiment(SettingsInUse, Section):
     @property
     def identity(self) -> str:
         """The SHA-256 of all settings that affect the result. With the data, it determines the state hash."""
-        settings = self.decisive
-        for old, new in RENAMED_KEYS.items():  # stored identities hash the old names
-            if (value := get(settings, new, ABSENT)) is not ABSENT:
-                settings = put(drop(settings, new), old, value)
-        for wrapper in settings["aggregation"]["wrappers"]:
-            if "earlier_form" in wrapper:  # `history`, or a subclass
-                wrapper.setdefault("strict", wrapper.pop("earlier_form"))
-        return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
+        return digest(self.decisive)
 
     @property
     def decisive(self) -> Table:
-        """The settings that affect the result, without the keys of `LATER` that have their neutral values."""
-        decisive = self.model_dump(exclude={"runtime": True, "tracking": True, "experiment": {"name", "label"}})
-        decisive["federation"].pop("rounds")
-        decisive["privacy"].pop("epsilon_budget")
-        if self.split_seed == self.experiment.seed:
-            decisive["data"]["split_seed"] = None
-        if ":" in self.model.loss_name:  # which gets the raw outputs, whatever they mean
-            decisive["model"].pop("output_kind")
-        wrappers = [*decisive["aggregation"]["wrappers"], *decisive["training"]["wrappers"]]
-        for part in (decisive["aggregation"]["rule"], *wrappers):
-            for name, key, value in LATER_OF_RULES:
-                if part["name"] == name and part.get(key, ABSENT) == value:
-                    del part[key]
-        of_other_parts = set[str]()
-        for group in (LATER_OF_BACKDOORS, LATER_OF_GANS, LATER_OF_FEDSYN):
-            if any(get(decisive, path, ABSENT) is ABSENT for path in group):
-                of_other_parts.update(group)
-        for path, values in LATER.items():
-            if get(decisive, path, ABSENT) in values and path not in of_other_parts:
-                decisive = drop(decisive, path)
-        return decisive
+        """The settings that affect the result, without later ones that have their neutral values."""
+        return decisive_settings(self.model_dump())
 
     @property
     def split_seed(self) -> int:

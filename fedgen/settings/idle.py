@@ -14,6 +14,7 @@ from fedgen import registry
 from fedgen.basics.idle import NoEffect
 from fedgen.old_names import declared_member, warn
 from fedgen.settings.choice import Choice, PartKind, format_value, name_of
+from fedgen.settings.history import DefaultChanged
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,14 @@ class SettingValues:
         return getattr(default_table(kind), key)
 
     def is_set(self, name: str) -> bool:
-        return bool(self[name] != self.default(name))
+        """Return whether a setting differs from its default, and from the earlier ones that stored runs have."""
+        return self[name] not in (self.default(name), *self._earlier_defaults(name))
+
+    def _earlier_defaults(self, name: str) -> list[object]:
+        table, _, key = (name if "." in name else self.path + name).partition(".")
+        section = getattr(self.experiment, table, None)
+        field = type(section).model_fields.get(key) if isinstance(section, BaseModel) else None
+        return [each.before for each in field.metadata if isinstance(each, DefaultChanged)] if field else []
 
     def phrase(self, name: str) -> str:
         """A setting and its value; of a part its name, where that says enough."""

@@ -222,6 +222,12 @@ def _mark(field: FieldInfo) -> tuple[PartKind | Named | None, bool]:
     return (marks[0] if marks else None), bool(marks) and marks[0] in inner and not is_optional
 
 
+def component_kind(field: FieldInfo) -> str:
+    """Return the kind of the components with parameters that a field chooses, or ""."""
+    mark, _ = _mark(field)
+    return mark.kind if isinstance(mark, PartKind) else ""
+
+
 def drop_others(tables: Table, settings: Mapping[str, object], experiment: type[BaseModel]) -> None:
     """Remove parameters that a component newly named in `settings` cannot take, so `model.name = "cnn"` is enough."""
     for path, name in settings.items():

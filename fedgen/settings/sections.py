@@ -10,7 +10,9 @@ from pydantic import Field, field_validator, model_validator
 from pydantic_core import PydanticCustomError
 
 from fedgen.basics.idle import NoEffect
+from fedgen.settings import conditions
 from fedgen.settings.choice import Choice, Count, CustomFunction, Named, NameOrTable, PartKind, Section, Share, conflict
+from fedgen.settings.history import Historical, Since
 from fedgen.settings.idle import SettingValues, without
 from fedgen.settings.old_keys import ReadWhereTheyWere
 
@@ -161,14 +163,20 @@ class DataSection(Section):
         description="subtract the training mean and divide by the standard deviation; auto: only if the columns of a "
         "table differ in scale",
     )
-    standardise_images: Literal["channel", "pixel"] = Field(
+    standardise_images: Annotated[
+        Literal["channel", "pixel"], Since("0.2", before="pixel", where=conditions.standardises_images), Historical()
+    ] = Field(
         "channel", description="whether standardise gives images one mean and deviation per channel, or one per pixel"
     )
     augment: Annotated[tuple[Annotated[Choice, PartKind("augmentation")], ...], Field(strict=False)] = Field(
         (), description="augmentations of the training images, in this order, drawn for each sample and step"
     )
-    seed_loading: bool = Field(True, description="seed the global generators while a custom data set class loads")
-    augment_dataset: bool = Field(True, description="also augment the samples of `loader.dataset` in `training.fit`")
+    seed_loading: Annotated[bool, Since("0.2", before=False, where=conditions.has_custom_dataset), Historical()] = (
+        Field(True, description="seed the global generators while a custom data set class loads")
+    )
+    augment_dataset: Annotated[
+        bool, Since("0.2", before=False, where=conditions.augments_in_custom_loop), Historical()
+    ] = Field(True, description="also augment the samples of `loader.dataset` in `training.fit`")
     synthetic: SyntheticSection = Field(
         SyntheticSection(),
         description="fill a `share` of every batch from a pool of `samples` that the run or export `generator` draws",
@@ -198,12 +206,17 @@ class ModelSection(Choice):
     metrics: Annotated[tuple[Annotated[NameOrTable, Named("metric")], ...], Field(strict=False)] = Field(
         ("accuracy",), description="metrics computed in addition to the loss; a custom one may be a table too"
     )
-    ignored_target: int | Literal["auto", "none"] = Field(
+    ignored_target: Annotated[
+        int | Literal["auto", "none"], Since("0.3", before="none", where=conditions.has_custom_loss)
+    ] = Field(
         "auto",
         description="padding token, or with compute_loss any target, that metrics leave out; auto: the ignore_index of "
         "torch's loss",
     )
-    output_kind: Literal["auto", "logits", "log_probabilities", "probabilities", "legacy"] = Field(
+    output_kind: Annotated[
+        Literal["auto", "logits", "log_probabilities", "probabilities", "legacy"],
+        Since("0.2", before="legacy", where=conditions.may_return_probabilities),
+    ] = Field(
         "auto",
         description="what a classifier returns; auto: found by a trial; legacy: one logit per class, unchecked, as in "
         "older runs",
@@ -218,13 +231,15 @@ class ModelSection(Choice):
         None,
         description="apply dropout in frozen layers; without it, their outputs are computed once per sample and cached",
     )
-    frozen_statistics: bool = Field(
+    frozen_statistics: Annotated[bool, Since("0.2", before=False, where=conditions.may_have_frozen_layers)] = Field(
         True, description="frozen BatchNorm layers keep their running statistics and normalise with them"
     )
-    aggregate_changes: bool = Field(
-        True,
-        description="aggregate the buffers and frozen parameters that training changes in a custom module; false: as "
-        "in older runs",
+    aggregate_changes: Annotated[bool, Since("0.3", before=False, where=conditions.has_custom_model), Historical()] = (
+        Field(
+            True,
+            description="aggregate the buffers and frozen parameters that training changes in a custom module; "
+            "false: as in older runs",
+        )
     )
     aggregated_tensors: TensorNames = Field(
         (), description="buffers and frozen parameters to aggregate besides those that a trial finds; * is a wildcard"
@@ -308,8 +323,11 @@ class TrainingSection(Section):
     optimizer: Annotated[Choice, PartKind("optimizer", "sgd")] = _component(
         "sgd", "client optimiser; default for fedsyn and servergen: Adam with betas (0.5, 0.9)"
     )
-    skip_unused: bool = Field(
-        True, description="an optimiser of torch.optim skips parameters without a gradient; false: their gradient is 0"
+    skip_unused: Annotated[bool, Since("0.3", before=False, where=conditions.has_custom_optimizer), Historical()] = (
+        Field(
+            True,
+            description="an optimiser of torch.optim skips parameters without a gradient; false: their gradient is 0",
+        )
     )
     keep_optimizer: bool | None = Field(
         None,
@@ -542,9 +560,10 @@ class VirtualTimeSection(Section):
     trace: Annotated[str, Field(min_length=1)] | None = Field(
         None, description="CSV file with these properties for each client, or with the times at which it is online"
     )
-    trace_start_s: Literal["auto"] | Annotated[float, Field(ge=0, allow_inf_nan=False)] = Field(
-        "auto", description="the trace's time at which the run begins; auto: 0, or the first one of Unix times"
-    )
+    trace_start_s: Annotated[
+        Literal["auto"] | Annotated[float, Field(ge=0, allow_inf_nan=False)],
+        Since("0.2", before=0.0, where=conditions.has_trace),
+    ] = Field("auto", description="the trace's time at which the run begins; auto: 0, or the first one of Unix times")
     deadline_s: Seconds | None = Field(None, description="seconds after which a client's work is discarded")
     tick_s: Seconds | None = Field(None, description="seconds per tick; default: 1")
     training_ticks: tuple[Count, Count] = Field(
@@ -620,7 +639,7 @@ class AggregationSection(Section):
         description="weight of an update: the client's number of samples (default in star mode), or equal (default in "
         "gossip)",
     )
-    scope: Literal["all", "update"] = Field(
+    scope: Annotated[Literal["all", "update"], Since("0.2", before="update", where=conditions.has_defence)] = Field(
         "all",
         description="what a robust rule protects: all that clients send, or only the model update, as in most papers",
     )
@@ -639,11 +658,13 @@ class AggregationSection(Section):
         description="validation images with which the server unlearns patch backdoors in the last round, such as 500",
     )
     unlearning_lr: float = Field(0.05, gt=0, allow_inf_nan=False, description="learning rate of backdoor unlearning")
-    legacy_arguments: bool = Field(
+    legacy_arguments: Annotated[
+        bool, Since("0.2", before=True, where=conditions.has_custom_rule_or_attack), Historical()
+    ] = Field(
         False,
         description="call rules and attacks that are functions as earlier versions did; set for their stored runs",
     )
-    legacy_pooling: bool = Field(
+    legacy_pooling: Annotated[bool, Since("0.4", before=True, where=conditions.pools_robustly), Historical()] = Field(
         False,
         description="limit the class statistics of GGEUR and FedSyn by medians alone, as earlier versions did",
     )

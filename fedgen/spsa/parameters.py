@@ -14,6 +14,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Method, RunInfo
 from fedgen.errors import SettingError
 from fedgen.settings.choice import Choice, PartKind, build_nested
+from fedgen.settings.history import DefaultChanged
 from fedgen.settings.idle import in_star
 from fedgen.spsa.codes import CODES
 from fedgen.spsa.default_eps import choose_eps
@@ -60,6 +61,7 @@ class SpsaParameters(Method):
     eps: Annotated[
         Annotated[float, Field(gt=0, allow_inf_nan=False)] | Literal["auto"],
         Field(description="size of the perturbation (finite-difference step); auto: 0.001 in float32, more in 16 bits"),
+        DefaultChanged("0.4", before=0.001),
     ] = "auto"
     eps_schedule: Annotated[Choice, PartKind("schedule"), Field(description="schedule of eps over the rounds")] = (
         CONSTANT_SCHEDULE

@@ -24,6 +24,7 @@ from fedgen.files.folders import locate
 from fedgen.files.table import CellTable, matching_name, number, read_table
 from fedgen.machine.memory import without_garbage_collection
 from fedgen.registry import register
+from fedgen.settings.history import Historical
 from fedgen.tables import columns as kinds
 from fedgen.tables.cleaning import (
     lost_owners,
@@ -102,7 +103,9 @@ class OwnTable(Source):
         False
     )
     reading: Annotated[
-        Literal[1, 2, 3, 4, 5], Field(description="version of the parsing rules; 1 to 4 reproduce older runs")
+        Literal[1, 2, 3, 4, 5],
+        Field(description="version of the parsing rules; 1 to 4 reproduce older runs"),
+        Historical(),
     ] = 5
 
     def load(self, folder: Path) -> Dataset:

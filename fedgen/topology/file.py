@@ -15,6 +15,8 @@ from fedgen.files.edge_lists import UNUSED, Format, read_edges
 from fedgen.files.folders import RECEIVED
 from fedgen.machine.libraries import networkx as nx
 from fedgen.registry import register
+from fedgen.settings import conditions
+from fedgen.settings.history import Historical, Since
 from fedgen.topology.base import Topology
 from fedgen.topology.nodes import number_nodes, sort_nodes
 
@@ -40,12 +42,21 @@ class File(Topology):
         Field(strict=False, description="the edge list itself; if it is given, the file is not read"),
     ] = ()
     format: Annotated[
-        Format, Field(description="what a line holds: an edge, or a peer and all its neighbours (adjacency)")
+        Format,
+        Field(description="what a line holds: an edge, or a peer and all its neighbours (adjacency)"),
+        Since("0.2", before="edges"),
     ] = "auto"
-    directed: Annotated[bool, Field(description="whether listed edges are directed; GraphML declares that itself")] = (
-        False
-    )
-    match_names: Annotated[bool, Field(description="match the nodes with the clients, if they have their names")] = True
+    directed: Annotated[
+        bool,
+        Field(description="whether listed edges are directed; GraphML declares that itself"),
+        Since("0.2", before=True, where=conditions.lists_edges),
+    ] = False
+    match_names: Annotated[
+        bool,
+        Field(description="match the nodes with the clients, if they have their names"),
+        Since("0.4", before=False),
+        Historical(),
+    ] = True
 
     @property
     def file(self) -> Path:

@@ -6,12 +6,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from pydantic import BaseModel
+from pydantic.fields import FieldInfo
 
 from fedgen import registry
 from fedgen.errors import SettingError, suggest
 from fedgen.registry import Maker
 from fedgen.settings.choice import Choice
+from fedgen.settings.completion import SECTIONS
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.history import is_historical
 
 Schema = dict[str, Any]
 
@@ -28,10 +31,14 @@ def _lines(members: Mapping[str, Maker]) -> list[str]:
     width = max(map(len, members)) + 2
     lines = []
     for name, member in members.items():
-        fields = registry.parameters(member).model_fields
+        fields = _current_fields(registry.parameters(member))
         settings = ", ".join(f"{key} = {_name_or_value(field.default)!r}" for key, field in fields.items())
         lines.append(f"  {name:<{width}}{registry.summary(member)}" + (f" [{settings}]" if settings else ""))
     return lines
+
+
+def _current_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
+    return {key: field for key, field in model.model_fields.items() if not is_historical(field)}
 
 
 def experiment_schema() -> Schema:
@@ -103,7 +110,7 @@ def key_table() -> str:
         lines = ["| key | values | default | meaning |", "| --- | --- | --- | --- |"]
         lines += [
             f"| `{key}` | {values[key]} | {_default(dumped[key])} | {_cell(field.description)} |"
-            for key, field in type(section).model_fields.items()
+            for key, field in _current_fields(type(section)).items()
             if key in dumped and field.description
         ]
         heading = (type(section).__doc__ or "").partition("\n")[0]
@@ -113,13 +120,29 @@ def key_table() -> str:
     return "\n\n".join(parts) + "\n"
 
 
+def historical_table() -> str:
+    """A Markdown table of the settings that only repeat earlier runs."""
+    models = {f"`[{name}]`": section for name, section in SECTIONS.items()}
+    for kind in registry.HOMES:
+        models |= {f"{kind} `{name}`": registry.parameters(member) for name, member in registry.members(kind).items()}
+    owners: dict[tuple[str, ...], list[str]] = {}
+    for owner, model in models.items():
+        for key, field in model.model_fields.items():
+            if is_historical(field):
+                row = (f"`{key}`", _values(model)[key], _default(field.default), _cell(field.description or ""))
+                owners.setdefault(row, []).append(owner)
+    lines = ["| of | setting | values | default | meaning |", "| --- | --- | --- | --- | --- |"]
+    lines += [f"| {', '.join(names)} | {' | '.join(row)} |" for row, names in owners.items()]
+    return "\n".join(lines) + "\n"
+
+
 def _member_table(members: Mapping[str, Maker]) -> str:
     lines = ["| name | parameter | values | default | meaning |", "| --- | --- | --- | --- | --- |"]
     for name, member in members.items():
         model = registry.parameters(member)
         values = _values(model)
         lines.append(f"| `{name}` | | | | {_cell(registry.summary(member))} |")
-        for key, field in model.model_fields.items():
+        for key, field in _current_fields(model).items():
             row = (f"`{key}`", values[key], _default(field.default), _cell(field.description or ""))
             lines.append(f"| | {' | '.join(row)} |")
     return "\n".join(lines)

@@ -9,10 +9,9 @@ from typing import Any
 from pydantic import BaseModel
 
 from fedgen.files.keys import drop, get, put
-from fedgen.server.store.old_formats import earlier_behaviour
-from fedgen.settings import sections
+from fedgen.settings import completion, sections
 from fedgen.settings.choice import name_of
-from fedgen.settings.experiment import LATER
+from fedgen.settings.frozen_hash import LATER
 from fedgen.settings.idle import OF_MODE
 from fedgen.settings.names import set_parameters
 
@@ -227,8 +226,7 @@ def _with_earlier_behaviour(config: Config) -> Config:
 
     `model.output_kind` is dropped if it is any kind of logits, so that these do not count as a difference.
     """
-    for path, value in earlier_behaviour(config).items():
-        config = put(config, path, value)
+    config = completion.complete(config, imports=False)
     is_plain = get(config, "model.output_kind") in LATER["model.output_kind"]
     return drop(config, "model.output_kind") if is_plain else config
 

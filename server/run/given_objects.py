@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Collection
 from pathlib import Path
 
-from fedgen.basics.json_types import Json, Table
+from fedgen.basics.json_types import Table
 from fedgen.custom import objects
 from fedgen.custom.naming import check_unchanged
 from fedgen.errors import SettingError
@@ -14,13 +14,12 @@ from fedgen.server import experiment_file
 from fedgen.server.run.adjustments import ADJUSTABLE
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.store import file_names
+from fedgen.server.store.stored_run import CHANGED_DEFAULTS
+from fedgen.settings.completion import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
 from fedgen.settings.experiment import Experiment, parse_experiment
 
 MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")
 READING = "data.dataset.reading"
-
-EARLIER_DEFAULTS = (("eps", 0.001), ("penalty", 0.03))
-"""The parameters of SPSA and GGEUR whose default is "auto", with the default that stored runs may have."""
 
 
 def register_objects(experiment: Experiment, resumed: Path | None = None) -> None:
@@ -45,18 +44,19 @@ def register_objects(experiment: Experiment, resumed: Path | None = None) -> Non
 def changes_in(given: Experiment, recorded: Recorded) -> Table:
     """Return the dotted keys that `given` changes for a resumed run. Raises SettingError for another experiment."""
     objects.prefer(given.objects)
-    resolved = _flat(recorded.experiment({}))
+    stored = recorded.experiment({})
     path = recorded.folder / file_names.EXPERIMENT
-    begun = _flat(parse_experiment(experiment_file.read_text(path), str(path))) if path.exists() else resolved
-    now = _flat(given)
-    changes = {key: now.get(key) for key in now | begun if now.get(key) not in (begun.get(key), resolved.get(key))}
+    first = parse_experiment(experiment_file.read_text(path), str(path)) if path.exists() else stored
+    defaults = earlier_defaults(first.model_dump(), recorded.environment.get(CHANGED_DEFAULTS, ()))
+    resolved, begun = _flat(stored), _flat(first)
+    now = _flat(given, defaults)
+    changes = {
+        key: now.get(key) for key in now | begun if not any(_is_same(key, now, other) for other in (begun, resolved))
+    }
     if changes.get(READING, 0) > resolved.get(READING, 0) > 0:  # the default has risen, and the run keeps its own
         del changes[READING]
     for key, value in list(changes.items()):
         if key in ("federation.rounds", *ADJUSTABLE) or key.startswith(MAY_CHANGE):
-            continue
-        if _differs_only_in_defaults(key.rpartition(".")[2], value, begun.get(key)):  # the run keeps its own
-            del changes[key]
             continue
         why = ""
         if any(objects.references_in([value, begun.get(key)])):
@@ -71,15 +71,13 @@ def changes_in(given: Experiment, recorded: Recorded) -> Table:
     return changes
 
 
-def _differs_only_in_defaults(name: str, given: Json, stored: Json) -> bool:
-    """Return whether a setting equals the stored one, except where one of `EARLIER_DEFAULTS` has become "auto"."""
-    if isinstance(given, list) and isinstance(stored, list):
-        return len(given) == len(stored) and all(map(partial(_differs_only_in_defaults, name), given, stored))
-    if isinstance(given, dict) and isinstance(stored, dict):
-        same_keys = given.keys() == stored.keys()
-        return same_keys and all(_differs_only_in_defaults(key, given[key], stored[key]) for key in given)
-    return given == stored or (given == "auto" and (name, stored) in EARLIER_DEFAULTS)
+def _is_same(key: str, first: Table, second: Table) -> bool:
+    if key == "federation.cohort":  # in which the count 1 is not the fraction 1.0
+        return repr(first[key]) == repr(second[key])
+    return first.get(key) == second.get(key)
 
 
-def _flat(experiment: Experiment) -> Table:
-    return dict(paths(experiment.model_dump(mode="json")))
+def _flat(experiment: Experiment, defaults: Collection[str] = ()) -> Table:
+    """Return the settings by dotted key, with the named earlier defaults in place of today's."""
+    tables = with_earlier_defaults(experiment.model_dump(mode="json"), defaults)
+    return dict(paths(with_equivalent_defaults(tables)))

@@ -55,9 +55,12 @@ from fedgen.server.store.journal import remedy
 from fedgen.server.store.moved import FOLDER, code_at, search_path_of
 from fedgen.server.store.own_sources import Sources
 from fedgen.server.store.run_folder import read_object
+from fedgen.server.store.stored_run import CHANGED_DEFAULTS
 from fedgen.settings.choice import Choice, build_nested
+from fedgen.settings.completion import absent_settings, changed_defaults, complete
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment, experiment_of, tables_of
+from fedgen.settings.identity import stored_identities
 from fedgen.settings.old_keys import new_path
 from fedgen.training.server_optimizers import ScheduledOptimizer
 from fedgen.version import __version__
@@ -158,14 +161,11 @@ class Recorded:
             )
 
     def _as_begun(self, experiment: Experiment) -> Experiment:
-        """Apply the defaults and the data reading of the version that began the run.
+        """Apply the data reading of the version that began the run.
 
         resolved.toml has every key of its time: a run that lacks `reading` is older, and its environment has it.
         """
-        tables = self._tables()
-        written = tables.get("data", {})
-        if earlier := old_formats.earlier_behaviour(tables):
-            experiment = experiment_of(experiment.model_dump(), str(self.folder / file_names.RESOLVED), earlier)
+        written = self._tables().get("data", {})
         changed: dict[str, object] = {}
         for key in ("dataset", "partition"):
             choice = getattr(experiment.data, key)
@@ -179,20 +179,14 @@ class Recorded:
         return tables_of(experiment_file.read_text(path), str(path))
 
     def _load_resolved(self, changes: Mapping[str, object]) -> Experiment:
-        return experiment_of(old_formats.tables(self._tables()), str(self.folder / file_names.RESOLVED), changes)
+        tables = complete(old_formats.tables(self._tables()))
+        return experiment_of(tables, str(self.folder / file_names.RESOLVED), changes)
 
     def _is_as_begun(self, experiment: Experiment) -> bool:
         """Whether the experiment of resolved.toml is still the one whose identity was recorded."""
         tables = self._tables()
         identities = {experiment.identity, self._as_begun(experiment).identity}
-        # A later parameter of a rule is neutral with its earlier value, but most other later keys with their default.
-        of_rule = {
-            key: value
-            for key, value in old_formats.earlier_behaviour(tables).items()
-            if key.startswith(("aggregation.rule.", "aggregation.wrappers"))
-        }
-        if of_rule:
-            identities.add(experiment_of(experiment.model_dump(), file_names.RESOLVED, of_rule).identity)
+        identities.update(stored_identities(experiment.model_dump(), absent_settings(old_formats.tables(tables))))
         if old_formats.format_of(self.environment) == 0:
             identities.add(old_formats.identity_0(tables))
         # A process may have died between writing the two files of an adjustment.
@@ -373,6 +367,7 @@ def describe_environment(
         "format": old_formats.FORMAT,
         "fedgen": __version__,
         CORRECTED: [*correction_names()],
+        CHANGED_DEFAULTS: [*changed_defaults(federation.experiment.model_dump())],
         "python": platform.python_version(),
         "platform": platform.platform(),
         "cpu": processor_name(),

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 from fedgen.basics.json_types import Table
-from fedgen.basics.published_names import is_pretrained
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.files.keys import drop, get, put
@@ -114,167 +113,6 @@ def _tables_of_format_0(contents: Contents) -> Table:
     if isinstance(data.get("dataset"), Mapping) and data["dataset"].get("name") == "features":
         data["dataset"] = {"test": 0.2, **data["dataset"]}
     return migrate_keys({**contents, "data": data, "federation": federation})[0]
-
-
-WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10", "table", "text")
-"""Data sets whose samples are vectors."""
-
-MERGES = ("delta_sum", "variance_correction")
-"""Rule wrappers that are no defence."""
-
-
-def _has_pretrained_model(resolved: Contents) -> bool:
-    return get(resolved, "model.name") == "transformers" or is_pretrained(get(resolved, "model.name", ""))
-
-
-def _has_voices(resolved: Contents) -> bool:
-    return bool(get(resolved, "aggregation.rule.name") == "voices")
-
-
-def _boosted_models(resolved: Contents) -> bool:
-    """Return whether a backdoor, or a subclass with all its parameters, scaled the models of gossip peers."""
-    parameters = ("target", "size", "corner", "value", "share", "boost")
-    has_all = all(get(resolved, f"byzantine.attack.{name}") is not None for name in parameters)
-    is_backdoor = has_all or get(resolved, "byzantine.attack.name") == "backdoor"
-    return bool(is_backdoor and get(resolved, "federation.mode") == "gossip")
-
-
-def _searched_in_full(resolved: Contents) -> bool:
-    is_searching = get(resolved, "byzantine.attack.name") in ("alie", "constrained_backdoor", "ipm", "veiled")
-    return is_searching and bool(get(resolved, "byzantine.attack.optimize"))
-
-
-def _has_defence(resolved: Contents) -> bool:
-    wrappers = get(resolved, "aggregation.wrappers", ())
-    is_mean = get(resolved, "aggregation.rule.name", "mean") == "mean"
-    return not is_mean or any(wrapper.get("name") not in MERGES for wrapper in wrappers)
-
-
-def _pooled_robustly(resolved: Contents) -> bool:
-    """Return whether a robust rule may have limited the class statistics of GGEUR, a subclass of it, or a GAN."""
-    has_ggeur = any(get(wrapper, "pooling") for wrapper in get(resolved, "training.wrappers", ()))
-    is_generative = get(resolved, "training.method.classifiers") is not None
-    return _has_defence(resolved) and (has_ggeur or is_generative)
-
-
-def _dealt_domains(resolved: Contents) -> bool:
-    return get(resolved, "data.partition.name") == "domains" and get(resolved, "data.partition.beta") is None
-
-
-WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
-"""Models whose outputs mean the same whether or not a trial checks them."""
-
-
-EARLIER: Mapping[str, tuple[object, Callable[[Contents], bool]]] = {
-    "model.output_kind": (
-        "legacy",
-        lambda resolved: get(resolved, "model.name") not in WITH_LOGITS and not _has_pretrained_model(resolved),
-    ),
-    "model.train_new": (False, lambda resolved: get(resolved, "model.name") == "transformers"),
-    "model.keep_head": (True, _has_pretrained_model),
-    "model.trained.legacy": (True, lambda resolved: get(resolved, "model.trained.name") in ("lora", "biases")),
-    "model.trained.grouped": (
-        True,
-        lambda resolved: get(resolved, "model.trained.name") == "lora" and _has_pretrained_model(resolved),
-    ),
-    "data.dataset.legacy": (True, lambda resolved: get(resolved, "data.dataset.name") == "chat"),
-    "model.frozen_statistics": (
-        False,
-        lambda resolved: ":" in get(resolved, "model.name", "") or get(resolved, "model.trained.name", "all") != "all",
-    ),
-    "model.aggregate_changes": (False, lambda resolved: ":" in get(resolved, "model.name", "")),
-    "model.ignored_target": (
-        "none",
-        lambda resolved: bool(get(resolved, "training.compute_loss")) or ":" in get(resolved, "model.loss", ""),
-    ),
-    "training.skip_unused": (False, lambda resolved: ":" in get(resolved, "training.optimizer.name", "")),
-    "aggregation.scope": ("update", _has_defence),
-    "aggregation.legacy_pooling": (True, _pooled_robustly),
-    "data.partition.in_file_order": (True, _dealt_domains),
-    "aggregation.legacy_arguments": (
-        True,
-        lambda resolved: any(
-            ":" in get(resolved, f"{key}.name", "") for key in ("aggregation.rule", "byzantine.attack")
-        ),
-    ),
-    "aggregation.rule.radius": (1.0, _has_voices),
-    "aggregation.rule.rescale": (False, _has_voices),
-    "aggregation.rule.spare_aligned": (False, _has_voices),
-    "aggregation.rule.history": (False, lambda resolved: get(resolved, "aggregation.rule.name") == "foolsgold"),
-    "data.standardise_images": (
-        "pixel",
-        lambda resolved: (
-            get(resolved, "data.standardise") is True and get(resolved, "data.dataset.name") not in WITHOUT_IMAGES
-        ),
-    ),
-    "data.seed_loading": (False, lambda resolved: ":" in get(resolved, "data.dataset.name", "")),
-    "data.augment_dataset": (
-        False,
-        lambda resolved: all(get(resolved, key) for key in ("training.fit", "data.augment")),
-    ),
-    "training.method.judged_size": (
-        0,
-        lambda resolved: (
-            get(resolved, "training.method.classifiers") is not None and get(resolved, "model.name") == "gan"
-        ),
-    ),
-    "gossip.topology.format": ("edges", lambda resolved: get(resolved, "gossip.topology.name") == "file"),
-    "gossip.topology.directed": (True, lambda resolved: bool(get(resolved, "gossip.topology.edges"))),
-    "gossip.topology.match_names": (False, lambda resolved: get(resolved, "gossip.topology.name") == "file"),
-    "byzantine.attack.boost_model": (True, _boosted_models),
-    "byzantine.attack.full_search": (True, _searched_in_full),
-    "virtual_time.trace_start_s": (0.0, lambda resolved: bool(get(resolved, "virtual_time.trace"))),
-    "byzantine.attack.raw": (True, lambda resolved: get(resolved, "byzantine.attack.name") == "backdoor"),
-}
-"""Key -> (the value that describes runs from before the key existed, whether it matters for a stored experiment)."""
-
-
-def earlier_behaviour(resolved: Contents) -> dict[str, object]:
-    """Return the settings that keep a stored run's behaviour. A key that resolved.toml lacks is newer than the run."""
-    earlier = {
-        key: value for key, (value, matters) in EARLIER.items() if get(resolved, key) is None and matters(resolved)
-    }
-    earlier |= _earlier_ggeur(get(resolved, "training.wrappers", []))
-    wrappers = get(resolved, "aggregation.wrappers", [])
-    as_begun = [_earlier_correction(each, resolved) for each in wrappers]
-    return (
-        earlier | ({} if as_begun == wrappers else {"aggregation.wrappers": as_begun}) | _earlier_exclusions(as_begun)
-    )
-
-
-def _earlier_ggeur(wrappers: Sequence[Any]) -> dict[str, object]:
-    """Return the setting of the method's wrappers, if it has a `ggeur` that lacks later parameters."""
-    completed = [{"client_effects": False, **each} if get(each, "name") == "ggeur" else each for each in wrappers]
-    return {} if completed == list(wrappers) else {"training.wrappers": completed}
-
-
-def _earlier_correction(wrapper: Any, resolved: Contents) -> Any:
-    """Keep a stored variance correction from finding more normalised layers in a model than it did."""
-    if get(wrapper, "name") != "variance_correction":
-        return wrapper
-    has_no_more = get(resolved, "model.name") in ("cnn", "lenet", "logistic", "mlp")
-    return {"norms_by_name": has_no_more, **wrapper}
-
-
-def study_base(settings: Contents) -> Table:
-    """Migrate the common settings of a study, by dotted key: its rule and its wrappers keep their earlier form."""
-    of_rules: dict[str, Table] = {
-        "auto": {"aggregation.rule.version": 1},
-        "foolsgold": {"aggregation.rule.history": False},
-    }
-    earlier = of_rules.get(settings.get("aggregation.rule.name", ""), {})
-    return {**earlier, **settings, **_earlier_exclusions(settings.get("aggregation.wrappers", []))}
-
-
-def _earlier_exclusions(wrappers: Sequence[Any]) -> dict[str, object]:
-    """Return the setting of the rule's wrappers, if it has an excluding one that lacks later parameters."""
-    earlier: dict[str, Table] = {
-        "history": {"group": 2, "tolerance": 1.5, "earlier_form": True},
-        "rare_inputs": {"compare_classes": False},
-    }
-    stored = list(map(_component, wrappers))
-    as_begun = [{**earlier[name], **each} if (name := get(each, "name")) in earlier else each for each in stored]
-    return {} if as_begun == stored else {"aggregation.wrappers": as_begun}
 
 
 def metrics_line(contents: Contents) -> Contents:

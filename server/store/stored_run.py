@@ -38,6 +38,9 @@ from fedgen.tracking.record import RoundRecord, final_metrics, strict
 Record: TypeAlias = Table
 """An object of a file, parsed."""
 
+CHANGED_DEFAULTS = "changed_defaults"
+"""In environment.json: the changes of defaults that preceded the run (`fedgen.settings.completion`)."""
+
 LARGEST = 1e30
 """Larger numbers have diverged; they are not drawn and count as missing."""
 

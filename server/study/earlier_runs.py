@@ -1,4 +1,4 @@
-"""Matches the runs of earlier commands with those that a study asks for now."""
+"""Checks whether the runs of a study's earlier commands are done, and whether their code and data are unchanged."""
 
 from __future__ import annotations
 
@@ -26,47 +26,9 @@ from fedgen.server.store.corrections import warnings_for_study
 from fedgen.server.store.moved import code_at
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index
+from fedgen.server.study.matching import LEGACY
 from fedgen.server.study.plan import Planned, id_of
 from fedgen.settings.experiment import Experiment, parse_experiment
-
-ROUNDS = "federation.rounds"
-LEGACY = "aggregation.legacy_arguments"
-
-
-def with_known_names(folder: Path, runs: Sequence[Planned]) -> list[Planned]:
-    """Give runs the names that they have from earlier commands, including runs that began with fewer rounds."""
-    if not (folder / file_names.STUDY).exists():
-        return list(runs)
-    index = Index.read(folder)
-    # keyed by the id with which each run began
-    known = {name.rpartition("-")[2]: name for name in index.runs} | dict(index.longer)
-    lengths = {settings.get(ROUNDS) for settings in (index.base, *index.unlike.values())}
-    if any(ROUNDS in point for point in [*index.runs.values(), *(run.point for run in runs)]):
-        lengths = set()
-
-    def find_name(run: Planned) -> str | None:
-        rounds = run.experiment.federation.rounds
-        shorter = sorted((each for each in lengths if isinstance(each, int) and each < rounds), reverse=True)
-        ids = [run.id, *(id_of(run.experiment, each) for each in shorter)]
-        return next((known[id] for id in ids if id in known), None)
-
-    # A study that began when SPSA's default eps was a number continues with that number.
-    with_default_eps = [run for run in runs if _has_default_eps(run)]
-    if not any(map(find_name, with_default_eps)) and any(find_name(_with_earlier_eps(run)) for run in with_default_eps):
-        runs = [_with_earlier_eps(run) if _has_default_eps(run) else run for run in runs]
-    return [replace(run, name=find_name(run) or run.name) for run in runs]
-
-
-def _has_default_eps(run: Planned) -> bool:
-    method = run.experiment.training.method
-    return method.name == "spsa" and method.params["eps"] == "auto"
-
-
-def _with_earlier_eps(run: Planned) -> Planned:
-    method = {**run.experiment.training.method.model_dump(), "eps": 1e-3}
-    experiment = run.experiment.replace(training={"method": method})
-    run_id = id_of(experiment, experiment.federation.rounds)
-    return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
 
 
 def is_done(folder: Path, run: Planned) -> bool:

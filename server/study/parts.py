@@ -9,7 +9,8 @@ from pathlib import Path
 from fedgen.errors import SettingError
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.earlier_runs import is_done, with_known_names
+from fedgen.server.study.earlier_runs import is_done
+from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import Planned, id_of
 
 NUMBERED = re.compile(r"(?P<before>.*?)(?P<number>\d+)(?P<after>\D*|\D*of\D*\d+)")
@@ -76,7 +77,7 @@ def _earlier_division(
     recorded: dict[str, int] = {}
     for part, index in indexes.items():
         recorded = {key: owner for key, owner in index.division.items() if owner <= count} | recorded
-        for key, run in zip(keys, with_known_names(index.folder, runs), strict=True):
+        for key, run in zip(keys, StoredRuns(index.folder).match(runs), strict=True):
             if key not in recorded and run.name in index.runs:
                 listed.setdefault(key, part)
                 if is_done(index.folder, run):

@@ -249,8 +249,11 @@ def _quantile_value(choice: Any, share: float) -> Any:
 
 def id_of(experiment: Experiment, rounds: int) -> str:
     """Return the hash of everything that determines the result of a run with this number of rounds."""
-    decisive = f"{experiment.identity} {rounds}"
-    return hashlib.sha256(decisive.encode()).hexdigest()[:10]
+    return short_id(experiment.identity, rounds)
+
+
+def short_id(identity: str, rounds: int) -> str:
+    return hashlib.sha256(f"{identity} {rounds}".encode()).hexdigest()[:10]
 
 
 def _names(wanted: Sequence[Point], names: Mapping[str, str]) -> list[str]:

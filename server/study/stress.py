@@ -38,6 +38,7 @@ from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.rejections import LIMITED
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
+from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import id_of
 from fedgen.server.study.stress_app import CohortSchedule, failure_of, note_about
 from fedgen.server.study.stress_suite import (
@@ -165,7 +166,8 @@ def run_stress(
     out = local_path(request.out or Path("runs") / default_name)
 
     def run_cases(cases: Mapping[Case, Table], hides_test: bool) -> tuple[Study, dict[Case, list[Run]]]:
-        ids = {case: [_id(tables, source, case, cases[case], seed) for seed in seeds] for case in cases}
+        stored = StoredRuns(out)
+        ids = {case: [_id(tables, source, case, cases[case], seed, stored) for seed in seeds] for case in cases}
         points = [{"label": _label(*case), **settings} for case, settings in cases.items()]
         swept = {**tables, "sweep": {"list": points, "seeds": seeds}}
         options = StudyOptions(runs_at_once, search_path, accept_code, by_label=True, hides_test=hides_test)
@@ -235,11 +237,11 @@ def _check(experiment: Experiment, request: StressRequest) -> None:
         raise SettingError("a stress test needs simulated clients that train for at least one round")
 
 
-def _id(tables: Table, source: str, case: Case, settings: Table, seed: int) -> str:
+def _id(tables: Table, source: str, case: Case, settings: Table, seed: int, stored: StoredRuns) -> str:
     """Return the id of a case's run with one seed."""
     where = f"{source}, rule {case[0]}" if case[0] else source
     experiment = experiment_of(deepcopy(tables), where, deepcopy({**settings, SEED: seed}))
-    return id_of(experiment, experiment.federation.rounds)
+    return id_of(stored.with_defaults(experiment, settings), experiment.federation.rounds)
 
 
 def _conditions(experiment: Experiment, cases: Cases, request: StressRequest, seeds: Sequence[int]) -> str:

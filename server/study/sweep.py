@@ -41,21 +41,19 @@ from fedgen.server.run.given_objects import register_objects
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, search_among
-from fedgen.server.store.old_formats import study_base
 from fedgen.server.store.own_sources import by_value, hash_modules, named_in_main
 from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import (
-    ROUNDS,
     check_unchanged,
     fault_warnings,
     is_done,
     legacy_notes,
     revisions_of,
     was_continued,
-    with_known_names,
     with_rounds,
 )
+from fedgen.server.study.matching import ROUNDS, StoredRuns, changed_common_settings
 from fedgen.server.study.measurements import MEASURES, measure_runs
 from fedgen.server.study.parts import select_part
 from fedgen.server.study.plan import Planned, plan_runs
@@ -175,13 +173,19 @@ def study_of(
     sweep_table = parse_sweep(tables.get("sweep", {}), source)
     if options.runs_at_once != "auto" and options.runs_at_once < 1:
         raise SettingError(f'runs_at_once: expected "auto" or a number from 1, got {options.runs_at_once!r}')
-    first, runs, index = _plan_part(tables, sweep_table, source, out, options)
+    first, runs, index, version_warnings = _plan_part(tables, sweep_table, source, out, options)
     folder = index.folder
     index, warning_texts = check_unchanged(index, runs, options.accept_code)
     warning_texts = [*warning_texts, *legacy_notes(folder, runs)]
     for warning_text in warning_texts if view is None else ():
         warnings.warn(warning_text, stacklevel=3)
-    notes = [*_old_key_notes(tables, runs), *warning_texts, *fault_warnings(index), *idle_gpu_notes(first)]
+    notes = [
+        *_old_key_notes(tables, runs),
+        *warning_texts,
+        *version_warnings,
+        *fault_warnings(index),
+        *idle_gpu_notes(first),
+    ]
     continued = sweep_table.select if sweep_table.select and sweep_table.select.rounds else None
     if continued and options.part != (1, 1):
         notes.append("sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued")
@@ -207,19 +211,22 @@ def study_of(
 
 def _plan_part(
     tables: Mapping[str, Any], sweep_table: Sweep, source: str, out: str | Path | None, options: StudyOptions
-) -> tuple[Experiment, list[Planned], Index]:
-    """Return the study's first experiment, the runs of this part, and the index of its folder."""
+) -> tuple[Experiment, list[Planned], Index, Sequence[str]]:
+    """Return the study's first experiment, the runs of this part, its index, and warnings about earlier defaults."""
     base = {name: dict(table) if isinstance(table, Mapping) else table for name, table in tables.items()}
     base.pop("sweep", None)
     all_runs = plan_runs(_with_study_defaults(base), sweep_table, source)
     first = all_runs[0].experiment
     _check_rounds(sweep_table, first)
     folder = local_path(out) if out is not None else Path("runs") / first.experiment.name
-    all_runs = with_known_names(folder, [run.with_label() for run in all_runs] if options.by_label else all_runs)
+    asked_runs = [run.with_label() for run in all_runs] if options.by_label else all_runs
+    stored_runs = StoredRuns(folder)
+    all_runs = stored_runs.match(asked_runs)
     runs, division = select_part(folder, all_runs, *options.part)
     index = _index(folder, runs, sweep_table)
     no_longer_planned = index.runs.keys() - {run.name for run in all_runs}
-    return first, runs, replace(index, earlier=tuple(sorted(no_longer_planned)), division=division)
+    index = replace(index, earlier=tuple(sorted(no_longer_planned)), division=division)
+    return first, runs, index, stored_runs.warnings(asked_runs, all_runs)
 
 
 def _old_key_notes(tables: Mapping[str, Any], runs: Sequence[Planned]) -> Iterator[str]:
@@ -463,14 +470,12 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
         run_folder.choose(folder, name)  # refuses the folder of a run
         return new
     old = Index.read(folder)
-    stored = decisive(runs[0].experiment.decisive)
-    before = {**{key: value for key, value in base.items() if key not in stored}, **study_base(old.base)}
     varying = {key for index in (old, new) for point in index.runs.values() for key in point}
     varying.add("data.dataset.reading")  # its default changes between versions; `check_unchanged` compares the samples
     changed = [
-        "{} was {}, is {}".format(key, *labels_of([before.get(key), base.get(key)]))
-        for key in changed_settings(before, base)
-        if not any(is_within(key, each) for each in varying) and not _has_more_rounds(key, before, base)
+        "{} was {}, is {}".format(key, *labels_of(values))
+        for key, values in changed_common_settings(old.base, runs[0].experiment).items()
+        if not any(is_within(key, each) for each in varying) and not _has_more_rounds(key, *values)
     ]
     if changed:
         raise SettingError(
@@ -492,9 +497,8 @@ def _index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
     )
 
 
-def _has_more_rounds(key: str, before: Mapping[str, object], base: Mapping[str, object]) -> bool:
+def _has_more_rounds(key: str, old: object, new: object) -> bool:
     """Return whether this setting is the number of rounds and has grown, so that the runs can continue."""
-    old, new = before.get(key), base.get(key)
     return key == ROUNDS and isinstance(old, int) and isinstance(new, int) and old < new
 
 

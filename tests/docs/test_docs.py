@@ -26,7 +26,7 @@ from fedgen.contracts.targets import ORDINARY
 from fedgen.errors import SettingError
 from fedgen.federation.checks import target_types
 from fedgen.server.cli import parser
-from fedgen.server.commands.reference import key_table, listing
+from fedgen.server.commands.reference import historical_table, key_table, listing
 from fedgen.server.commands.starters import STARTERS, STORED, written_for
 from fedgen.server.run.result import Result
 from fedgen.server.study.plan import plan_runs
@@ -194,6 +194,7 @@ TABLES = {
     ROOT / "docs/reference/configuration.md": key_table,
     ROOT / "docs/reference/python.md": name_table,
     ROOT / "docs/references.md": source_lists,
+    ROOT / "docs/upgrading.md": historical_table,
 }
 """Documents with a table of what the code has."""
 

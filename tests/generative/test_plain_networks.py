@@ -20,7 +20,7 @@ from fedgen.generative.gan import BodyDiscriminator, BodyGenerator
 from fedgen.judging import judge
 from fedgen.judging.classifiers import NetworkClassifier
 from fedgen.server.run import generator_module
-from fedgen.server.store.old_formats import earlier_behaviour
+from fedgen.settings.completion import complete
 
 
 @pytest.fixture(autouse=True)
@@ -270,8 +270,8 @@ def test_a_stored_run_keeps_judging_at_full_size_and_its_identity():
     experiment = gan(**PAIR)
     stored = experiment.model_dump()
     del stored["training"]["method"]["judged_size"]
-    assert earlier_behaviour(stored)["training.method.judged_size"] == 0
-    assert gan(**PAIR, method={"judged_size": 0}).identity == experiment.identity
+    assert complete(stored)["training"]["method"]["judged_size"] == 0
+    assert gan(**PAIR, method={"judged_size": 0}).identity != experiment.identity
 
 
 def test_large_images_shrink_for_the_classifier_that_judges_them():

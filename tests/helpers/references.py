@@ -13,6 +13,7 @@ from fedgen import registry
 from fedgen.server.commands.starters import written_for
 from fedgen.server.experiment_file import pair
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.history import histories_of, is_historical
 from fedgen.settings.names import types_of
 from fedgen.settings.sections import ModelSection
 from fedgen.settings.stored_parts import DECLARATIONS
@@ -53,6 +54,8 @@ def _commented(section: BaseModel, values: Mapping[str, object] | None = None) -
         fields |= registry.parameters(registry.find("model", section.name)).model_fields
     lines = []
     for key, value in (section.model_dump() if values is None else values).items():
+        if is_historical(fields[key]):
+            continue
         lines.append(f"# {fields[key].description or key}\n")
         lines.append(f"# {key} =\n" if value is None else pair(key, value))
     return "".join(lines)
@@ -76,8 +79,19 @@ def names_of_parts() -> dict[str, dict[str, Any]]:
         "defaults": {
             kind: {name: _defaults_of(part) for name, part in registry.members(kind).items()} for kind in WRAPPERS
         },
+        "history": _histories(),
         **{attribute: _declarations(attribute) for attribute in DECLARATIONS},
     }
+
+
+def _histories() -> dict[str, dict[str, Any]]:
+    """Return {kind: {name: {parameter: its history}}} for the parameters that declare one."""
+    found: dict[str, dict[str, Any]] = {}
+    for kind in registry.HOMES:
+        for name, part in registry.members(kind).items():
+            if histories := histories_of(registry.parameters(part).model_fields):
+                found.setdefault(kind, {})[name] = {key: history.to_json() for key, history in histories.items()}
+    return found
 
 
 def _declarations(attribute: str) -> dict[str, dict[str, Any]]:

@@ -28,6 +28,7 @@ from fedgen.server.commands.reference import experiment_schema, key_table, listi
 from fedgen.server.experiment_file import dump, load_experiment
 from fedgen.server.run.loops import check_federation
 from fedgen.settings.experiment import Experiment, parse_experiment, parse_override
+from fedgen.settings.history import is_historical
 from fedgen.training.learner import Learner
 
 JARGON = re.compile(
@@ -383,9 +384,10 @@ def test_the_starter_holds_every_key_with_its_default() -> None:
     text = starter()
     assert parse_experiment(text) == Experiment(data={"standardise": "auto"}, federation={"evaluate_every": "auto"})
     for name in Experiment.model_fields:
-        section = getattr(Experiment(), name).model_dump()
-        for key in section:
-            assert re.search(rf"^(# )?{key} =", text, re.MULTILINE), f"{name}.{key} is not in the starter"
+        section = getattr(Experiment(), name)
+        historical = [key for key, field in type(section).model_fields.items() if is_historical(field)]
+        absent = [key for key in section.model_dump() if not re.search(rf"^(# )?{key} =", text, re.MULTILINE)]
+        assert absent == historical
     assert all(len(line) <= 120 for line in text.splitlines())
 
 
@@ -464,7 +466,7 @@ def test_every_key_has_a_description_in_schema_and_table() -> None:
         for key, each in section.model_fields.items():
             if key != "params":
                 assert each.description, f"{name}.{key}"
-                assert f"| `{key}` | " in table
+                assert (f"| `{key}` | " in table) != is_historical(each)
         assert section.__doc__, field
 
 

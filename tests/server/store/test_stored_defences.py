@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedgen import resume
-from fedgen.server.store.old_formats import earlier_behaviour
+from fedgen.settings.completion import complete
 
 GGEUR = {
     "model": {"name": "logistic"},
@@ -40,5 +40,7 @@ def test_a_run_without_the_later_keys_resumes_with_the_earlier_behaviour(key, ti
 def test_only_robust_runs_with_class_statistics_get_the_earlier_pooling():
     fedsyn = {"training": {"method": {"name": "fedsyn", "classifiers": []}}}
     median = {"aggregation": {"rule": {"name": "median"}}}
-    assert earlier_behaviour(fedsyn | median)["aggregation.legacy_pooling"]
-    assert all("aggregation.legacy_pooling" not in earlier_behaviour(stored) for stored in (fedsyn, median))
+    assert complete(fedsyn | median)["aggregation"]["legacy_pooling"]
+    assert all(
+        not complete(stored)["aggregation"]["legacy_pooling"] for stored in (fedsyn | {"aggregation": {}}, median)
+    )

@@ -8,7 +8,7 @@ import pytest
 from fedgen import resume
 from fedgen.aggregation import geometric_median
 from fedgen.attacks.base import BaseAttack
-from fedgen.server.store.old_formats import earlier_behaviour
+from fedgen.settings.completion import complete
 
 GOSSIP = {"federation": {"mode": "gossip", "rounds": 1}, "gossip": {"topology": "complete"}}
 
@@ -62,5 +62,5 @@ def test_a_stored_search_goes_on_without_the_lower_iteration_limit(tiny, run_in,
 
 def test_a_stored_variance_correction_finds_no_further_layers_of_a_resnet():
     stored = {"model": {"name": "resnet"}, "aggregation": {"wrappers": [{"name": "variance_correction"}]}}
-    (wrapper,) = earlier_behaviour(stored)["aggregation.wrappers"]
+    (wrapper,) = complete(stored)["aggregation"]["wrappers"]
     assert wrapper == {"name": "variance_correction", "norms_by_name": False}

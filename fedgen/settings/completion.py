@@ -1,0 +1,236 @@
+"""Applies the declarations of `fedgen.settings.history` to the tables of an experiment, without importing torch."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import cache
+from inspect import isclass
+from typing import Any
+
+from pydantic import BaseModel
+
+from fedgen import registry
+from fedgen.basics.json_types import Table
+from fedgen.errors import SettingError
+from fedgen.settings import sections
+from fedgen.settings.choice import format_value
+from fedgen.settings.conditions import Tables
+from fedgen.settings.history import DefaultChanged, SettingHistory, histories_of
+from fedgen.settings.names import PART_OF, PARTS_OF, component_kind
+from fedgen.settings.stored_parts import read_parts
+
+SECTIONS: Mapping[str, type[BaseModel]] = {
+    "experiment": sections.ExperimentSection,
+    "data": sections.DataSection,
+    "model": sections.ModelSection,
+    "training": sections.TrainingSection,
+    "federation": sections.FederationSection,
+    "gossip": sections.GossipSection,
+    "virtual_time": sections.VirtualTimeSection,
+    "faults": sections.FaultsSection,
+    "aggregation": sections.AggregationSection,
+    "privacy": sections.PrivacySection,
+    "byzantine": sections.ByzantineSection,
+}
+"""The tables whose settings affect a result."""
+
+FROZEN_VERSIONS = ("0.1", "0.2", "0.3", "0.4")
+"""The versions whose settings `fedgen.settings.frozen_hash` covers. Their runs recorded no `changed_defaults`."""
+
+
+@dataclass(frozen=True)
+class DeclaredSetting:
+    """A setting with a history, and the table that holds or lacks it. In `path`, a wrapper has its name."""
+
+    path: str
+    table: Table
+    key: str
+    history: SettingHistory
+
+    @property
+    def value(self) -> Any:
+        return self.table.get(self.key)
+
+    def equals(self, value: object) -> bool:
+        """Compare as TOML would: a tuple equals a list, but the count 1 is not the fraction 1.0."""
+        return format_value(self.value) == format_value(value)
+
+    def value_if_absent(self, tables: Tables) -> object:
+        """Return the value that describes a run with these tables from before the setting existed."""
+        history = self.history
+        if history.since is not None and history.since.where(tables):
+            return history.since.before
+        return history.changed_defaults[0].before if history.changed_defaults else history.default
+
+    def has_new_default(self, change: DefaultChanged) -> bool:
+        return self.equals(self.history.default if change.now is None else change.now)
+
+    def name_of(self, change: DefaultChanged) -> str:
+        """Return the name by which a run records that it began after a change of the default."""
+        return f"{self.path} was {format_value(change.before)}"
+
+
+def declared_settings(tables: Tables, *, imports: bool = True) -> Iterator[DeclaredSetting]:
+    """Yield the settings with a history. With `imports`, also those that custom components inherit."""
+    for name, section in SECTIONS.items():
+        yield from _in_section(name, section, tables.get(name), imports)
+    yield from _in_component("model", "model", tables.get("model"), imports)
+
+
+def _in_section(path: str, section: type[BaseModel], table: object, imports: bool) -> Iterator[DeclaredSetting]:
+    if not isinstance(table, dict):
+        return
+    histories, kinds, subsections = _structure_of(section)
+    for key, history in histories.items():
+        yield DeclaredSetting(f"{path}.{key}", table, key, history)
+    for key, kind in kinds.items():
+        yield from _in_component(f"{path}.{key}", kind, table.get(key), imports)
+    for key, subsection in subsections.items():
+        yield from _in_section(f"{path}.{key}", subsection, table.get(key), imports)
+
+
+@cache
+def _structure_of(
+    section: type[BaseModel],
+) -> tuple[dict[str, SettingHistory], dict[str, str], dict[str, type[BaseModel]]]:
+    """Return a section's histories, the kinds of its components and its subsections, each by key."""
+    kinds, subsections = {}, {}
+    for key, field in section.model_fields.items():
+        if kind := component_kind(field):
+            kinds[key] = kind
+        elif isinstance(field.default, BaseModel):
+            subsections[key] = type(field.default)
+    return histories_of(section.model_fields), kinds, subsections
+
+
+def _in_component(path: str, kind: str, table: object, imports: bool) -> Iterator[DeclaredSetting]:
+    """Yield the declared parameters of a component, or of each one in a list."""
+    if isinstance(table, list | tuple):
+        for item in table:
+            if isinstance(item, dict):
+                yield from _in_component(f"{path}.{item.get('name')}", kind, item, imports)
+    if not isinstance(table, dict) or not isinstance(name := table.get("name"), str):
+        return
+    if ":" in name:
+        histories = _inherited_histories(kind, name) if imports else {}
+        if "strict" in table:  # the first name of this parameter, which a subclass of `history` may keep
+            histories.pop("earlier_form", None)
+    else:
+        name = registry.registered_as(kind, name)
+        stored = read_parts()["history"].get(kind, {}).get(name, {})
+        histories = {key: SettingHistory.from_json(history) for key, history in stored.items()}
+    for key, history in histories.items():
+        yield DeclaredSetting(f"{path}.{key}", table, key, history)
+    for key, type_name in read_parts()["types"].get(kind, {}).get(name, {}).items():
+        if type_name.startswith((PART_OF, PARTS_OF)):
+            yield from _in_component(f"{path}.{key}", type_name.partition(" ")[2], table.get(key), imports)
+
+
+def _inherited_histories(kind: str, name: str) -> dict[str, SettingHistory]:
+    try:
+        component = registry.find(kind, name)
+    except SettingError:  # which whoever needs the component reports
+        return {}
+    return histories_of(registry.parameters(component).model_fields) if isclass(component) else {}
+
+
+def absent_settings(stored: Tables) -> frozenset[str]:
+    """Return the paths of the declared settings that are newer than the stored tables."""
+    return frozenset(setting.path for setting in declared_settings(stored) if setting.value is None)
+
+
+def complete(stored: Tables, *, imports: bool = True) -> Table:
+    """Add the declared settings that are newer than a stored run, with the values that describe its behaviour.
+
+    >>> complete({"aggregation": {"rule": {"name": "median"}}})["aggregation"]["scope"]
+    'update'
+    """
+    completed = deepcopy(dict(stored))
+    for setting in declared_settings(completed, imports=imports):
+        if setting.value is None and (setting.history.since or setting.history.changed_defaults):
+            setting.table[setting.key] = setting.value_if_absent(stored)
+    return completed
+
+
+def without_earlier_values(tables: Tables, absent: Collection[str]) -> Table:
+    """Return the tables as a version without the `absent` settings stored them, where these ask for its behaviour."""
+    reduced = deepcopy(dict(tables))
+    for setting in declared_settings(reduced):
+        since = setting.history.since
+        is_earlier = setting.equals(setting.value_if_absent(tables)) or (since and setting.equals(since.before))
+        if setting.path in absent and is_earlier:
+            setting.table.pop(setting.key, None)
+    return reduced
+
+
+def changed_defaults(tables: Tables) -> list[str]:
+    """Return what a new run records, so that an earlier default among its settings is known to be the user's choice."""
+    return [
+        setting.name_of(change)
+        for setting in declared_settings(tables)
+        for change in setting.history.changed_defaults
+        if change.version not in FROZEN_VERSIONS
+    ]
+
+
+def earlier_defaults(stored: Tables, recorded: Collection[str]) -> set[str]:
+    """Name the defaults with which a run began, and that have changed since. `recorded` is its `changed_defaults`."""
+    names = set()
+    for setting in declared_settings(stored):
+        since = setting.history.since
+        if since and setting.value is None and since.version not in FROZEN_VERSIONS:
+            names.add(setting.path)
+        for change in setting.history.changed_defaults:
+            if setting.equals(change.before) and change.where(stored):
+                names.add(setting.name_of(change))
+    return names - set(recorded)
+
+
+def with_earlier_defaults(tables: Tables, names: Collection[str], chosen: Sequence[str] = ()) -> Table:
+    """Replace today's defaults by the named `earlier_defaults`, except at the paths that the user has `chosen`."""
+    earlier = deepcopy(dict(tables))
+    for setting in declared_settings(earlier):
+        if setting.path in chosen:
+            continue
+        if setting.path in names and setting.equals(setting.history.default):
+            setting.table[setting.key] = setting.value_if_absent(tables)
+        for change in setting.history.changed_defaults:
+            if setting.name_of(change) in names and setting.has_new_default(change):
+                setting.table[setting.key] = change.before
+    return earlier
+
+
+def with_equivalent_defaults(tables: Tables) -> Table:
+    """Replace each new default by the earlier one, where both mean the same."""
+    equivalent = deepcopy(dict(tables))
+    for setting in declared_settings(equivalent, imports=False):
+        for change in reversed(setting.history.changed_defaults):
+            if setting.has_new_default(change) and not change.where(tables):
+                setting.table[setting.key] = change.before
+    return equivalent
+
+
+def defaults_that_follow(first: Tables, second: Tables) -> set[str]:
+    """Return the paths at which both tables have their default, which is the new one for only one of them."""
+    paths = set()
+    for affected, other in ((first, second), (second, first)):
+        other_values = {setting.path: setting.value for setting in declared_settings(other)}
+        for setting in declared_settings(affected):
+            for change in setting.history.changed_defaults:
+                is_other_default = other_values.get(setting.path) == change.before and not change.where(other)
+                if is_other_default and setting.has_new_default(change):
+                    paths.add(setting.path)
+    return paths
+
+
+def historical_notes(tables: Tables) -> Iterator[str]:
+    """Yield a note for each switch that is set to the behaviour of an earlier version."""
+    for setting in declared_settings(tables):
+        history = setting.history
+        if history.is_historical and history.since and not setting.equals(history.default):
+            yield (
+                f"{setting.path} = {format_value(setting.value)} repeats the behaviour of an earlier version "
+                "(see docs/upgrading.md); leave it out of new experiments"
+            )

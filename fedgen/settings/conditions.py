@@ -1,0 +1,114 @@
+"""The conditions that declarations of `fedgen.settings.history` name.
+
+Each takes the tables of an experiment, which may lack any key if an earlier version has stored them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedgen.basics.published_names import is_pretrained
+from fedgen.files.keys import get
+
+Tables = Mapping[str, Any]
+
+WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10", "table", "text")
+"""Data sets whose samples are vectors."""
+
+WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
+"""Models whose outputs mean the same whether or not a trial checks them."""
+
+MERGES = ("delta_sum", "variance_correction")
+"""Rule wrappers that are no defence."""
+
+
+def _is_custom(tables: Tables, component: str) -> bool:
+    return ":" in get(tables, f"{component}.name", "")
+
+
+def always(tables: Tables) -> bool:
+    return True
+
+
+def is_gossip(tables: Tables) -> bool:
+    return bool(get(tables, "federation.mode") == "gossip")
+
+
+def has_pretrained_model(tables: Tables) -> bool:
+    name = get(tables, "model.name", "")
+    return name == "transformers" or is_pretrained(name)
+
+
+def has_builtin_gan(tables: Tables) -> bool:
+    return bool(get(tables, "model.name") == "gan")
+
+
+def has_custom_model(tables: Tables) -> bool:
+    return _is_custom(tables, "model")
+
+
+def has_custom_dataset(tables: Tables) -> bool:
+    return _is_custom(tables, "data.dataset")
+
+
+def has_custom_optimizer(tables: Tables) -> bool:
+    return _is_custom(tables, "training.optimizer")
+
+
+def has_custom_loss(tables: Tables) -> bool:
+    return bool(get(tables, "training.compute_loss")) or ":" in get(tables, "model.loss", "")
+
+
+def has_custom_rule_or_attack(tables: Tables) -> bool:
+    return _is_custom(tables, "aggregation.rule") or _is_custom(tables, "byzantine.attack")
+
+
+def may_return_probabilities(tables: Tables) -> bool:
+    return get(tables, "model.name") not in WITH_LOGITS and not has_pretrained_model(tables)
+
+
+def may_have_frozen_layers(tables: Tables) -> bool:
+    return has_custom_model(tables) or get(tables, "model.trained.name", "all") != "all"
+
+
+def may_have_named_norms(tables: Tables) -> bool:
+    """Return whether the model may have normalised layers outside an `nn.Sequential`."""
+    return get(tables, "model.name") not in ("cnn", "lenet", "logistic", "mlp")
+
+
+def has_defence(tables: Tables) -> bool:
+    wrappers = get(tables, "aggregation.wrappers", ())
+    is_mean = get(tables, "aggregation.rule.name", "mean") == "mean"
+    return not is_mean or any(get(wrapper, "name") not in MERGES for wrapper in wrappers)
+
+
+def pools_robustly(tables: Tables) -> bool:
+    """Return whether a robust rule may limit the class statistics of GGEUR, a subclass of it, or a GAN."""
+    has_ggeur = any(get(wrapper, "pooling") for wrapper in get(tables, "training.wrappers", ()))
+    is_generative = get(tables, "training.method.classifiers") is not None
+    return has_defence(tables) and (has_ggeur or is_generative)
+
+
+def optimises_attack(tables: Tables) -> bool:
+    return bool(get(tables, "byzantine.attack.optimize"))
+
+
+def deals_domains_evenly(tables: Tables) -> bool:
+    return get(tables, "data.partition.beta") is None
+
+
+def standardises_images(tables: Tables) -> bool:
+    return get(tables, "data.standardise") is True and get(tables, "data.dataset.name") not in WITHOUT_IMAGES
+
+
+def augments_in_custom_loop(tables: Tables) -> bool:
+    return bool(get(tables, "training.fit") and get(tables, "data.augment"))
+
+
+def lists_edges(tables: Tables) -> bool:
+    return bool(get(tables, "gossip.topology.edges"))
+
+
+def has_trace(tables: Tables) -> bool:
+    return bool(get(tables, "virtual_time.trace"))

@@ -1,0 +1,34 @@
+"""The identity of an experiment: a hash that differs whenever the result may, and that a new setting leaves alone."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from fedgen.basics.json_types import Table
+from fedgen.settings import frozen_hash
+from fedgen.settings.completion import (
+    FROZEN_VERSIONS,
+    declared_settings,
+    with_equivalent_defaults,
+    without_earlier_values,
+)
+from fedgen.settings.conditions import Tables
+
+
+def decisive_settings(tables: Tables) -> Table:
+    """Return the settings that affect the result. A later setting is left out at one neutral value."""
+    settings = with_equivalent_defaults(tables)
+    for setting in declared_settings(settings, imports=False):
+        since = setting.history.since
+        if since and since.version not in FROZEN_VERSIONS and setting.equals(setting.value_if_absent(tables)):
+            del setting.table[setting.key]
+    return frozen_hash.hashed_settings(settings, keep=frozen_hash.confused_settings(settings))
+
+
+def stored_identities(tables: Tables, absent: Collection[str]) -> list[str]:
+    """Return the hashes that versions without the `absent` settings may have stored for these tables.
+
+    Different experiments can share the second one, so `frozen_hash.confused_settings` must be compared too.
+    """
+    settings = without_earlier_values(with_equivalent_defaults(tables), absent)
+    return [frozen_hash.digest(decisive_settings(settings)), frozen_hash.digest(frozen_hash.hashed_settings(settings))]
