@@ -289,6 +289,7 @@ def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
     from fedgen.server.run.memory_report import plan_lines
     from fedgen.server.screen.run_view import view_for
     from fedgen.server.screen.view_base import show_progress
+    from fedgen.server.screen.warning_log import print_notes
 
     tries_engines = experiment.training.engine not in ("auto", "sequential") or experiment.privacy.per_sample
     has_cluster, exit_code = uses_cluster(experiment), 0
@@ -309,8 +310,7 @@ def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
         remarks += deployment.loop(experiment).dry_run(federation)
         if has_cluster:
             exit_code = _check_nodes(federation, search_path)
-    for note in filter(None, remarks):
-        print(f"note: {note}", file=sys.stderr)
+    print_notes(remarks)
     if not coordinates_on_host(federation.experiment):
         device_of(federation.experiment.training.device)
     return exit_code
@@ -345,10 +345,10 @@ def _search_path_beside(path: Path) -> tuple[str, ...]:
 def _resume(parsed: argparse.Namespace) -> int:
     from fedgen.server.run.resubmission import check_same_file, new_overrides
     from fedgen.server.run.start import resume
+    from fedgen.server.screen.warning_log import print_notes
 
     if parsed.experiment is not None:
-        for note in check_same_file(Path(parsed.folder), Path(parsed.experiment), _overrides(parsed)):
-            print(f"note: {note}", file=sys.stderr)
+        print_notes(check_same_file(Path(parsed.folder), Path(parsed.experiment), _overrides(parsed)))
     overrides = new_overrides(Path(parsed.folder), _overrides(parsed))
 
     def live(observers: list[Observer]) -> Result:

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
-from fedgen.server.words import after_rounds, finite, format_count, human_metric, in_round, round_name
+from fedgen.server.words import after_rounds, finite, format_count, human_metric, round_name
 from fedgen.tracking.record import RoundRecord
 
 Directions = Mapping[str, bool]
@@ -37,7 +37,7 @@ class SelectedRound:
     value: float
 
     def words(self, metric: str) -> str:
-        return f"{human_metric(metric, self.value)} {in_round(self.round)}, chosen by {in_words(self.by)}"
+        return f"{human_metric(metric, self.value)} {after_rounds(self.round + 1)}, chosen by {in_words(self.by)}"
 
     def progress_words(self, metric: str) -> str:
         """Describe the round beside a progress counter, which counts rounds from 1."""

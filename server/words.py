@@ -120,10 +120,6 @@ def round_name(round: int) -> str:
     return "before training" if round < 0 else f"round {round}"
 
 
-def in_round(round: int) -> str:
-    return round_name(round) if round < 0 else f"in {round_name(round)}"
-
-
 def after_rounds(count: int) -> str:
     return f"after {format_count(count, 'round')}" if count > 0 else "before training"
 
@@ -176,10 +172,6 @@ def format_metric(name: str, value: float | str | None) -> str:
     return f"{in_words(name)} {human_metric(name, value)}"
 
 
-NOT_LEARNED = "the model is no better than always predicting"
-"""The beginning of the message of a run that has learned nothing."""
-
-
 def beside_baseline(name: str, baseline: float | None, metrics: Mapping[str, object], initial: object = None) -> str:
     """Format what a metric is compared with: its `initial` value, and the majority-class or TSTR baselines."""
     known = {words: finite(metrics.get(metric)) for words, metric in baselines_of(name).items()}
@@ -223,6 +215,14 @@ def spread(values: Sequence[float]) -> str:
 
 def clip_text(text: str) -> str:
     return text if len(text) <= LONGEST_TEXT else text[:LONGEST_TEXT] + " …"
+
+
+def without_warnings(message: str, warnings: Iterable[str]) -> str:
+    """Return the message of a result without the warnings that it repeats, for a place that shows them too."""
+    parts = f"; {message}"
+    for warning in warnings:
+        parts = parts.replace(f"; {warning}", "")
+    return parts.removeprefix("; ")
 
 
 def plain_value(value: object) -> str:

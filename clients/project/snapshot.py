@@ -13,6 +13,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 from fedgen import registry
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.clients.project import files
 from fedgen.clients.project.adoption import adopt_variables, differs, forget_variables, is_adopted
 from fedgen.clients.project.files import InputFile, ProjectFile, differing_files, relocate
@@ -83,7 +84,7 @@ class ProjectSnapshot:
         self._check_code()
         self._receive_inputs()
         self._receive_objects()
-        return [f"{NOTE_PREFIX}{note}" for note in (*_state.notes, *notes)]
+        return [WarningNote(f"{NOTE_PREFIX}{note}", Topic.PROJECT) for note in (*_state.notes, *notes)]
 
     def _retry_imports(self, names: set[str]) -> list[str]:
         """Import modules again that may have lacked a variable which the script had set. Return notes."""

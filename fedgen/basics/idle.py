@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.old_names import old_functions
 
 
@@ -16,7 +17,7 @@ def _always(values: Any) -> bool:
 
 @dataclass(frozen=True)
 class NoEffect:
-    """Settings that have no effect if `when(values)` holds; an error if `refused`, otherwise a note.
+    """Settings that have no effect if `when(values)` holds; an error if `refused`, otherwise a warning.
 
     Empty `settings` stand for the component itself. `why` continues "has no effect", with {name} for another setting
     and its value, and {part} for the component. In `remedy`, {them} stands for the settings.
@@ -40,8 +41,10 @@ class NoEffect:
         has = "have" if len(names) > 1 else "has"
         part = values.path.removesuffix(": ")
         why = re.sub(r"{([\w.]+)}", lambda match: part if match[1] == "part" else values.phrase(match[1]), self.why)
-        remedy = self.remedy.replace("{them}", " and ".join(names))
-        return f"{subject or part} {has} no effect{why}; {remedy}"
+        remedy = self.remedy.replace("{them}", " and ".join(names) or "it")
+        table = values.path.partition(" ")[0].removesuffix(".")
+        keys = [name if "." in name else f"{table}.{name}" for name in names]
+        return WarningNote(f"{subject or part} {has} no effect{why}; {remedy}", Topic.NO_EFFECT, keys)
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

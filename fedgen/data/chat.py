@@ -14,6 +14,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.chat_format import ChatFormat, TokenisedConversation
@@ -123,7 +124,9 @@ class Chat(Source):
         counts = Counter(what for each in conversations for what in each.unused)
         counts.pop(f"the column {self.client!r}", None)
         listed = ", ".join(f"{what} ({count:,} of {len(conversations):,} records)" for what, count in counts.items())
-        return (f"the model does not see {listed}; move what it needs into the messages",) if counts else ()
+        return (
+            (WarningNote(f"the model does not see {listed}; move what it needs into the messages"),) if counts else ()
+        )
 
     def _prompts(self) -> Prompts:
         if self.tokenizer == OF_MODEL:
@@ -167,7 +170,9 @@ class Chat(Source):
         remark = f"{path.name}: {truncated:,} of {len(lengths):,} samples are truncated to {self.length} tokens"
         if dropped:
             remark += f", and {dropped:,} are left out because none of their answer remains"
-        return TokenisedFile(examples, clients, (*remarks, f"{remark}; {remedy}") if truncated or dropped else remarks)
+        return TokenisedFile(
+            examples, clients, (*remarks, WarningNote(f"{remark}; {remedy}")) if truncated or dropped else remarks
+        )
 
     def _truncate(self, example: TokenisedConversation) -> TokenisedConversation | None:
         tokens, scored, source, _ = example

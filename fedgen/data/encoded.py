@@ -13,6 +13,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedgen.basics.lazy_samples import is_random
+from fedgen.basics.notes import WarningNote
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, RawTest
 from fedgen.custom.moving import cuda_as_host
@@ -106,13 +107,17 @@ class Encoded(Source):
                 inner = self._inner(reading=2).load(folder).single()  # the draws that stored runs have
         if is_pretrained(self.encoder) and inner.looks_normalised:
             remarks.append(
-                f"encoder {self.encoder!r} normalises its images itself, and those of {inner.name!r} have negative "
-                "pixels, so they are normalised twice; give pixels from 0 to 1"
+                WarningNote(
+                    f"encoder {self.encoder!r} normalises its images itself, and those of {inner.name!r} have negative "
+                    "pixels, so they are normalised twice; give pixels from 0 to 1"
+                )
             )
         elif is_pretrained(self.encoder) and inner.looks_unscaled:
             remarks.append(
-                f"encoder {self.encoder!r} expects pixels from 0 to 1, and those of {inner.name!r} are far above 1; "
-                "divide them by 255, or store them as uint8"
+                WarningNote(
+                    f"encoder {self.encoder!r} expects pixels from 0 to 1, and those of {inner.name!r} are far "
+                    "above 1; divide them by 255, or store them as uint8"
+                )
             )
         return replace(inner, remarks=(*inner.remarks, *remarks)) if remarks else inner
 

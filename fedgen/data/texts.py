@@ -17,6 +17,7 @@ from torch import Tensor
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.json_types import Json
+from fedgen.basics.notes import WarningNote
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
@@ -110,9 +111,11 @@ def cut_remark(rows: Sequence[Sequence[int]], length: int, where: str, setting: 
     if not cut:
         return ()
     return (
-        f"{where}: {len(cut):,} of {len(rows):,} texts ({len(cut) / len(rows):.0%}) "
-        f"{'is' if len(cut) == 1 else 'are'} longer than {length} tokens and cut, the longest has {max(cut):,}; raise "
-        f"{setting} to read them whole",
+        WarningNote(
+            f"{where}: {len(cut):,} of {len(rows):,} texts ({len(cut) / len(rows):.0%}) "
+            f"{'is' if len(cut) == 1 else 'are'} longer than {length} tokens and cut, the longest has {max(cut):,}; "
+            f"raise {setting} to read them whole"
+        ),
     )
 
 

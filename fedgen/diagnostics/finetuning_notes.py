@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.weight_copies import has_part_of
 from fedgen.data.adapter_files import read_adapter
@@ -47,7 +48,7 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
     if section.weights is not None:
         yield from _head_notes(section.weights, model)
     if section.trained.name == "all" and _trains_beside_quantised(model.skeleton):
-        yield "the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft"
+        yield WarningNote("the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft")
     if section.trained.name != "lora":
         return
     module = model.skeleton
@@ -55,7 +56,10 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
     paths = [path for path, _ in module.named_modules()]
     names = () if isinstance(targets, str) else targets or ()
     if absent := [name for name in names if not any(is_named(path, [name]) for path in paths)]:
-        yield f"model.trained.target_modules: the model has no layer {', '.join(map(repr, absent))}"
+        yield WarningNote(
+            f"model.trained.target_modules: the model has no layer {', '.join(map(repr, absent))}; "
+            "use the names of model.named_modules()"
+        )
     if isinstance(module, Pretrained) and section.trained.params["patterns"] == ("*",):
         with suppress(SettingError):  # what peft refuses is reported below, if it concerns the export
             if (
@@ -79,7 +83,7 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     module, named = model.skeleton, f"the head of model.weights = {weights!r}"
     if (adapter := read_adapter(weights)) is None:
         if other_head(module, model.find_last_layer, without_prefix(read_weights(weights), module.state_dict())):
-            yield f"{named} has another number of outputs, and is not loaded"
+            yield WarningNote(f"{named} has another number of outputs, and is not loaded")
         return
     assert isinstance(module, Pretrained)
     config = module.model.config
@@ -90,9 +94,11 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
         return
     if not adapter.classes:
         classes = ", ".join(name for _, name in sorted(config.id2label.items()))
-        yield f"{named} does not name its classes; its outputs are taken to be, in this order: {classes:.200}"
+        yield WarningNote(
+            f"{named} does not name its classes; its outputs are taken to be, in this order: {classes:.200}"
+        )
     elif head_order(module.model, adapter) is None:
-        yield f"{named} is for other classes ({', '.join(adapter.classes):.200}), and is not loaded"
+        yield WarningNote(f"{named} is for other classes ({', '.join(adapter.classes):.200}), and is not loaded")
 
 
 def _why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:

@@ -8,6 +8,7 @@ from inspect import Parameter
 import torch
 
 from fedgen.aggregation.function import FunctionRule
+from fedgen.basics.notes import WarningNote
 from fedgen.custom.arguments import CONVENTIONS, LIKE_F, POSITIONAL
 from fedgen.custom.callables import OwnCallable
 from fedgen.federation.components import Components
@@ -38,7 +39,7 @@ def _second_parameter_notes(function: OwnCallable, f: str) -> Iterator[str]:
         return
     if second.kind == second.VAR_POSITIONAL:
         if binding.receiver_of_f:
-            yield (
+            yield WarningNote(
                 f"{function.name} takes *{second.name}, and gets {f} as its second argument; if that is not meant, "
                 "name its parameters or use functools.wraps"
             )
@@ -61,7 +62,7 @@ def _kept_count_notes(function: OwnCallable, f: str) -> Iterator[str]:
 
 
 def _default_note(function: OwnCallable, parameter: Parameter, f: str) -> str:
-    return (
+    return WarningNote(
         f"{function.name}: {parameter.name} keeps its default {parameter.default!r}; to get {f} instead, name it f, "
         f"and for another value, set {function.key}.{parameter.name}"
     )

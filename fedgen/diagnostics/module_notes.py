@@ -9,6 +9,7 @@ from torch import nn
 
 from fedgen import registry
 from fedgen.basics.debugging import is_debugging
+from fedgen.basics.notes import WarningNote
 from fedgen.engines.reach import parameters_named_by
 from fedgen.federation import Federation
 from fedgen.federation.custom_training import fit_of
@@ -16,7 +17,7 @@ from fedgen.models.changing import unsaved_buffers
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.saved import SavedModel
 from fedgen.models.tensor_kinds import FROZEN_STATISTICS
-from fedgen.settings.sections import ModelSection
+from fedgen.settings.sections import ModelSection, TrainingSection
 from fedgen.training.torch_optimizers import TorchOptimizer
 
 NAMED = 3
@@ -34,7 +35,7 @@ def module_notes(federation: Federation) -> list[str]:
 
 
 def attribute_note(name: str) -> str:
-    return (
+    return WarningNote(
         f"training changes the module's attribute {name!r}, which is not in its state_dict(), so every client starts "
         "with its initial value in every round; to keep it, register it as a buffer"
     )
@@ -97,7 +98,7 @@ def _trained_local_note(federation: Federation) -> str:
     names = [name for name in model.parameters.shapes if any(fnmatchcase(name, pattern) for pattern in patterns)]
     if not names or federation.method.personal:
         return ""
-    return (
+    return WarningNote(
         f"model.local_tensors also matches {_listed(names)}, but trained parameters are still aggregated; to keep "
         'whole layers with the client, set training.method = "fedbn" or "fedrep"'
     )
@@ -126,7 +127,7 @@ def _statistics_note(federation: Federation) -> str:
     names = [path for path, part in model.skeleton.named_modules() if _has_initial_statistics(part)]
     if not names:
         return ""
-    return (
+    return WarningNote(
         f"the BatchNorm layers {_listed(names)} have their initial statistics and normalise nothing, as "
         f"training.method {federation.experiment.training.method.name!r} runs the model in evaluation mode; start from "
         "trained weights, or use GroupNorm or track_running_stats=False"
@@ -148,7 +149,7 @@ def _outside_note(federation: Federation) -> str:
     names = federation.learner.model.reach.outside
     if not names:
         return ""
-    return (
+    return WarningNote(
         f"the loss has a gradient for {_listed(names)}, outside the model that a client trains, so they are neither "
         "trained nor sent; make them parameters of the model, and use the copy that your function is given, or freeze "
         "them with requires_grad_(False)"
@@ -160,7 +161,7 @@ def _loop_note(federation: Federation) -> str:
     names = parameters_named_by(fit.function) if fit else []
     if not names:
         return ""
-    return (
+    return WarningNote(
         f"training.fit refers to {_listed(names)}, outside the model that a client trains, so they are not sent; train "
         "the copy that your function is given, and freeze the others with requires_grad_(False)"
     )
@@ -173,7 +174,7 @@ def _decay_note(federation: Federation) -> str:
     skips = isinstance(optimizer, TorchOptimizer) and optimizer.skips_unused
     if experiment.training.fit or not names or skips or not getattr(optimizer, "weight_decay", 0):
         return ""
-    return (
+    return WarningNote(
         f"model.name {experiment.model.name!r}: {len(names)} parameters, such as {names[0]!r}, got no gradient in a "
         "trial step, but weight decay still shrinks them; an optimiser of torch.optim skips them, and "
         "requires_grad_(False) freezes them"
@@ -188,7 +189,7 @@ def _groups_note(federation: Federation) -> str:
     problems += [f"it leaves out {_listed(optimizer.left_out)}"] if optimizer.left_out else []
     if not problems:
         return ""
-    return (
+    return WarningNote(
         f"training.optimizer {federation.experiment.training.optimizer.name!r}: {' and '.join(problems)}; it gets a "
         "client's copies of the trained parameters, in the order of model.parameters(), so choose them by position or "
         "shape rather than by identity"
@@ -216,7 +217,10 @@ def _metrics_note(federation: Federation) -> str:
     if not names or section.metrics == ModelSection.model_fields["metrics"].default:
         return ""
     method = federation.experiment.training.method.name
-    return f"model.metrics {_listed(names)} cannot be computed, as training.method {method!r} trains no predictor"
+    return WarningNote(
+        f"model.metrics {_listed(names)} cannot be computed, as training.method {method!r} trains no predictor; "
+        "leave them out"
+    )
 
 
 def _lightning_note(federation: Federation) -> str:
@@ -224,14 +228,15 @@ def _lightning_note(federation: Federation) -> str:
     experiment, module = federation.experiment, federation.learner.model.skeleton
     if experiment.training.fit or federation.declared.traits.own_data:
         return ""
-    remedies = {"configure_optimizers": "set training.optimizer"}
+    remedies = {}
+    if experiment.training.optimizer == TrainingSection().optimizer:
+        remedies["configure_optimizers"] = "set training.optimizer"
     if not experiment.training.compute_loss:
         remedies["training_step"] = "set training.compute_loss = lambda model, batch: model.training_step(batch, 0)"
-    has_step = callable(getattr(module, "training_step", None))
     ignored = {name: remedy for name, remedy in remedies.items() if callable(getattr(module, name, None))}
-    if not ignored or not (has_step or experiment.training.optimizer.name == "sgd"):
+    if not ignored:
         return ""
-    return (
+    return WarningNote(
         f"model.name {experiment.model.name!r} has {' and '.join(ignored)}, which fedgen does not call; "
         f"{' and '.join(ignored.values())}, or train in training.fit"
     )

@@ -1,4 +1,4 @@
-"""Warnings before the first round about settings without effect and about misleading data."""
+"""Notes before the first round about settings without effect and about misleading data."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from fedgen.basics.debugging import is_debugging
 from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy_samples import chunks, is_random
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.contracts import Attack
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
@@ -43,7 +44,7 @@ from fedgen.training.schedules import standstill
 
 
 def notes(federation: Federation, of_data: bool = True, of_training_samples: bool = True) -> list[str]:
-    """Return the warnings. The flags include those that need the data set, and those that need the training samples."""
+    """Return the notes. The flags include those that need the data set, and those that need the training samples."""
     experiment = federation.experiment
     of_rule = []
     if federation.rule.linear or federation.merges_batched:
@@ -82,8 +83,11 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         checks += [_duplicates_note, _repeated_note, _old_reading_note] if of_data else []
     return [
         *first,
-        *combination_notes(experiment, federation),
-        *(f"the run has noise, but reports no epsilon because of {gap}" for gap in federation.why_no_epsilon),
+        *map(WarningNote, combination_notes(experiment, federation)),
+        *(
+            WarningNote(f"the run has noise, but reports no epsilon because of {gap}")
+            for gap in federation.why_no_epsilon
+        ),
         *experiment.old.notes(),
         *historical_notes(federation.unresolved.model_dump()),
         *without_effect(experiment, refused=False, also=of_rule),
@@ -119,7 +123,7 @@ def _old_reading_note(federation: Federation) -> str:
         return ""  # the parameter is the user's own
     if dataset.params["reading"] == registry.parameters(source).model_fields["reading"].default:
         return ""
-    return (
+    return WarningNote(
         f"data.dataset.reading = {dataset.params['reading']} reproduces older runs, including faults in reading the "
         "samples that have since been corrected; leave it out of new experiments"
     )
@@ -155,7 +159,9 @@ def _unused_aggregate(federation: Federation) -> str:
         defining = next((base for base in type(each).__mro__ if {"aggregate", shortcut} & vars(base).keys()), None)
         if defining is not None and shortcut not in vars(defining):
             remedy = "define batched() to return None" if batched else "set linear = False in the class"
-            return f"{defining.__name__}.aggregate is bypassed, because the rule inherits `{shortcut}`; {remedy}"
+            return WarningNote(
+                f"{defining.__name__}.aggregate is bypassed, because the rule inherits `{shortcut}`; {remedy}"
+            )
     return ""
 
 
@@ -165,7 +171,7 @@ def _undeclared_omniscience(federation: Federation) -> str:
     if not section.clients or ":" not in section.attack.name or federation.attacks_inboxes("train"):
         return ""
     problem = undeclared_omniscience(federation, federation.attack)
-    return problem and f"byzantine.attack {section.attack.name!r} {problem}"
+    return problem and WarningNote(f"byzantine.attack {section.attack.name!r} {problem}")
 
 
 def _success_note(federation: Federation) -> str:
@@ -183,7 +189,7 @@ def _success_note(federation: Federation) -> str:
     else:
         why = "the attack applies to none of the test samples; check its classes"
     name = federation.experiment.byzantine.attack.name
-    return f"byzantine.attack {name!r} has no {attack.success_metric}, because {why}"
+    return WarningNote(f"byzantine.attack {name!r} has no {attack.success_metric}, because {why}")
 
 
 def _idle_filter_note(federation: Federation) -> str:
@@ -191,7 +197,7 @@ def _idle_filter_note(federation: Federation) -> str:
         return ""
     if examined_layers(federation.method.layout):
         return ""
-    return (
+    return WarningNote(
         "aggregation.wrappers 'rare_inputs' excludes nobody, as the clients train no weight matrix whose inputs it can "
         "compare; train more layers, or leave it out"
     )
@@ -235,7 +241,9 @@ def _defence_note(federation: Federation) -> str:
     if not attacks or experiment.aggregation.f or not federation.rule.linear or has_own_rule:
         return ""
     rule = experiment.aggregation.rule.name
-    return f'Byzantine clients attack, and {rule!r} withstands none; set aggregation.rule = "auto"'
+    return WarningNote(
+        f'Byzantine clients attack, and {rule!r} withstands none; set aggregation.rule = "auto"', Topic.UNDEFENDED
+    )
 
 
 def _schedule(federation: Federation) -> str:
@@ -248,7 +256,7 @@ def _schedule(federation: Federation) -> str:
     if still is None:
         return ""
     name = federation.experiment.training.schedule.name
-    return (
+    return WarningNote(
         f"training.schedule {name!r} reaches a learning rate of 0 in round {still}, and federation.rounds = {rounds}: "
         "nothing is trained from then on; let the schedule span the whole run"
     )
@@ -296,7 +304,7 @@ def _pooled_note(federation: Federation) -> str:
     data, dataset = federation.experiment.data, federation.dataset
     if not dataset.is_per_client or data.partition.name in ("natural", "file"):
         return ""
-    return (
+    return WarningNote(
         f"data.dataset {dataset.name!r} comes divided among {len(dataset.clients):,} clients, and data.partition "
         f"{data.partition.name!r} pools and divides it again; to keep these clients, leave out data.partition and "
         "data.clients"
@@ -308,19 +316,27 @@ def _single(federation: Federation) -> str:
     generates = federation.alternates  # which needs no classes
     if dataset.kind != "classes" or generates or len(dataset.y.unique()) > 1:
         return ""
-    return f"data.dataset {dataset.name!r}: all training samples are of one class, so that there is nothing to learn"
+    return WarningNote(
+        f"data.dataset {dataset.name!r}: all training samples are of one class, so that there is nothing to learn; "
+        "check the labels"
+    )
 
 
 def _classes(federation: Federation) -> str:
     numbers = torch.cat(federation.shards)
     whose = "client's" if len(federation.training) > len(numbers) else "training"
-    return _describe_missing(federation.dataset, federation.dataset.y[numbers], f"no {whose} sample")
+    note = _describe_missing(federation.dataset, federation.dataset.y[numbers], f"no {whose} sample")
+    return WarningNote(f"{note}, so that no model can learn it; check the labels and their division") if note else ""
 
 
 def _test_classes_note(federation: Federation) -> str:
     dataset = federation.dataset
     note = _describe_missing(dataset, dataset.test_y, "no test sample", known=dataset.y)
-    return f"{note}, so that nothing says how well a model knows it" if note else ""
+    return (
+        WarningNote(f"{note}, so that nothing says how well a model knows it; add test samples of every class")
+        if note
+        else ""
+    )
 
 
 def _describe_missing(dataset: Dataset, y: Tensor, samples: str, known: Tensor | None = None) -> str:
@@ -368,9 +384,9 @@ def _duplicates_note(federation: Federation) -> str:
     alike = count_duplicates(dataset.x, dataset.test_x) if is_compared else 0
     if not alike:
         return ""
-    return (
+    return WarningNote(
         f"data.dataset {dataset.name!r}: {alike:,} of {len(dataset.test_y):,} test samples also occur in the training "
-        "set; if they are duplicates, the test metrics are too optimistic"
+        "set; if they are duplicates, the test metrics are too optimistic, so remove them from one of the sets"
     )
 
 
@@ -384,8 +400,10 @@ def _repeated_note(federation: Federation) -> str:
     labels = ((distinct < counts) & (distinct <= 0.9 * counts)).nonzero().flatten().tolist()
     named = ", ".join(f"{dataset.classes[at]!r} has {distinct[at]} distinct of {counts[at]}" for at in labels[:5])
     return named and (
-        f"data.dataset {dataset.name!r} has duplicate training samples ({named}{', ...' if labels[5:] else ''}); a "
-        "client counts them once, and withholds the statistics of a class with too few distinct samples"
+        WarningNote(
+            f"data.dataset {dataset.name!r} has duplicate training samples ({named}{', ...' if labels[5:] else ''}); a "
+            "client counts them once, and withholds the statistics of a class with too few distinct samples"
+        )
     )
 
 
@@ -415,10 +433,11 @@ def _scale(federation: Federation) -> str:
     largest = float(deviations.max())
     if largest <= LARGE:
         return ""
+    remedy = "scale it down" if federation.experiment.data.standardise is True else "set data.standardise = true"
     which = f"column {dataset.schema.features[int(deviations.argmax())]!r}" if dataset.schema else "a feature"
-    return (
+    return WarningNote(
         f"data.dataset {dataset.name!r}: {which} has a standard deviation of {largest:.3g}, and the default learning "
-        "rates are for features of about size one; set data.standardise = true"
+        f"rates are for features of about size one; {remedy}"
     )
 
 
@@ -433,7 +452,7 @@ def _large_targets(federation: Federation) -> str:
     column = next((column.name for column in columns if column.role == "target"), "")
     which = f"the targets, column {column!r}," if column else "the targets"
     unit = 10 ** round(log10(size))
-    return (
+    return WarningNote(
         f"data.dataset {dataset.name!r}: {which} are of size {size:,.0f}, and the default learning rates are for "
         f"targets of about size one; divide them by {unit:,}, or subtract their mean and divide by their standard "
         "deviation"
@@ -511,4 +530,6 @@ def _describe_excess(federation: Components, who: str, most: int, rows: int) -> 
     remedy = f"set {setting} = {most}"
     if possible < most:
         remedy = f"of {rows} updates it withstands {possible or 'none'}; lower byzantine.clients or choose another rule"
-    return f"{setting} = {f} is all that {rule} is configured to tolerate, but {who}; {remedy}"
+    return WarningNote(
+        f"{setting} = {f} is all that {rule} is configured to tolerate, but {who}; {remedy}", Topic.UNDEFENDED
+    )

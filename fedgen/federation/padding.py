@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fedgen.basics.notes import WarningNote
 from fedgen.contracts.targets import IGNORED, GivenLabels
 from fedgen.federation.watched_calls import WatchedCalls
 from fedgen.models.custom_task import PREDICTIONS, TaskFindings
@@ -35,8 +36,10 @@ def with_padding(
         )
     if padding in (None, IGNORED) and form.targets.kind == "tokens" and _has_unused(result["loss"], outputs, targets):
         notes.append(
-            "metrics of tokens count positions that the loss leaves out; set model.ignored_target to the padding "
-            f'token, or return {IGNORED} for it in "targets"'
+            WarningNote(
+                "metrics of tokens count positions that the loss leaves out; set model.ignored_target to the padding "
+                f'token, or return {IGNORED} for it in "targets"'
+            )
         )
     if padding is not None and form.targets.kind == "classes":
         form = replace(form, targets=replace(form.targets, given=GivenLabels(ignore_index=padding)))

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
+from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import KINDS, Targets
 from fedgen.custom.arguments import declared_by
@@ -150,7 +151,9 @@ def _with_metrics(
         if section.metrics != ModelSection(name=section.name).metrics:
             raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error
         is_wanted = "metrics" in section.model_fields_set or bool({*PREDICTIONS, "logits"} & evaluated.keys())
-        note = f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
+        note = WarningNote(
+            f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
+        )
         return replace(findings, notes=(note,) if is_wanted else ())
     return found
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from fedgen.basics.notes import WarningNote
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Broadcast, ReportContext, RunInfo
 from fedgen.contracts.method import CLIENT, EvalData
@@ -74,7 +75,10 @@ class GeneratorEvaluation:
         samples, _ = self.draw_samples(generators, samples_to_search(self.run_info.input_shape))
         check = CopyCheck.of(samples, eval_data.real_x, eval_data.x)
         verdict = check if isinstance(check, Verdict) else check.verdict
-        return [] if verdict.holds else [describe_copying(verdict)]
+        if verdict.holds:
+            return []
+        note = describe_copying(verdict)
+        return [WarningNote(note) if verdict.fails else note]
 
     def build_report(self, generators: Generators, broadcast: Broadcast, context: ReportContext) -> list[ReportItem]:
         """Return an image grid after every evaluation, and the slower tables only after the last."""

@@ -15,6 +15,7 @@ from pydantic import AfterValidator, Field
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.notes import WarningNote
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.contracts.method import Traits
 from fedgen.custom.state_tree import read_tree, write_trees
@@ -78,11 +79,14 @@ class FlowerClients(LocalSgd):
         from fedgen.flower.loading import unmentioned_keys
         from fedgen.flower.private import may_evaluate
 
-        whole, notes = "`fedgen run APP_FOLDER` runs the whole app", []
+        whole = "`fedgen run APP_FOLDER` runs the whole app"
+        notes: list[str] = []
         if keys := unmentioned_keys(flatten_config(self.run_config), self.app):
             notes.append(
-                f"the ClientApp's code does not mention {', '.join(keys)} of training.method.run_config; what a "
-                f"ServerApp would send belongs in training.method.config, and {whole}"
+                WarningNote(
+                    f"the ClientApp's code does not mention {', '.join(keys)} of training.method.run_config; what a "
+                    f"ServerApp would send belongs in training.method.config, and {whole}"
+                )
             )
         if may_evaluate(self._load()):
             notes.append(f"fedgen evaluates model.name on data.dataset, and sends no evaluate messages; {whole}")
@@ -90,8 +94,10 @@ class FlowerClients(LocalSgd):
         buffers = [name for name, buffer in module.named_buffers() if buffer.is_floating_point()]
         if constants := [name for name in buffers if name in module.state_dict() and name not in self.layout.shapes]:
             notes.append(
-                f"changes that the ClientApp makes to the buffers {', '.join(constants[:5])} are discarded; to "
-                "aggregate them, list their names in an attribute `statistics` of their module"
+                WarningNote(
+                    f"changes that the ClientApp makes to the buffers {', '.join(constants[:5])} are discarded; to "
+                    "aggregate them, list their names in an attribute `statistics` of their module"
+                )
             )
         return notes
 

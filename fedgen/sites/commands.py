@@ -133,7 +133,7 @@ def _sites_ask(parsed: argparse.Namespace) -> int:
         runtime={"sites": parsed.sites},
     )
     with reporting_to(cache(partial(print, file=sys.stderr))):  # print each waiting message once
-        result = run(experiment, parsed.out)
+        result = run(experiment, parsed.out, progress=False)
     (answer,) = (line for line in StoredRun(result.folder).lines(EXHIBITS) if line["name"] == ANSWER)
     cells = [["" if cell is None else str(cell) for cell in row] for row in answer["rows"]]
     print(f"{answer['caption']}\n\n{align_columns([answer['heads'], *cells])}")

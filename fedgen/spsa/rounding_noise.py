@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.basics.notes import WarningNote
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -79,12 +80,15 @@ def describe_rounding_noise(federation: Federation, shared: None, item: None) ->
         return ""
     if estimate.ratio <= 1:
         return ""
+    experiment = federation.experiment
+    is_reduced = experiment.training.precision != "float32" or experiment.model.frozen_dtype != "float32"
+    precision = ", or compute in float32" if is_reduced else ""
     finding = "no derivative could be told from rounding noise"
     if estimate.ratio < inf:
         finding = f"rounding noise was {estimate.ratio:.1f} times as large as the derivatives"
-    return (
+    return WarningNote(
         f"training.method.eps = {method.eps:g}: in a trial on the first client's samples, {finding}, so that SPSA will "
-        "learn slowly or not at all; raise eps or training.batch_size, or compute in float32"
+        f"learn slowly or not at all; raise eps or training.batch_size{precision}"
     )
 
 

@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
+from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.test_part import draw_test_mask
 from fedgen.errors import ErrorCollector, SettingError
@@ -43,7 +44,7 @@ def dataset_of(
 ) -> Dataset:
     """Build the data set from encoded rows and the mask test[s]. `total` is the number of rows in the file."""
     table = rows.table
-    remarks = [f"{settings.path}: {remark}" for remark in (*lost, *table.warnings, *rows.remarks)]
+    remarks = [WarningNote(f"{settings.path}: {remark}") for remark in (*lost, *table.warnings, *rows.remarks)]
     clients, client = ((), None) if roles.client is None else encode_names(_owners(table, roles.client, settings, test))
     known = partition_columns(table, roles, ~test)  # before x is copied, as it needs memory for a while
     return Dataset(

@@ -31,7 +31,7 @@ class Plan:
         earlier: The records of the rounds before it, if the run is resumed.
         earlier_s: The seconds that the run has taken so far.
         run_id: A unique identifier, which stays the same when the run is resumed.
-        data: Lines that describe how a table was read, unless a concurrent run has already shown them.
+        data: Lines that describe how a table was read; empty if the run is resumed.
         note: Sends a message to the user, through the `note` method of all observers.
         blocks_waiting: Returns the number of blocks of the current step without a result. Any thread may call it.
         round_s: The estimated seconds per round, from a trial of a few steps; 0 if unknown.

@@ -14,6 +14,7 @@ from threading import Lock, Thread
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from fedgen.basics.idle import NoEffect
+from fedgen.basics.notes import WarningNote
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.machine.linux import resident_bytes
@@ -141,7 +142,7 @@ class PrometheusMetrics:
             try:
                 self._push(self.gateway)
             except OSError as error:
-                self.plan.note(f"metrics do not reach {self.gateway} ({error}); the run keeps retrying")
+                self.plan.note(WarningNote(f"metrics do not reach {self.gateway} ({error}); the run keeps retrying"))
             self._pusher.start()
             return
         try:

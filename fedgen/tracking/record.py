@@ -254,5 +254,6 @@ class Event:
 
     def to_json(self) -> dict[str, Json]:
         at: dict[str, Json] = {} if self.round is None else {"round": self.round}
-        level = {"level": "warning"} if isinstance(self.details.get("reason"), WarningNote) else {}
+        reason = self.details.get("reason")
+        level = reason.to_json() if isinstance(reason, WarningNote) else {}
         return {"event": self.event, **at, **level, **self.details}

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 import numpy as np
 
 from fedgen.basics.json_types import Json
+from fedgen.basics.notes import WarningNote
 from fedgen.custom.objects import Held
 from fedgen.tracking.predictions import Predictions, frame_of
 from fedgen.tracking.record import Metrics, RoundRecord, strict
@@ -81,6 +82,7 @@ class Result:
         auto_rule: The version and parameters that `aggregation.rule = "auto"` stood for; empty for another rule.
         classes: The label that each class index stands for; empty if the labels are these indices. In a run with an
             epsilon, it has None for a class that neither a common test set nor a schema makes public.
+        warnings: Strings that say why the result may be wrong, or is not what was asked for.
 
     >>> Result.open("runs/digits").history["accuracy"].max()  # doctest: +SKIP
     0.9722222222222222
@@ -106,6 +108,7 @@ class Result:
     objects: tuple[Held, ...] = field(default=(), repr=False, compare=False)
     auto_rule: str = ""
     classes: tuple[str | None, ...] = field(default=(), repr=False)
+    warnings: tuple[WarningNote, ...] = field(default=(), repr=False)
 
     @classmethod
     def open(cls, folder: str | Path) -> Result:
@@ -234,6 +237,7 @@ class Result:
             "initial_metrics": strict(self.initial_metrics),
             "auto_rule": self.auto_rule,
             "classes": [*self.classes],
+            "warnings": [warning.to_json() for warning in self.warnings],
         }
 
 

@@ -14,6 +14,7 @@ from fedgen.files.atomic import write_text, writing
 from fedgen.server.compare.figures import figures
 from fedgen.server.compare.formats import FORMATS, as_paper_table, cells, heads, runs_as_csv
 from fedgen.server.compare.labels import common_settings
+from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.scales import NO_SIDES, Axis, Sides
 from fedgen.server.compare.table import (
@@ -27,7 +28,6 @@ from fedgen.server.compare.table import (
     reason_of,
     selection_privacy_notes,
     table_of,
-    weakness_notes,
 )
 from fedgen.server.drawing.chart import Chart, as_pdf
 from fedgen.server.drawing.page import page
@@ -127,13 +127,13 @@ def render(folder: Path, title: str, table: RunTable, drawn: Sequence[Chart]) ->
         drawn,
         title=title,
         subtitle=count_of(table),
+        warnings=describe_warnings(runs),
         results=_lines(table),
         tried=tried and _lines(tried),
         earlier=earlier and _lines(earlier),
         left_out=left_out(table),
         choice=(
             *(table.choice.sentences if table.choice else ()),
-            *weakness_notes(table),
             *auto_rule_notes(table),
             *selection_privacy_notes(table),
             *outnumbered_notes(table),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
@@ -11,6 +10,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import PERSONALISED
 from fedgen.files.keys import get, put
@@ -36,9 +36,11 @@ from fedgen.server.compare.labels import (
     short_names,
 )
 from fedgen.server.early_stopping import Directions, Points, select_round, unlearns
+from fedgen.server.store.corrections import warnings_for_run
 from fedgen.server.store.costs import Costs
-from fedgen.server.store.file_names import EVENTS, PARTITION, RESOLVED, RUNS, STUDY
+from fedgen.server.store.file_names import PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.store.stored_warnings import events_with
 from fedgen.server.words import bound_name, finite
 
 REFUSED, NOT_BEGUN = "refused", "not begun"
@@ -55,31 +57,14 @@ class Outnumbered:
     name_of_f: str = "aggregation.f"
 
 
-def _events_with(folder: Path, text: bytes) -> list[dict[str, Any]]:
-    """Read the events of a run that contain some text. Other lines are not parsed, as they can be very long."""
-    lines = [line for line in (folder / EVENTS).read_bytes().split(b"\n")[:-1] if text in line]
-    events: list[dict[str, Any]] = json.loads(b"[%b]" % b",".join(lines))
-    return events
-
-
-def unused_in(folder: Path) -> tuple[str, ...]:
-    """Read a run's notes on settings that had no effect, without their remedies."""
-    try:
-        notes = [str(event["reason"]) for event in _events_with(folder, b" no effect") if event["event"] == "note"]
-    except (OSError, ValueError, KeyError, TypeError):
-        return ()
-    found = (re.match(r".* ha(s|ve) no effect[^;]*", note) for note in notes)
-    return tuple(dict.fromkeys(re.sub(r" \(unused in .*?\)", "", each[0]) for each in found if each))
-
-
 def outnumbered_in(folder: Path, config: Mapping[str, object]) -> Outnumbered | None:
     """Read a run's `bound_broken` events, or return None."""
     if get(config, "byzantine.clients") in (None, 0, []):
         return None
     try:
-        events = _events_with(folder, b'"bound_broken"')
+        events = events_with(folder, b'"bound_broken"')
         excesses = [(int(event["byzantine"]), int(event["f"])) for event in events if event["event"] == "bound_broken"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError):
         return None
     if not excesses:
         return None
@@ -107,7 +92,7 @@ class Run:
         mostly_rejected: Whether the last round rejected more updates than it admitted.
         honest_rejected: The number of rejected updates of honest clients.
         auto_rule: What the rule "auto" stood for.
-        unused: The notes on settings that had no effect.
+        warnings: The warnings of the run.
         initial_weights: A hash of the initial weights of a custom module.
     """
 
@@ -136,8 +121,16 @@ class Run:
     mostly_rejected: bool = False
     honest_rejected: int = 0
     auto_rule: str = ""
-    unused: tuple[str, ...] = ()
+    warnings: tuple[WarningNote, ...] = ()
     initial_weights: str = ""
+
+    @property
+    def unused(self) -> tuple[str, ...]:
+        """The warnings on settings that had no effect, without their remedies."""
+        return tuple(warning.rpartition("; ")[0] for warning in self.warnings_on(Topic.NO_EFFECT))
+
+    def warnings_on(self, topic: Topic) -> list[WarningNote]:
+        return [warning for warning in self.warnings if warning.topic == topic]
 
     @property
     def is_personalised(self) -> bool:
@@ -279,7 +272,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         mostly_rejected=any(last.clients.rejected > last.clients.admitted for last in stored.records[-1:]),
         honest_rejected=stored.honest_rejected,
         auto_rule=stored.auto_rule,
-        unused=unused_in(folder),
+        warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
     )
 

@@ -73,7 +73,7 @@ def _float(result: StressResult) -> list[str]:
 def _sentences(result: StressResult) -> list[str]:
     has_spread = any("±" in cell.text for _, cells in result.matrix.rows for cell in cells)
     spread = ["Cells show the mean and the standard deviation over the seeds."] if has_spread else []
-    return [result.conditions, *spread, *result.matrix.notes]
+    return [result.conditions, *spread, *result.matrix.notes, *(f"Note: {each}." for each in result.weaknesses)]
 
 
 def _notes_below(result: StressResult) -> list[str]:

@@ -76,6 +76,7 @@ class StressResult:
         coverage: For a Flower app, what the attacks and rules cover in its replies, and what bypasses them.
         auto_rules: Rule -> the version and parameters that "auto" stood for.
         weaknesses: Notes on settings that had no effect, and on seeds that share their initial weights.
+        warnings: Each warning of the runs once, except those that the attacks provoke on purpose.
     """
 
     folder: Path
@@ -94,6 +95,7 @@ class StressResult:
     coverage: str = ""
     auto_rules: Mapping[str, str] = field(default_factory=dict)
     weaknesses: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def page(self) -> Path:
@@ -212,6 +214,7 @@ class StressResult:
             **vars(self),
             "folder": str(self.folder),
             "weaknesses": [*self.weaknesses],
+            "warnings": [*self.warnings],
             "baselines": {name: record(score) for name, score in self.baselines.items()},
             "scores": {rule: {name: record(score) for name, score in of.items()} for rule, of in self.scores.items()},
             "undefended": {name: record(score) for name, score in self.undefended.items()},
@@ -241,7 +244,8 @@ class StressResult:
         lines.append(["attack", *[f"{head}  " for head in heads] * len(self._columns)])
         lines += [[name, *(f"{cell.text} {cell.mark:1}" for cell in row)] for name, row in self._rows()]
         conclusions = [self.conclusion(rule) for rule in self.scores] + self._limit_notes()
-        return "\n".join([self.conditions, "", align_columns(lines, texts=1), "", *self._notes(), "", *conclusions])
+        notes = [*self._notes(), *(f"Warning {warning}." for warning in self.warnings)]
+        return "\n".join([self.conditions, "", align_columns(lines, texts=1), "", *notes, "", *conclusions])
 
     @property
     def _criteria(self) -> Criteria:
@@ -339,7 +343,7 @@ class StressResult:
         if rules := [rule for rule, of in self.scores.items() if any(score.outnumbered for score in of.values())]:
             notes.append(f"Some rounds had more Byzantine updates than the f of {join_words(rules)}.")
         notes += [f"The rule {rule} is {meaning}." for rule, meaning in self.auto_rules.items()]
-        notes += [f"Note: {note}." for note in (*self.weaknesses, self.coverage) if note]
+        notes += [f"Note: {self.coverage}."] if self.coverage else []
         if self.partial:
             notes.append("This is a partial test. The whole suite, or more rounds, may show further weaknesses.")
         return notes

@@ -11,11 +11,13 @@ from typing import Literal
 
 import numpy as np
 
+from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words, meant_by
 from fedgen.files.keys import get
 from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.labels import named_value
+from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run, heads_in, names_of, settings_key
 from fedgen.server.compare.weaknesses import describe_scoring, weaknesses_of
 from fedgen.server.store.guarantee import model_guarantee, total_epsilon
@@ -66,7 +68,7 @@ class Row:
 
     @property
     def remark(self) -> str:
-        """A note that counts the runs that are missing, degraded or not finite, and the rejected honest updates."""
+        """Counts of the runs that are missing, degraded, diverged or not finite, and rejected honest updates."""
         return self._remark(str)
 
     @property
@@ -78,6 +80,8 @@ class Row:
         parts = [states_of(run.state for run in self.runs if run.state != "completed")]
         completed = sum(run.is_usable for run in self.runs)
         parts.append(f"{self.missed} missed the target" if self.missed else "")
+        if diverged := sum(bool(run.warnings_on(Topic.DIVERGED)) for run in self.runs):
+            parts.append(f"{diverged} diverged")
         if rejected := sum(run.honest_rejected for run in self.runs):
             parts.append(f"{format_count(rejected, 'honest update')} rejected")
         without = {metric: completed - len(estimate.values) for metric, estimate in self.estimates.items()}
@@ -198,13 +202,13 @@ def remarks(table: RunTable) -> list[str]:
     return [
         legend_of(table),
         *(table.choice.sentences if table.choice else ()),
-        *weakness_notes(table),
         *auto_rule_notes(table),
         *selection_privacy_notes(table),
         *outnumbered_notes(table),
         *rejection_notes(table),
         *different_data_notes(table),
         *missing_result_notes(table),
+        *(f"Warning {printable(warning)}." for warning in describe_warnings(all_runs(table))),
     ]
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from fedgen.basics.notes import WarningNote
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.runs import Run
 from fedgen.server.words import join_words, upper_first
 
-SHARED_WEIGHTS = (
+SHARED_WEIGHTS = WarningNote(
     "the seeds share their initial weights, so the spread may be too small; to vary them, pass as model.name a class "
     "or function that draws new weights, instead of an instance"
 )
@@ -42,9 +43,13 @@ def describe_scoring(runs: Sequence[Run], metrics: Sequence[str]) -> list[str]:
     return sentences
 
 
-def weaknesses_of(runs: Sequence[Run]) -> list[str]:
-    """Return a clause for each weakness of some runs that differ only in their seeds."""
+def share_initial_weights(runs: Sequence[Run]) -> bool:
+    """Return whether runs that differ only in their seeds all began with the same weights."""
     seeds = {run.seed for run in runs if run.initial_weights}
-    is_shared = len(seeds) > 1 and len({run.initial_weights for run in runs if run.initial_weights}) == 1
+    return len(seeds) > 1 and len({run.initial_weights for run in runs if run.initial_weights}) == 1
+
+
+def weaknesses_of(runs: Sequence[Run]) -> list[str]:
+    """Return a clause for each weakness of some runs that differ only in their seeds, for a caption."""
     unused = dict.fromkeys(note for run in runs for note in run.unused)
-    return [SHARED_WEIGHTS, *unused] if is_shared else [*unused]
+    return [SHARED_WEIGHTS, *unused] if share_initial_weights(runs) else [*unused]

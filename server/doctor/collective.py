@@ -10,6 +10,7 @@ from pathlib import Path
 
 from fedgen.errors import FedgenError, SettingError
 from fedgen.server.doctor.gpu import ANSWER_S, EVERYONE, Tables, experiment_of
+from fedgen.server.doctor.quiet import quietly
 from fedgen.server.run.start import run
 from fedgen.server.store import file_names, run_folder
 from fedgen.settings.experiment import Experiment
@@ -58,7 +59,7 @@ def examine_exchange(address: str | None, gpus: int) -> list[ExchangeCheck]:
         @cache
         def hash_of(case: str, backend: str, workers: int) -> tuple[str, int]:
             experiment = collective_experiment(case, backend, address, gpus, workers)
-            result = run(experiment, Path(folder, f"{case}-{backend}-{workers}"))
+            result = quietly(run, experiment, Path(folder, f"{case}-{backend}-{workers}"))
             return result.sha256, len(run_folder.read_object(result.folder / file_names.USAGE)["workers"])
 
         checks, finished = [], []

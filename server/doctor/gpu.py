@@ -25,6 +25,7 @@ from fedgen.machine.device import gpu_model, gpus, peak_gpu_bytes
 from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.linux import nvidia_driver_version, rdma_devices
 from fedgen.server.doctor.machine import node_names
+from fedgen.server.doctor.quiet import quietly
 from fedgen.server.pools.limits import soft_limit
 from fedgen.server.run.start import run
 from fedgen.server.store import file_names
@@ -159,10 +160,10 @@ def experiment_of(tables: Tables, device: str) -> Experiment:
 def _compare_devices(method: str, tables: Tables, folder: Path) -> MethodCheck:
     experiment = experiment_of(tables, "cuda")
     with drawing_on_host():  # with the CPU's noise; this run also warms the GPU up
-        comparable = run(experiment, folder / "comparable")
-    on_cpu = run(experiment_of(tables, "cpu"), folder / "cpu")
+        comparable = quietly(run, experiment, folder / "comparable")
+    on_cpu = quietly(run, experiment_of(tables, "cpu"), folder / "cpu")
     twice: list[Result] = []
-    peak = peak_gpu_bytes(lambda: twice.extend(run(experiment, folder / name) for name in ("first", "second")))
+    peak = peak_gpu_bytes(lambda: twice.extend(quietly(run, experiment, folder / name) for name in ("first", "second")))
     return MethodCheck(
         method,
         distance=distance(comparable, on_cpu),

@@ -15,6 +15,7 @@ from typing import Any
 
 from fedgen.errors import FedgenError
 from fedgen.server.doctor.gpu import ANSWER_S, EVERYONE, ROUNDS, experiment_of
+from fedgen.server.doctor.quiet import quietly
 from fedgen.server.run.start import resume, run
 from fedgen.server.study.sweep import sweep
 from fedgen.tracking.result import Result
@@ -30,7 +31,7 @@ class WorkflowCheck:
 
 def _sweep(folder: Path) -> None:
     experiment = experiment_of({"federation": EVERYONE, "runtime": {"backend": "auto"}}, "auto")
-    for planned in sweep(experiment, out=folder, seeds=2).planned:
+    for planned in quietly(sweep, experiment, out=folder, seeds=2).planned:
         if planned.state != "completed":
             raise FedgenError(f"a run is {planned.state}: {planned.message}")
 
@@ -38,16 +39,18 @@ def _sweep(folder: Path) -> None:
 def _resume(folder: Path) -> None:
     tables: dict[str, Any] = {"data": {"clients": 8}, "federation": EVERYONE, "aggregation": {"rule": "auto", "f": 1}}
     experiment = experiment_of(tables, "cuda")
-    part = run(experiment.replace(federation={"rounds": ROUNDS - 1}), folder / "part")
-    _require_hash(resume(part.folder, rounds=ROUNDS), run(experiment, folder / "whole"))
+    part = quietly(run, experiment.replace(federation={"rounds": ROUNDS - 1}), folder / "part")
+    _require_hash(quietly(resume, part.folder, rounds=ROUNDS), quietly(run, experiment, folder / "whole"))
 
 
 def _cpu_workers(folder: Path) -> None:
     """The serial run comes first, because its backward passes start autograd's thread for the GPU."""
     training = {"block": 3, "engine": "sequential"}
     experiment = experiment_of({"training": training, "federation": EVERYONE}, "cpu")
-    serial = run(experiment, folder / "serial")
-    _require_hash(run(experiment.replace(runtime={"backend": "auto", "workers": 2}), folder / "workers"), serial)
+    serial = quietly(run, experiment, folder / "serial")
+    _require_hash(
+        quietly(run, experiment.replace(runtime={"backend": "auto", "workers": 2}), folder / "workers"), serial
+    )
 
 
 def _require_hash(result: Result, reference: Result) -> None:

@@ -12,6 +12,7 @@ from time import monotonic
 from typing import Literal
 
 from fedgen.basics.lazy_samples import reads_on_demand
+from fedgen.basics.notes import Note, Topic
 from fedgen.clients.readers import sources_of
 from fedgen.clients.worker import WorkerStartup, introduction
 from fedgen.errors import GPU_ASSERTION, FedgenError, SettingError
@@ -417,7 +418,7 @@ class RaySupervisor:
             self._reported_workers = 0
             reason = f"{WAITING}, whose resources are in use: {self._room.describe_resources()}"
             advice = "runtime.worker_timeout_s limits the wait"
-            self._on_event("workers", f"{reason}; {advice}", running=0, wanted=len(self._slots))
+            self._on_event("workers", Note(f"{reason}; {advice}", Topic.WAITING), running=0, wanted=len(self._slots))
         return True
 
     def _receive_output(self, slot: WorkerSlot, timeout_s: float) -> None:

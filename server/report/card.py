@@ -18,6 +18,7 @@ from fedgen.server.store.file_names import REPORT, RESOLVED, RESULT, STUDY
 from fedgen.server.store.stored_run import StoredRun, points_of
 from fedgen.server.words import (
     STATE_MARKS,
+    after_rounds,
     beside_baseline,
     format_count,
     format_metric,
@@ -27,7 +28,7 @@ from fedgen.server.words import (
     leading_metric,
     measures,
     metric_label,
-    round_name,
+    without_warnings,
 )
 from fedgen.tracking.record import RoundRecord, final_metrics, parse_metrics
 from fedgen.tracking.result import Best, Result, RunReader
@@ -43,6 +44,7 @@ MIDDLE = {
 FRAME = "max-width: 27em; margin: .3em 0; padding: .6em .9em; border: 1px solid #8886; border-radius: .5em"
 SCROLLED = "max-height: 20em; overflow: auto; margin: .4em 0"
 TABLE = "margin: 0; border-collapse: collapse; border: 0; font-size: .9em"
+WARNING = "margin: .3em 0; padding-left: .5em; border-left: 3px solid var(--orange); overflow-wrap: anywhere"
 CELL = "text-align: left; padding: .15em 1.2em .15em 0; border: 0; white-space: nowrap; background: none"
 
 
@@ -59,11 +61,13 @@ class Card:
     table: Sequence[Sequence[str]] = ()
     lines: Sequence[str] = ()
     link: tuple[str, str] | None = None
+    warnings: Sequence[str] = ()
 
     def html(self) -> str:
         """The card; all its texts are escaped."""
         colours = "; ".join(f"--{role}: {colour}" for role, colour in (COLOURS | MIDDLE).items())
         head = f"<div><strong>{STATE_MARKS[self.state]} {escape(self.state)}</strong> {escape(self.title)}</div>"
+        head += "".join(f'<div style="{WARNING}">Warning: {escape(each)}.</div>' for each in self.warnings)
         lines = "".join(
             f'<div style="opacity: .75; overflow-wrap: anywhere">{escape(line)}</div>' for line in self.lines if line
         )
@@ -99,15 +103,16 @@ def card_of(result: Result) -> Card:
     best = result.best
     beside = beside_baseline(name or "", result.baseline, metrics, result.initial_metrics)
     beside = ", ".join(filter(None, [name and _measured_on(name), beside]))
-    lines = [beside, result.message, str(result.folder)]
+    lines = [beside, without_warnings(result.message, result.warnings), str(result.folder)]
     if best is not None and name in best.metrics:
-        lines = [f"best {round_name(best.round)}: {human_metric(name, measures(best.metrics)[name])}", *lines]
+        lines = [f"best {after_rounds(best.round + 1)}: {human_metric(name, measures(best.metrics)[name])}", *lines]
     return Card(
         state=result.state,
         title=" · ".join(filter(None, title)),
         figure=curves_of(name, points_of((record.round, record.metrics) for record in result.records)),
         caption="" if name is None else f"{in_words(name)} by round",
         lines=lines,
+        warnings=result.warnings,
         link=None if result.report is None else ("report", str(result.report)),
     )
 
@@ -149,6 +154,7 @@ class FolderReader(RunReader):
                 seconds=ended["seconds"],
                 message=ended["message"],
                 auto_rule=run.auto_rule,
+                warnings=run.warnings,
                 classes=tuple(ended.get("classes", ())),
                 best=_best(ended["best"], records),
                 records=records,

@@ -13,6 +13,7 @@ from fedgen.server.report.run_record import RunFolder
 from fedgen.server.store.file_names import BEST, CLIENT_TESTS, RESOLVED
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, WITHHELD
 from fedgen.server.words import (
+    after_rounds,
     beside_baseline,
     bound_name,
     clip_text,
@@ -87,7 +88,7 @@ def _is_app(run: RunFolder) -> bool:
 def app_notes(run: RunFolder) -> list[str]:
     """Return the last note on each subject that readers of an app's numbers need, such as a metric's source."""
     notes = {str(event["about"]): event.get("reason") for event in run.events if "about" in event}
-    return [f"Note: {printable(note)}." for note in notes.values()]
+    return [f"Note: {printable(note)}." for note in notes.values() if note not in run.warnings]
 
 
 def metric_title(run: RunFolder, name: str) -> str:
@@ -169,7 +170,7 @@ def best_sentence(run: RunFolder) -> str:
     metrics = measures(best.get("metrics"))
     value = f", {human_metric(by, metrics[by])}" if by in metrics else ""
     round = int(finite(best.get("round")) or 0)
-    return f"{BEST} holds the model of {round_name(round)}, which has the best {metric_words(by)}{value}."
+    return f"{BEST} holds the model {after_rounds(round + 1)}, which has the best {metric_words(by)}{value}."
 
 
 def chosen_sentence(run: RunFolder) -> str:

@@ -50,7 +50,7 @@ from fedgen.server.report.tables import (
     worker_rows,
 )
 from fedgen.server.store.file_names import FIGURES, REPORT
-from fedgen.server.words import STATE_MARKS, clip_text, graph_rows
+from fedgen.server.words import STATE_MARKS, clip_text, graph_rows, printable, without_warnings
 
 MOST_ROWS = 300
 USUAL_COSTS = CostOptions()
@@ -95,7 +95,8 @@ def _header(run: RunFolder) -> dict[str, object]:
         "state_mark": STATE_MARKS.get(run.state, "…"),
         "state_words": state_words(run),
         "members": run.members,
-        "message": clip_text(str(run.result.get("message") or "")),
+        "message": clip_text(without_warnings(str(run.result.get("message") or ""), run.warnings)),
+        "warnings": [printable(warning) for warning in run.warnings],
         "notices": [*run.notices, *app_notes(run)],
         "headline": headline(run),
     }

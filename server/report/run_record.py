@@ -16,7 +16,7 @@ from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import EVENTS, EXHIBITS, EXPERIMENT, NETWORK, PARTITION, USAGE
 from fedgen.server.store.old_formats import AUGMENTATION, lines_of_format_0
 from fedgen.server.store.stored_run import LARGEST, Record, StoredRun
-from fedgen.server.words import OUTCOMES, finite, format_count, in_round, measures, numbers, printable
+from fedgen.server.words import OUTCOMES, after_rounds, finite, format_count, measures, numbers, printable
 from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.usage import ClusterUsage
 
@@ -212,7 +212,7 @@ class RunFolder(StoredRun):
 
     def with_round(self, words: str, round: int) -> str:
         """The words, and the round of which they speak."""
-        return words if self.without_rounds else f"{words} {in_round(round)}"
+        return words if self.without_rounds else f"{words} {after_rounds(round + 1)}"
 
     @lazy_property
     def groups(self) -> Mapping[str, Sequence[Mapping[str, float]]]:

@@ -8,13 +8,16 @@ from math import isfinite, sqrt
 import torch
 from torch import Tensor
 
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts.dataset import Dataset
 from fedgen.evaluation.constant import class_counts, constant_scores
 from fedgen.evaluation.losses import huber
 from fedgen.evaluation.metric_names import BASELINES, PERSONALISED, MetricName, baselines_of
 from fedgen.federation import Federation
-from fedgen.server.words import NOT_LEARNED, format_count, format_metric, human_metric
+from fedgen.files.keys import get
+from fedgen.server.words import format_count, format_metric, human_metric
+from fedgen.settings.choice import name_of
 from fedgen.tracking.record import RoundRecord, final_metrics
 
 MARGIN = 0.05
@@ -47,8 +50,9 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
     if federation.alternates and not getattr(federation.learner.model.skeleton, "conditional", True):
         return ""  # its samples have no labels from which a classifier could learn
-    if remark := _compare_with_gaussian(metrics):
-        return remark
+    if defeat := describe_gaussian_defeat(metrics):
+        remedy = better_generator(federation.experiment.model_dump(), federation.dataset.input_shape)
+        return WarningNote(f"{defeat}; {remedy}", Topic.WEAK_GENERATOR)
     if federation.alternates and len(federation.dataset.classes) == 1:  # a GAN on samples without labels
         return ""
     y, is_personalised = federation.dataset.test_y, PERSONALISED in metrics and not federation.run_info.cross_silo
@@ -68,10 +72,11 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     if verdict is None or verdict.holds:
         return ""
     if verdict.untested:
-        return f"whether the model has learned anything could not be tested: {verdict.reason}"
+        return WarningNote(f"whether the model has learned anything could not be tested: {verdict.reason}")
     constant = CONSTANTS[federation.dataset.kind]
     scored = "this is each client's own model on its local test set" if is_personalised else ""
-    return "; ".join(filter(None, [f"{NOT_LEARNED} {constant}", scored, _likely_cause(federation, records)]))
+    parts = [f"the model is no better than always predicting {constant}", scored, _likely_cause(federation, records)]
+    return WarningNote("; ".join(filter(None, parts)), Topic.NOT_LEARNED)
 
 
 def _local_test_targets(federation: Federation) -> Tensor:
@@ -79,13 +84,26 @@ def _local_test_targets(federation: Federation) -> Tensor:
     return (dataset.test_y if federation.client_split.given_tests else dataset.y)[torch.cat(federation.client_tests)]
 
 
-def _compare_with_gaussian(metrics: dict[str, float]) -> str:
+def describe_gaussian_defeat(metrics: Mapping[str, float]) -> str:
+    """Name the metrics in which a generator is worse than its Gaussian baseline; "" if there is none."""
     lost = [
         f"{format_metric(name, value)} against {human_metric(name, gaussian)}"
         for name, value in metrics.items()
         if (gaussian := metrics.get(baselines_of(name).get(BASELINES["gaussian"], ""))) and value < gaussian
     ]
     return f"the generator loses to one Gaussian per class, which needs no training ({', '.join(lost)})" if lost else ""
+
+
+def better_generator(tables: Mapping[str, object], shape: Sequence[int]) -> str:
+    """Advise on a generator with these settings that loses to the Gaussian, for samples of this shape."""
+    from fedgen.generative.networks.gaussian_residual import GaussianResidual  # only runs with a generator need it
+
+    if get(tables, "model.name") != "gan":
+        return "train it on more samples, or with less noise"
+    if name_of(get(tables, "model.networks")) == "gaussian_residual" or not GaussianResidual.supports(tuple(shape)):
+        return "train it for more rounds"
+    instead = " instead of your own networks" if get(tables, "model.generator") else ""
+    return f'train it for more rounds, or with model.networks = "gaussian_residual"{instead}'
 
 
 def beats_constant(dataset: Dataset, metrics: Mapping[str, float], y: Tensor) -> Verdict | None:
@@ -170,8 +188,9 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
         return "the privacy noise may be too large for this number of clients and samples"
     if losses and not (isfinite(losses[-1]) and losses[-1] <= 1.5 * losses[0]):
-        return "the training loss has grown: lower training.optimizer.lr, or scale the inputs"
-    if (federation.dataset.baseline or 0) >= IMBALANCED:
+        scale = "" if experiment.data.standardise is True else ", or scale the inputs"
+        return f"the training loss has grown: lower training.optimizer.lr{scale}"
+    if (federation.dataset.baseline or 0) >= IMBALANCED and experiment.model.class_weights is None:
         return "the classes are imbalanced: see the metrics balanced_accuracy and auc, and model.class_weights"
     if _is_sparse(federation.dataset):
         return "most labels or pixels are of one class, which is then a good guess: train longer, or weight the loss"

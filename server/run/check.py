@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from fedgen import registry
+from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation.samples import load_dataset
 from fedgen.machine.process import process_kept
 from fedgen.server.run.given_objects import register_objects
-from fedgen.server.run.loops import check_federation
+from fedgen.server.run.loops import check_federation, deployment_of
+from fedgen.server.screen.warning_log import log_warning
 from fedgen.settings.experiment import Experiment
 
 
@@ -32,6 +34,8 @@ def load_data(experiment: Experiment) -> Dataset:
 def check(experiment: Experiment) -> None:
     """Build the data, model and components of an experiment as a run does, without training or writing a run folder.
 
+    It shows the warnings with which the run would begin.
+
     Args:
         experiment: The experiment.
 
@@ -40,4 +44,7 @@ def check(experiment: Experiment) -> None:
     """
     registry.search_in(experiment.search_path)
     register_objects(experiment)
-    check_federation(experiment, begins=True)
+    federation = check_federation(experiment, begins=True)
+    for note in deployment_of(experiment, begins=True).notes(federation):
+        if isinstance(note, WarningNote):
+            log_warning(note)

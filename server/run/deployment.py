@@ -10,6 +10,7 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
+from fedgen.basics.notes import WarningNote
 from fedgen.data.index_lists import packed_lists
 from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
@@ -101,7 +102,7 @@ class Deployment:
 
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
-        problems = (problem.message for problem in problems_with_earlier_runs(federation))
+        problems = (WarningNote(problem.message) for problem in problems_with_earlier_runs(federation))
         about_gpus = filter(None, [federation.probe.untried, *idle_gpu_notes(federation.unresolved)])
         return [*problems, *notes(federation, of_data), *about_gpus]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import isfinite
 
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation import Federation
 from fedgen.tracking.record import Metrics, RoundRecord, final_metrics
 
@@ -35,4 +36,7 @@ def describe_divergence(federation: Federation, records: Sequence[RoundRecord], 
     attack = federation.experiment.byzantine
     unless = f", unless the attack {attack.attack.name!r} is the cause" if attack.clients else ""
     digits = 5 if f"{before:.3g}" == f"{after:.3g}" else 3
-    return f"{outcome}, as its {name} has risen from {before:.{digits}g} to {after:.{digits}g}; {LOWER_RATE}{unless}"
+    return WarningNote(
+        f"{outcome}, as its {name} has risen from {before:.{digits}g} to {after:.{digits}g}; {LOWER_RATE}{unless}",
+        Topic.DIVERGED,
+    )

@@ -24,6 +24,7 @@ from fedgen.federation import Federation
 from fedgen.federation.samples import read_dataset
 from fedgen.files.keys import get
 from fedgen.parameters import Array
+from fedgen.server.run.baseline import better_generator, describe_gaussian_defeat
 from fedgen.server.run.earlier_run import EarlierData, EarlierRun, opening_other_runs
 from fedgen.server.store.own_sources import GENERATOR, WEIGHTS
 
@@ -71,6 +72,8 @@ class _Comparison:
     def problems(self) -> Iterator[Problem]:
         is_generator = self.key == GENERATOR
         yield from self._missing_classes() if is_generator else self._other_classes()
+        if is_generator:
+            yield from self._weak_generator()
         try:
             data = self.earlier.data(self.federation)
         except SettingError as error:
@@ -83,6 +86,11 @@ class _Comparison:
         if data is not None:
             yield from self._leaks("its run", self.earlier, data, refuses=is_generator)
         yield from self._indirect_leaks(self.earlier, {self.earlier.folder.resolve()})
+
+    def _weak_generator(self) -> Iterator[Problem]:
+        if defeat := describe_gaussian_defeat(self.earlier.metrics):
+            remedy = better_generator(self.earlier.tables, self.federation.dataset.input_shape)
+            yield Problem(f"{defeat}, so its samples may lower the accuracy; {remedy}")
 
     # Classes. An unconditional generator has already refused to draw samples of given classes.
 
@@ -148,7 +156,9 @@ class _Comparison:
                 "optimistic; train it on data without them, with the same test set as here (data.dataset.test)",
                 refuses and leaked > by_chance,
             )
-        remedy = f"set data.split_seed = {earlier.split_seed}, and the same"
+        remedy = "set the same"
+        if earlier.split_seed != federation.experiment.split_seed:
+            remedy = f"set data.split_seed = {earlier.split_seed}, and the same"
         for what, numbers, keys in (
             ("validation", federation.validation, "data.validation"),
             ("local test", torch.cat(federation.client_split.held_out_locally), "partition and data.client_test"),

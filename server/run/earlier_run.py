@@ -30,6 +30,7 @@ from fedgen.server.store.moved import search_path_of
 from fedgen.server.store.own_sources import GENERATOR, WEIGHTS, custom_modules, generator_file, named_modules
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.words import numbers
 from fedgen.settings.experiment import Experiment
 
 
@@ -81,6 +82,11 @@ class EarlierRun:
     def preparation(self) -> Mapping[str, Any]:
         """The contents of preparation.json; empty for a generator's export and for the oldest runs."""
         return StoredRun(self.folder).contents(PREPARATION)
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The final metrics; empty for an export that withholds them."""
+        return numbers(self.record["metrics"] if "metrics" in self.record else StoredRun(self.folder).metrics)
 
     @property
     def split_seed(self) -> int:

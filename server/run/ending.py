@@ -9,6 +9,7 @@ from contextlib import suppress
 from math import isfinite, log, sqrt
 from pathlib import Path
 
+from fedgen.basics.notes import WarningNote, reworded
 from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.method import EvalData
@@ -79,7 +80,9 @@ def closing_remarks(
     ]
     failed = {event for event, verdict in verdicts.items() if verdict.fails}
     if "collapsed" in failed and not degrades:
-        remarks.append(f"the generator has collapsed, or is not trained yet: {verdicts['collapsed'].reason}")
+        remarks.append(
+            WarningNote(f"the generator has collapsed, or is not trained yet: {verdicts['collapsed'].reason}")
+        )
     if divergence := describe_divergence(federation, records, initial):
         remarks.append(divergence)
     elif not (degrades and "hardly_learned" in failed):
@@ -188,7 +191,7 @@ def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:
         return evaluator.notes(state_of(federation, state, 0), eval_data)
     for peer in honest_participants(federation, federation.experiment.federation.rounds - 1).tolist():
         if notes := evaluator.notes(state_of(federation, state, peer), eval_data):
-            return [f"peer {peer}: {note}" for note in notes]
+            return [reworded(note, f"peer {peer}: {note}") for note in notes]
     return ()
 
 
@@ -213,7 +216,7 @@ def try_report(folder: Path, observers: Observers) -> Path | None:
         raise
     except Exception as error:
         raise_unless_custom()
-        observers.note(f"the report could not be written ({error}); try `fedgen report {folder}`")
+        observers.note(WarningNote(f"the report could not be written ({error}); try `fedgen report {folder}`"))
         return None
 
 

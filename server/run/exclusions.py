@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 
 from fedgen.basics.json_types import Table
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation import Federation
 from fedgen.server.store.file_names import EVENTS
 from fedgen.server.store.journal import read_lines
@@ -43,11 +44,13 @@ def exclusion_note(federation: Federation, folder: Path) -> str:
     else:
         whom = f"honest clients, so the model has learned less from their data: {join_words(often)}"
     if only_filter:
-        return f"'rare_inputs' excluded {whom}. Unusual inputs or rare classes can cause this"
-    return (
-        f"the aggregation rule excluded {whom}. Unusual data or many local steps can cause this; training.steps "
-        "gives all clients the same number"
-    )
+        return WarningNote(
+            f"'rare_inputs' excluded {whom}. Unusual inputs or rare classes can cause this", Topic.EXCLUDED
+        )
+    cause = "Unusual data can cause this"
+    if federation.experiment.training.steps is None:
+        cause = "Unusual data or many local steps can cause this; training.steps gives all clients the same number"
+    return WarningNote(f"the aggregation rule excluded {whom}. {cause}", Topic.EXCLUDED)
 
 
 def _honest_senders(federation: Federation, event: Table, only_filter: bool) -> Iterator[tuple[str, bool]]:

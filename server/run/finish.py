@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
@@ -28,6 +29,7 @@ from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.guarantee import with_epsilon
 from fedgen.server.store.journal import Journal, read_rounds
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.store.stored_warnings import logged_warnings
 from fedgen.tracking.record import final_metrics
 
 
@@ -117,9 +119,11 @@ def _with_mismatch(result: Result, mismatch: str, journal: Journal) -> Result:
     """Degrade a run whose `model()` differs from what was evaluated."""
     if not mismatch:
         return result
-    journal.event(MISMATCH, reason=mismatch)
+    warning = WarningNote(mismatch)
+    journal.event(MISMATCH, reason=warning)
     journal.flush()
-    return replace(result, state="degraded", message="; ".join(filter(None, [mismatch, result.message])))
+    message = "; ".join(filter(None, [mismatch, result.message]))
+    return replace(result, state="degraded", message=message, warnings=(*result.warnings, warning))
 
 
 def _close_logs(
@@ -150,11 +154,15 @@ def _with_remedy(recovery: Recovery, state: State, message: str) -> str:
 def _result(recovery: Recovery, run_state: RunState, state: State, message: str) -> Result:
     records = tuple(read_rounds(recovery.folder))
     initial = read_initial_metrics(recovery.folder)
+    warnings = [*logged_warnings(recovery.folder)]
+    if state == "degraded":
+        warnings.append(WarningNote(message, Topic.DEGRADED))
     if state in ("completed", "degraded") and records:
         rejections = describe_rejections(recovery.federation, recovery.folder, records)
         limited = describe_limited_attackers(recovery.federation, recovery.folder, records)
         remarks = closing_remarks(recovery.federation, records, initial)
         message = "; ".join(filter(None, [message, rejections, limited, *remarks]))
+        warnings += [remark for remark in (rejections, limited, *remarks) if isinstance(remark, WarningNote)]
     privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,
@@ -172,6 +180,7 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         initial_metrics=initial,
         auto_rule=StoredRun(recovery.folder).auto_rule,
         classes=_class_labels(recovery.federation.dataset, is_private=privacy is not None),
+        warnings=tuple(dict.fromkeys(warnings)),
     )
 
 

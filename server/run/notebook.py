@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from html import escape
 from typing import TYPE_CHECKING
 
-from fedgen.custom.origin import notebook
 from fedgen.evaluation.metric_names import in_words
 from fedgen.server.report.card import Card, curves_of
 from fedgen.server.screen.run_view import end_line
 from fedgen.server.screen.view_base import LONG_S, Clock, ProgressView, Tally
-from fedgen.server.words import format_metric, human_metric, human_seconds, round_name
-from fedgen.tracking.observer import Observer, Plan
+from fedgen.server.words import after_rounds, format_metric, human_metric, human_seconds
+from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.result import Result
 
@@ -26,11 +25,6 @@ logging.getLogger("ray.widgets.util").setLevel(logging.WARNING)  # in notebooks 
 EVERY_S = 1.0
 SHARE = 0.05
 """The fraction of a run's time that drawing may take."""
-
-
-def with_view(observers: Sequence[Observer]) -> Sequence[Observer]:
-    """The observers and, in a notebook, a live view before them."""
-    return observers if notebook() is None else [NotebookView(), *observers]
 
 
 class RateLimiter:
@@ -68,6 +62,7 @@ class NotebookView(ProgressView):
     """The card of a run while it is running."""
 
     reading_every_s = EVERY_S
+    is_of_command = False
 
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self.tally = Tally(clock)
@@ -123,7 +118,7 @@ class NotebookView(ProgressView):
             figure=curves_of(name, tally.histories),
             caption="" if name is None else f"{in_words(name)} by round",
             lines=[
-                "" if best is None else f"best {round_name(best.round)}: {human_metric(str(name), best.value)}",
+                "" if best is None else f"best {after_rounds(best.round + 1)}: {human_metric(str(name), best.value)}",
                 *self.notes[-3:],
                 self.folder,
             ],

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from fedgen import registry
+from fedgen.basics.notes import WarningNote
 from fedgen.conformity import conforming
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception, trace_in
@@ -18,6 +19,7 @@ from fedgen.server.pools.pool import BlockFailure, Item, Placed, PoolWrapper, Sh
 from fedgen.server.pools.pool import Result as Answer
 from fedgen.server.run.tracebacks import Tracebacks
 from fedgen.server.screen.view_base import ProgressView
+from fedgen.server.screen.warning_log import log_warning
 from fedgen.server.store.journal import Journal
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer, Plan
@@ -98,11 +100,12 @@ class Observers:
         self.tracebacks: Tracebacks | None = None
         self._observers = list(observers)
         self._waiting: list[Call] = []
+        self._warned: set[str] = set()
         self._calling = True  # calls wait until the run starts
 
     @property
-    def has_view(self) -> bool:
-        return any(isinstance(observer, ProgressView) for observer in self._observers)
+    def has_command_view(self) -> bool:
+        return any(isinstance(observer, ProgressView) and observer.is_of_command for observer in self._observers)
 
     def start(self, plan: Plan, journal: Journal) -> None:
         self._journal = journal
@@ -123,12 +126,23 @@ class Observers:
         self._notify(lambda observer: observer.round(record))
 
     def event(self, event: Event) -> None:
-        self._report_traceback(event.details.get("reason"))
+        reason = event.details.get("reason")
+        self._report_traceback(reason)
+        if isinstance(reason, WarningNote):
+            self.warn(reason)
         self._notify(lambda observer: observer.event(event))
 
     def note(self, message: str) -> None:
         self._report_traceback(message)
-        self._notify(lambda observer: observer.note(message))
+        if isinstance(message, WarningNote):
+            self.warn(message)
+        self._notify(partial(_pass_note, message))
+
+    def warn(self, warning: WarningNote) -> None:
+        """Log a warning, unless this run has already done so."""
+        if warning not in self._warned:
+            self._warned.add(warning)
+            log_warning(warning)
 
     def _report_traceback(self, message: object) -> None:
         """Report the exception that an event or a note quotes, such as that of a failed client."""
@@ -137,6 +151,8 @@ class Observers:
 
     def end(self, result: Result) -> None:
         """Called in reverse order, so that the view, which is first, can still show notes about the others."""
+        for warning in result.warnings:
+            self.warn(warning)
         watching = len(self._observers)
         ended = 0
         while self._observers:
@@ -187,12 +203,16 @@ class Observers:
     def _drop(self, observer: Observer, error: BaseException) -> None:
         self._observers = [other for other in self._observers if other is not observer]
         why = str(error) if isinstance(error, FedgenError) else format_exception(error)
-        reason = f"{type(observer).__qualname__} is dropped, and the run continues without it: {why}"
+        reason = WarningNote(f"{type(observer).__qualname__} is dropped, and the run continues without it: {why}")
         self._journal.event("observer_dropped", observer=_name(observer), reason=reason)
-        if self._observers:
-            self._waiting.append(lambda other: other.note(reason))
-        else:
-            logging.getLogger(__name__).warning("%s", reason)
+        self.warn(reason)
+        self._waiting.append(partial(_pass_note, reason))
+
+
+def _pass_note(note: str, observer: Observer) -> None:
+    """Pass a note to an observer. Views get no warnings, as the logger shows them."""
+    if not (isinstance(note, WarningNote) and isinstance(observer, ProgressView)):
+        observer.note(note)
 
 
 def _name(observer: object) -> str:

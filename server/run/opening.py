@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import cast
 
 from fedgen.basics.column_summary import lines
 from fedgen.basics.json_types import Json
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json
@@ -16,9 +17,9 @@ from fedgen.server.pools.pool import Usage
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.observers import Observers
-from fedgen.server.run.recorded import remarks_sha256
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.journal import Journal, read_rounds
+from fedgen.server.store.stored_warnings import logged_warnings
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import Event
 
@@ -37,15 +38,9 @@ class Opening:
         self.federation = federation
         self._deployment = deployment
         self._events: list[Event] = []
-        self._known_notes = frozenset[str]()  # notes on the data that a concurrent run has shown
 
     def add(self, event: str, reason: str, **details: Json) -> None:
         self._events.append(Event(event, details={**details, "reason": reason}))
-
-    @lazy_property
-    def is_known(self) -> bool:
-        """Whether the notes on this data have been shown already, by this run or by a concurrent one."""
-        return self._is_resumed or run_folder.was_reported_before(self.folder, remarks_sha256(self.federation))
 
     @property
     def _is_resumed(self) -> bool:
@@ -65,13 +60,7 @@ class Opening:
             self.add("engine", self.federation.engine_reason)
         if schema := self.federation.dataset.schema:
             self.add("data", f"{self.federation.dataset.name}: {schema.sentence}")
-        if self.is_known:  # a new run still logs all notes, for its report
-            about_run = self._deployment.notes(self.federation, of_data=False)
-            every_note = about_run if self._is_resumed else self._deployment.notes(self.federation)
-            self._known_notes = frozenset(every_note) - frozenset(about_run)
-        else:
-            every_note = self._deployment.notes(self.federation)
-        for note in every_note:
+        for note in self._deployment.notes(self.federation, of_data=not self._is_resumed):
             self.add("note", note)
 
     def announce(
@@ -95,18 +84,21 @@ class Opening:
             earlier=tuple(read_rounds(self.folder)),
             earlier_s=earlier_s,
             run_id=str(run_folder.read_object(self.folder / file_names.ENVIRONMENT).get("run_id")),
-            data=() if self.is_known else self._overview(),
+            data=() if self._is_resumed else self._overview(),
             round_s=self._deployment.round_s(self.federation, backend, rounds),
             usage=usage.totals,
         )
         observers.start(plan, journal)
         for event in self._events:
-            if event.event == "data" or event.details["reason"] in self._known_notes:  # `Plan.data` says the former
+            if event.event == "data":  # `Plan.data` says it
                 continue
             if event.event == "backend" and backend.name == "serial" and plan.round_s * rounds < LONG_S:
                 continue
-            kind = "" if event.event == "note" else f"{event.event.replace('_', ' ')}: "
-            observers.note(f"{kind}{event.details['reason']}")
+            reason = cast(str, event.details["reason"])
+            is_note = event.event == "note" or isinstance(reason, WarningNote)
+            observers.note(reason if is_note else f"{event.event.replace('_', ' ')}: {reason}")
+        for warning in logged_warnings(self.folder):  # those from before a resume
+            observers.warn(warning)
 
     def _overview(self) -> tuple[str, ...]:
         data = self.federation.dataset

@@ -386,7 +386,6 @@ def describe_environment(
             "dataset": dataset.name,
             "sha256": dataset.sha256,
             **all_samples_record(dataset),
-            "remarks_sha256": remarks_sha256(federation),
             "training": len(federation.training),
             "validation": len(federation.validation),
             "test": len(dataset.test_y),
@@ -410,13 +409,6 @@ def _initial_weights(federation: Federation) -> dict[str, Json]:
         return {}
     parts = [each.detach().flatten()[:64].tolist() for each in model.module.parameters() if each.requires_grad]
     return {"initial_weights": sha256(repr(parts).encode()).hexdigest()[:16]}
-
-
-def remarks_sha256(federation: Federation) -> str:
-    """Hash the samples, their source and the notes on them, so that a later run need not repeat these notes."""
-    data = federation.dataset
-    source = federation.experiment.data.dataset.model_dump()
-    return sha256(repr((data.sha256, source, data.remarks, data.overview)).encode()).hexdigest()
 
 
 def _command(arguments: list[str]) -> list[str]:

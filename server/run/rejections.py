@@ -12,14 +12,12 @@ from pathlib import Path
 import torch
 
 from fedgen.basics.json_types import Table
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation import Federation
 from fedgen.server.store.file_names import EVENTS
 from fedgen.server.store.journal import read_lines
 from fedgen.server.words import clip_text, format_count, members_of, round_name
 from fedgen.tracking.record import Event, RoundRecord
-
-LIMITED = "aggregation.norm_limit acted as a defence"
-"""Part of the message of a run in which that limit rejected attackers."""
 
 
 def with_rejections(federation: Federation, record: RoundRecord, events: Iterable[Event]) -> RoundRecord:
@@ -46,8 +44,11 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
         if event.get("event") == "rejected" and _is_honest(federation, event):
             name = str(event.get("name") or event["client"])
             sender = f"{members[:-1]} {name}" if name.isdigit() else name
-            return f"{words} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])})"
-    return words
+            return WarningNote(
+                f"{words} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])})",
+                Topic.REJECTED,
+            )
+    return WarningNote(words, Topic.REJECTED)
 
 
 def describe_limited_attackers(federation: Federation, folder: Path, records: Sequence[RoundRecord]) -> str:
@@ -57,7 +58,10 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
     events = (event for event in read_lines(folder / EVENTS) if event.get("event") == "rejected")
     too_long = [event for event in events if "aggregation.norm_limit" in event["reason"]]
     limited = {(event["round"], event["client"]) for event in too_long if not _is_honest(federation, event)}
-    return f"{LIMITED}, and rejected {format_count(len(limited), 'update')} of attackers" if limited else ""
+    if not limited:
+        return ""
+    updates = format_count(len(limited), "update")
+    return WarningNote(f"aggregation.norm_limit acted as a defence, and rejected {updates} of attackers", Topic.LIMITED)
 
 
 def _is_honest(federation: Federation, event: Table) -> bool:

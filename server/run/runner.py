@@ -25,7 +25,6 @@ from torch import Tensor
 
 from fedgen.basics.debugging import is_debugging, stop_on_quit
 from fedgen.basics.json_types import Json
-from fedgen.custom.origin import notebook
 from fedgen.custom.tracebacks import Trace, describe_exception, place_of, trace_of
 from fedgen.errors import GPU_ASSERTION, FedgenError
 from fedgen.federation import Federation
@@ -232,8 +231,7 @@ class Runner:
 
     def _report_traceback(self, trace: Trace | None) -> None:
         """Store the traceback that ends the run. Print it only on the command line: elsewhere the exception has it."""
-        is_command_line = self.observers.has_view and notebook() is None
-        self.tracebacks.add(trace, show=is_command_line and not is_debugging())
+        self.tracebacks.add(trace, show=self.observers.has_command_view and not is_debugging())
 
     def _complete_folder(
         self, run_state: RunState, journal: Journal, backend: Backend, ending: RunEnding

@@ -11,6 +11,7 @@ from time import monotonic
 from fedgen import registry
 from fedgen.basics.debugging import debugging, is_debugging, stop_on_quit
 from fedgen.basics.json_types import Json, Table
+from fedgen.basics.notes import WarningNote
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
@@ -34,7 +35,6 @@ from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Builder, Deployment
 from fedgen.server.run.given_objects import changes_in, register_objects
 from fedgen.server.run.loops import check_federation, deployment_of
-from fedgen.server.run.notebook import with_view
 from fedgen.server.run.observers import Observers, build_observers
 from fedgen.server.run.recorded import (
     Recorded,
@@ -47,6 +47,7 @@ from fedgen.server.run.result import Result as Result
 from fedgen.server.run.result import RunFailed as RunFailed
 from fedgen.server.run.result import RunStopped as RunStopped
 from fedgen.server.run.runner import Runner
+from fedgen.server.run.views import with_view
 from fedgen.server.screen.view_base import show_progress
 from fedgen.server.store import file_names, own_sources, run_folder
 from fedgen.server.store.corrections import warnings_for_run
@@ -78,6 +79,7 @@ def run(
     observers: Sequence[Observer] = (),
     search_path: Sequence[str] = (),
     debug: bool = False,
+    progress: bool = True,
 ) -> Result:
     """Run an experiment from its first round.
 
@@ -89,6 +91,7 @@ def run(
         search_path: Folders from which custom components are imported.
         debug: Run in this process with the sequential engine and without trial batches, and raise the first exception
             unchanged. The hash may differ from that of a normal run.
+        progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
 
     Returns:
         A `Result` with the end state, the metrics by round and the run folder.
@@ -112,7 +115,10 @@ def run(
         registry.search_in(search_path)
         if is_debugging():
             experiment = for_debugging(experiment)
-        with project_of_run(experiment, search_path, uses_cluster(experiment)) as project_notes:
+        with (
+            project_of_run(experiment, search_path, uses_cluster(experiment)) as project_notes,
+            with_view(observers, progress, plain=debug) as observers,
+        ):
             notes = list(project_notes)
             if is_debugging():
                 notes.append(DEBUG_NOTE)
@@ -145,7 +151,6 @@ def _run_in_new_folder(
 ) -> Result:
     """Build and check the federation, and only then create the run folder and train."""
     interrupt = Interrupt()
-    observers = with_view(observers)
     all_observers = build_observers(given_experiment, observers)
     # This call caches the hashes of the custom code's variables, before trial calls of that code can change them.
     variables = CurrentVariables()
@@ -190,6 +195,7 @@ def resume(
     overrides: Mapping[str, object] | None = None,
     observers: Sequence[Observer] = (),
     accept_code: bool = False,
+    progress: bool = True,
 ) -> Result:
     """Resume a run from its newest valid checkpoint, bit for bit as if it had never stopped.
 
@@ -202,6 +208,7 @@ def resume(
             memory may also change, and the hash with them. Other changes that affect the result are refused.
         observers: Callbacks, in addition to those that the experiment names.
         accept_code: Resume although the user's modules, or variables that they read, have changed.
+        progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
 
     Returns:
         A `Result` with the end state, the metrics by round and the run folder.
@@ -223,11 +230,10 @@ def resume(
     register_objects(resumed_experiment, resumed=folder)
     keep_fork_server(resumed_experiment.objects)
     check_situation(resumed_experiment, resumes=True)
-    observers = with_view(observers)
-    all_observers = build_observers(resumed_experiment, observers)
     code, code_changes = recorded.compare_code(resumed_experiment, accept=accept_code)
     project = project_of_run(resumed_experiment, recorded.search_path, uses_cluster(resumed_experiment))
-    with run_folder.lock_folder(folder), project as project_notes:
+    with run_folder.lock_folder(folder), project as project_notes, with_view(observers, progress) as observers:
+        all_observers = build_observers(resumed_experiment, observers)
         # 2. The federation, the checkpoint, and notes on what has changed.
         with show_progress(observers):
             runner = _rebuild_runner(recorded, resumed_experiment, all_observers, interrupt, start_time)
@@ -318,7 +324,7 @@ def _note_changed_code(
     """Note the code that has changed since the run began, and the code and samples that could not be compared."""
     all_changes = code_changes | compare_samples(recorded.environment["data"], runner.federation.dataset)
     if all_changes.unknown and not is_accepted:
-        runner.startup_events.add("note", all_changes.describe_unknown())
+        runner.startup_events.add("note", WarningNote(all_changes.describe_unknown()))
     if changed_files := sorted(code_changes.changed):
         runner.startup_events.add("code_changed", f"{' and '.join(changed_files)} changed", files=changed_files)
         _write_main_code(runner.folder, experiment)

@@ -6,10 +6,12 @@ import os
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Self, TextIO
 
 from fedgen.evaluation.metric_names import in_words
+from fedgen.server.screen.panels import OpenPanel, command_panel
 from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
 from fedgen.server.screen.view_base import Clock, ProgressView, Tally, say
 from fedgen.server.words import (
@@ -28,6 +30,7 @@ from fedgen.server.words import (
     printable,
     round_name,
     sparkline,
+    without_warnings,
 )
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import Event, RoundRecord
@@ -35,7 +38,6 @@ from fedgen.tracking.result import Result
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
-    from rich.live import Live
     from rich.table import Table
 
 
@@ -89,16 +91,19 @@ class PlainView(ProgressView):
         before = self.tally.missing
         self.tally.add(record)
         self._unsaid = plain_line(self.tally, skipped=record.skipped)
-        now = self.tally.clock()
         changed = self.tally.missing != before  # somebody was lost, or is back
-        if self._said_at is None or now - self._said_at >= 1 or self.tally.done >= self.tally.rounds or changed:
-            self._said_at = now
+        if self._is_line_due(has_news=changed or self.tally.done >= self.tally.rounds):
+            self._said_at = self.tally.clock()
             self._release()
+
+    def _is_line_due(self, has_news: bool) -> bool:
+        return has_news or self._said_at is None or self.tally.clock() - self._said_at >= 1
 
     def on_clients_done(self, done: int, clients: int) -> None:
         """Print a line if there was none for a while."""
         self.tally.finished = done, clients
-        if self.tally.clock() - max(self.tally.stamps[-1], self._said_at or 0.0) >= EVERY_S:
+        silent_s = self.tally.clock() - max(self.tally.stamps[-1], self._said_at or 0.0)
+        if silent_s >= EVERY_S and self._is_line_due(has_news=False):
             self._said_at = self.tally.clock()
             left = "" if self.tally.eta_s is None else f" | {human_seconds(self.tally.eta_s)} left"
             self._say(f"{self.tally.progress}{left}")
@@ -167,13 +172,15 @@ class LiveView(ProgressView):
     """A panel that redraws in place."""
 
     reading_every_s = 0.25
+    open_panel: OpenPanel = staticmethod(command_panel)
 
     def __init__(self, console: Console, clock: Clock = time.monotonic) -> None:
         self.console = console
         self.tally = Tally(clock)
         self.title = self.folder = ""
-        self._live: Live | None = None
-        # Live redraws in another thread, which must not see a half-added record.
+        self._reading = ""
+        self._panel = ExitStack()
+        # The panel redraws in another thread, which must not see a half-added record.
         self._lock = threading.RLock()
 
     def __enter__(self) -> Self:
@@ -184,17 +191,14 @@ class LiveView(ProgressView):
             self._close()
 
     def reading(self, what: str) -> None:
-        from rich.live import Live
         from rich.text import Text
 
-        line = Text(printable(what), style="dim")
-        if self._live is None:
-            self._live = Live(line, console=self.console, transient=True, redirect_stdout=sys.stdout.isatty())
-            self._live.start()
-        self._live.update(line)
+        is_open = bool(self._reading)
+        self._reading = printable(what)
+        if not is_open:
+            self._panel.enter_context(self.open_panel(self.console, lambda: Text(self._reading, style="dim"), True))
 
     def start(self, plan: Plan) -> None:
-        from rich.live import Live
         from rich.text import Text
 
         self._close()
@@ -202,11 +206,7 @@ class LiveView(ProgressView):
         self.tally.begin(plan)
         for line in plan.data:
             self.console.print(Text(printable(line), style="dim"), soft_wrap=True)
-        # A piped stdout belongs to its reader, even while the panel is drawn on stderr.
-        self._live = Live(
-            console=self.console, get_renderable=self.panel, refresh_per_second=4, redirect_stdout=sys.stdout.isatty()
-        )
-        self._live.start(refresh=True)
+        self._panel.enter_context(self.open_panel(self.console, self.panel, False))
 
     def doing(self, what: str) -> None:
         with self._lock:
@@ -227,14 +227,15 @@ class LiveView(ProgressView):
     def note(self, message: str) -> None:
         from rich.text import Text
 
-        self.console.print(Text.assemble(("note ", "yellow"), printable(message)))
+        self.console.print(Text.assemble(("note ", "dim"), printable(message)))
 
     def end(self, result: Result) -> None:
         from rich.text import Text
 
         self._close()
         style = {"completed": "green", "degraded": "yellow", "stopped": "yellow", "failed": "red"}
-        line = Text(end_line(result), style=style[result.state])
+        message = without_warnings(result.message, result.warnings)
+        line = Text(end_line(replace(result, message=message)), style=style[result.state])
         self.console.print(line, soft_wrap=True)  # no line breaks in commands, so that they can be copied
 
     def panel(self) -> RenderableType:
@@ -300,10 +301,8 @@ class LiveView(ProgressView):
         table.add_row("", Text(sparkline(values, max(8, min(60, self.console.width - 14))), style="cyan"))
 
     def _close(self) -> None:
-        live = self._live
-        self._live = None
-        if live is not None:
-            live.stop()
+        self._panel.close()
+        self._reading = ""
 
 
 def client_counts(tally: Tally) -> Table:
@@ -329,20 +328,21 @@ def client_counts(tally: Tally) -> Table:
 def view_for(stream: TextIO, *, json: bool = False, plain: bool = False) -> LiveView | PlainView:
     """Choose the view, a context manager that restores the terminal. With `json`, it writes to stderr."""
     target = sys.stderr if json else stream
-    console = None if plain else _terminal(target)
+    console = None if plain else terminal_console(target)
     return PlainView(target) if console is None else LiveView(console)
 
 
 def study_view_for(stream: TextIO, *, json: bool = False) -> StudyView:
     """Choose the view of a study, like `view_for`."""
     target = sys.stderr if json else stream
-    console = _terminal(target)
+    console = terminal_console(target)
     return PlainStudyView(target) if console is None else LiveStudyView(console)
 
 
-def _terminal(stream: TextIO) -> Console | None:
+def terminal_console(stream: TextIO) -> Console | None:
     """Return a console for the stream if it is a terminal that can redraw lines."""
-    if not stream.isatty() and not os.environ.get("FORCE_COLOR"):
+    is_terminal = hasattr(stream, "isatty") and stream.isatty()  # a script may have replaced the stream
+    if not is_terminal and not os.environ.get("FORCE_COLOR"):
         return None  # as the console would say, which takes long to import
     from rich.console import Console
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Protocol, Self, TextIO
 
+from fedgen.basics.notes import WarningNote
+from fedgen.server.screen.panels import OpenPanel, command_panel
 from fedgen.server.screen.view_base import Clock, say
+from fedgen.server.screen.warning_log import log_warning
 from fedgen.server.words import STATE_MARKS, format_count, human_seconds, printable
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
-    from rich.live import Live
 
 GOOD = ("completed", "degraded")
 MOST_LINES = 8
@@ -111,6 +113,21 @@ class StudyView(Protocol):
 
     def note(self, text: str) -> None: ...
 
+    def alert(self, note: str) -> None:
+        """Show a note that scripts get as a Python warning."""
+        if isinstance(note, WarningNote):
+            log_warning(note)
+        else:
+            self.note(note)
+
+    def on_output(self, line: str) -> None:
+        """Show a line that the Ray workers of a run have printed."""
+        self.note(line)
+
+    def end(self, summary: str) -> None:
+        """Show the last line, unless the command or the notebook shows the result itself."""
+        return None
+
 
 class PlainStudyView(StudyView):
     """Lines for a log: one for each run that begins or ends and, while none does, one a minute."""
@@ -151,25 +168,25 @@ class PlainStudyView(StudyView):
 class LiveStudyView(StudyView):
     """A panel that redraws in place: the whole, and the runs in progress; runs that fail are reported above it."""
 
+    open_panel: OpenPanel = staticmethod(command_panel)
+
     def __init__(self, console: Console, clock: Clock = time.monotonic) -> None:
         self.console = console
         self.tally = StudyTally(clock)
         self.title = ""
-        self._live: Live | None = None
+        self._panel = ExitStack()
 
     def __exit__(self, *exception: object) -> None:
-        if self._live is not None:
-            with suppress(OSError):  # the terminal may be gone
-                self._live.stop()
+        self.title = ""
+        with suppress(OSError):  # the terminal may be gone
+            self._panel.close()
 
     def begin(self, title: str, folder: str, runs: int, done: int, at_once: int) -> None:
-        from rich.live import Live
-
         self.tally.begin(runs, done)
+        is_open = bool(self.title)
         self.title = f"{printable(title)}  {printable(folder)}"
-        if self._live is None:
-            self._live = Live(console=self.console, get_renderable=self.panel, refresh_per_second=4)
-            self._live.start(refresh=True)
+        if not is_open:
+            self._panel.enter_context(self.open_panel(self.console, self.panel, False))
 
     def progress(self, name: str, done: int, rounds: int, metric: str) -> None:
         self.tally.progress(name, done, rounds, metric)

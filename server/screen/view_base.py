@@ -56,6 +56,9 @@ class ProgressView(Observer):
     reading_every_s: ClassVar[float] = 0.0
     """Seconds between two lines; 0: each comes twice as late as the one before."""
 
+    is_of_command: ClassVar[bool] = True
+    """Whether the command line shows the view, where no caller receives the run's exception."""
+
     @abstractmethod
     def reading(self, what: str) -> None:
         """Show what is being loaded, until `start` or the end of the view."""

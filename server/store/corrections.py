@@ -6,8 +6,7 @@ A run records the names of all corrections when it begins. It therefore began wi
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -85,16 +84,4 @@ def warnings_for_run(folder: Path) -> list[WarningNote]:
             "repeat the run in a new folder"
         )
         for fault in faults_of(folder)
-    ]
-
-
-def warnings_for_study(folders: Sequence[Path]) -> list[WarningNote]:
-    """Return a warning for each fault with which some of a study's stored runs began."""
-    counts = Counter(fault for folder in folders for fault in faults_of(folder))
-    return [
-        WarningNote(
-            f"{count} of the {len(folders)} stored runs began with a fault that is now corrected: {fault}. Their "
-            "results are reused, so repeat the study in a new folder"
-        )
-        for fault, count in counts.items()
     ]

@@ -9,16 +9,14 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import datetime
 from functools import cache
-from heapq import nlargest
 from pathlib import Path
 from typing import Any
 
 from fedgen.errors import SettingError
 from fedgen.files.atomic import writing
-from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
 from fedgen.server.store import file_names
 from fedgen.server.store.journal import remedy
@@ -120,21 +118,6 @@ def is_in_use(folder: Path) -> bool:
         return True
     except OSError:  # no such file, or a file system without locks
         return False
-    return False
-
-
-NEWEST = 50
-"""The number of neighbouring runs that are searched for identical notes."""
-
-
-def was_reported_before(folder: Path, sha256: str) -> bool:
-    """Return whether one of the newest runs beside a folder has shown the same notes on the same data."""
-    with suppress(OSError), os.scandir(folder.parent) as entries:
-        beside = [entry for entry in entries if entry.is_dir() and entry.name != folder.name]
-        for entry in nlargest(NEWEST, beside, key=lambda entry: entry.stat().st_mtime):
-            with suppress(SettingError):
-                if get(read_object(Path(entry) / file_names.ENVIRONMENT), "data.remarks_sha256") == sha256:
-                    return True
     return False
 
 

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 from fedgen.basics.json_types import Json, Table
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
@@ -32,6 +33,7 @@ from fedgen.server.store.file_names import (
 from fedgen.server.store.guarantee import WITHHELD, with_epsilon, withhold
 from fedgen.server.store.journal import read_lines, read_rounds
 from fedgen.server.store.run_folder import read_object, state_without_result
+from fedgen.server.store.stored_warnings import stored_warnings
 from fedgen.server.words import measures, members_of, numbers, printable
 from fedgen.tracking.record import RoundRecord, final_metrics, strict
 
@@ -104,6 +106,10 @@ class StoredRun:
     def state(self) -> str:
         """``completed``, ``degraded``, ``failed`` or ``stopped``; without a result ``running`` or ``killed``."""
         return str(self.result.get("state") or self._ending[1])
+
+    @lazy_property
+    def warnings(self) -> tuple[WarningNote, ...]:
+        return stored_warnings(self.folder, self.result)
 
     def contents(self, name: str, absent: str = "") -> Record:
         """Read a JSON object; empty if there is none. `absent` begins the notice about a missing file."""

@@ -22,7 +22,6 @@ from fedgen.files.keys import get
 from fedgen.server.experiment_file import read_text
 from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
 from fedgen.server.store import file_names, own_sources
-from fedgen.server.store.corrections import warnings_for_study
 from fedgen.server.store.moved import code_at
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index
@@ -46,11 +45,6 @@ def was_continued(folder: Path, run: Planned) -> bool:
     """Return whether a run was selected and continued beyond the requested rounds, and so has completed them."""
     home = folder / file_names.RUNS / run.name
     return (home / file_names.RESOLVED).is_file() and _rounds(home) > run.experiment.federation.rounds
-
-
-def fault_warnings(index: Index) -> Sequence[str]:
-    """Return a warning for each corrected fault with which stored runs of the study began."""
-    return warnings_for_study([folder for folder in index.folders if (folder / file_names.RESOLVED).is_file()])
 
 
 def legacy_notes(folder: Path, runs: Sequence[Planned]) -> list[str]:

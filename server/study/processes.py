@@ -19,7 +19,8 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import TYPE_CHECKING, Self
 
-from fedgen.clients.project.snapshot import NOTE_PREFIX, ProjectSnapshot
+from fedgen.basics.notes import Topic, WarningNote, topic_of
+from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
@@ -34,9 +35,9 @@ from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, for
 from fedgen.server.pools.pool import SHARE, Interrupt, Share, cores
 from fedgen.server.pools.project.snapshot import install_for_next_run
 from fedgen.server.pools.ray_cluster import JoinedCluster
-from fedgen.server.pools.ray_supervisor import WAITING
 from fedgen.server.pools.ray_workers import workers_kept
 from fedgen.server.pools.worker_output import copying_output
+from fedgen.server.screen.warning_log import sending_warnings_to
 from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import RESOLVED
 from fedgen.server.study.broken_forks import ForkExaminer
@@ -120,11 +121,19 @@ class Ended:
     metric: str = ""
 
 
-Report = Progress | Happened | TerminalMessage | Ended
+@dataclass(frozen=True)
+class RunWarning:
+    """A warning of a run, which the study shows once for all runs that have it."""
+
+    name: str
+    warning: WarningNote
+
+
+Report = Progress | Happened | RunWarning | TerminalMessage | Ended
 
 
 class Reporter(Observer):
-    """Sends a run's progress to the study. It skips notes before the workers start, which all runs share."""
+    """Sends a run's progress and warnings to the study. It skips information from before the workers start."""
 
     def __init__(self, name: str, connection: Connection, hides_test: bool = False) -> None:
         self.name = name
@@ -142,13 +151,17 @@ class Reporter(Observer):
         self._busy = True
 
     def note(self, message: str) -> None:
-        if message.startswith((WAITING, NOTE_PREFIX)):
+        if topic_of(message) in (Topic.WAITING, Topic.PROJECT):
             self.connection.send(TerminalMessage(self.name, message, is_note=True))
-        elif self._busy:
+        elif self._busy and not isinstance(message, WarningNote):
             self.connection.send(Happened(self.name, message))
 
+    def on_warning(self, warning: WarningNote) -> None:
+        if warning.topic != Topic.PROJECT:  # `note` sends these
+            self.connection.send(RunWarning(self.name, warning))
+
     def on_preparation(self, activity: str) -> None:
-        if activity.startswith(WAITING):
+        if topic_of(activity) == Topic.WAITING:
             self.note(activity)
 
     def on_output(self, text: str) -> None:
@@ -202,6 +215,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
             compared_by_study(job.variables),
             copying_output(reporter.on_output),
             reporting_to(reporter.on_preparation),
+            sending_warnings_to(reporter.on_warning),
         ):
             if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:
                 own = {"runtime": job.experiment.runtime, "tracking": job.experiment.tracking}
@@ -209,11 +223,18 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
                 changes["training.device"] = job.experiment.training.device
                 rounds = job.experiment.federation.rounds
                 result = resume(
-                    job.folder, rounds=rounds, overrides=changes, observers=[reporter], accept_code=job.accept_code
+                    job.folder,
+                    rounds=rounds,
+                    overrides=changes,
+                    observers=[reporter],
+                    accept_code=job.accept_code,
+                    progress=False,
                 )
             else:
                 shutil.rmtree(job.folder, ignore_errors=True)  # of a process that was killed before its first round
-                result = run(job.experiment, job.folder, observers=[reporter], search_path=job.search_path)
+                result = run(
+                    job.experiment, job.folder, observers=[reporter], search_path=job.search_path, progress=False
+                )
     except (RunFailed, RunStopped) as ended:
         result = ended.result
     except FedgenError as error:
@@ -445,7 +466,7 @@ class RunPool:
     def _handle_report(self, member: PoolProcess, job: RunJob, interrupt: Interrupt, stopped: bool) -> None:
         """Forward a process's messages; give it the next run, or its run to a new process if it has died."""
         report = member.receive()
-        if isinstance(report, TerminalMessage) and report.text.startswith(NOTE_PREFIX):
+        if isinstance(report, TerminalMessage) and topic_of(report.text) == Topic.PROJECT:
             if report.text in self._project_notes:
                 return
             self._project_notes.add(report.text)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,13 +13,15 @@ from typing import Any, Literal
 from fedgen import registry
 from fedgen.attacks.label_flip import LabelFlip
 from fedgen.basics.json_types import Table
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.naming import by_name
 from fedgen.custom.objects import Held
-from fedgen.custom.origin import notebook
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
+from fedgen.server.compare.labels import LABEL
+from fedgen.server.compare.run_warnings import OUTCOMES, describe_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import (
     ATTACK_FREE,
@@ -35,9 +36,9 @@ from fedgen.server.compare.stress_result import UNDEFENDED, StressResult
 from fedgen.server.compare.weaknesses import weaknesses_of
 from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.run.recorded import Recorded
-from fedgen.server.run.rejections import LIMITED
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
+from fedgen.server.study.live_warnings import IsExpected, without_expected
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import id_of
 from fedgen.server.study.stress_app import CohortSchedule, failure_of, note_about
@@ -51,10 +52,10 @@ from fedgen.server.study.stress_suite import (
     cases_of,
     split_attacks,
 )
-from fedgen.server.study.study import NotebookStudyView, Study
+from fedgen.server.study.study import Study, study_view
 from fedgen.server.study.sweep import AtOnce, StudyOptions, study_of, tables_from
 from fedgen.server.study.table import SEED, parse_sweep
-from fedgen.server.words import NOT_LEARNED, format_count, human_metric, join_words, leading_metric
+from fedgen.server.words import format_count, human_metric, join_words, leading_metric
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
 Split = Literal["test", "validation"]
@@ -82,6 +83,7 @@ def stress(
     runs_at_once: AtOnce = "auto",
     accept_code: bool = False,
     metric: str = "",
+    progress: bool = True,
 ) -> StressResult:
     """Test aggregation rules against a fixed suite of attacks and backdoors, and write its page, table and figure.
 
@@ -102,6 +104,7 @@ def stress(
         accept_code: Keep existing runs although the user's modules have changed.
         metric: The metric that is scored, optionally with its better direction as "NAME:min" or "NAME:max". Default:
             the accuracy, or else the leading metric.
+        progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
 
     Returns:
         The scores and conclusions.
@@ -111,8 +114,10 @@ def stress(
         StudyStopped: Ctrl-C or SIGTERM stopped the test. The same call continues it.
     """
     request = StressRequest(_as_list(rules), _as_list(attacks), seeds, split, quick, overrides or {}, out, metric)
-    with nullcontext() if notebook() is None else NotebookStudyView() as view:
-        return run_stress(experiment, request, runs_at_once, accept_code, view)
+    with study_view(progress) as view:
+        result = run_stress(experiment, request, runs_at_once, accept_code, view)
+        view.end(f"{result.state}, see {result.page}")
+    return result
 
 
 def _as_list(given: object) -> list[Any]:
@@ -138,7 +143,7 @@ def run_stress(
     request: StressRequest,
     runs_at_once: AtOnce,
     accept_code: bool,
-    view: StudyView | None,
+    view: StudyView,
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
     keep_fork_server()  # before the model is tried
@@ -165,24 +170,29 @@ def run_stress(
     default_name = f"{experiment.experiment.name}-stress{'-quick' if request.quick else ''}"
     out = local_path(request.out or Path("runs") / default_name)
 
-    def run_cases(cases: Mapping[Case, Table], hides_test: bool) -> tuple[Study, dict[Case, list[Run]]]:
+    def run_cases(
+        cases: Mapping[Case, Table], hides_test: bool, is_expected: IsExpected
+    ) -> tuple[Study, dict[Case, list[Run]]]:
         stored = StoredRuns(out)
         ids = {case: [_id(tables, source, case, cases[case], seed, stored) for seed in seeds] for case in cases}
         points = [{"label": _label(*case), **settings} for case, settings in cases.items()]
         swept = {**tables, "sweep": {"list": points, "seeds": seeds}}
-        options = StudyOptions(runs_at_once, search_path, accept_code, by_label=True, hides_test=hides_test)
+        options = StudyOptions(
+            runs_at_once, search_path, accept_code, by_label=True, hides_test=hides_test, is_expected=is_expected
+        )
         study = study_of(swept, source, out, options, view)
         return study, _runs_of(study, ids)
 
     schedule = None
     if has_own_rounds:
         split_attacks(request.attacks)  # refuses an unknown name before the first run
-        _, first = run_cases({("", ATTACK_FREE): MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}}, True)
+        attack_free = {("", ATTACK_FREE): MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}}
+        _, first = run_cases(attack_free, True, lambda config, warning: True)  # the whole test shows its warnings
         if broken := [run for run in first["", ATTACK_FREE] if not run.is_usable]:
             raise FedgenError(f"the app does not run without an attack: {broken[0].message}")
         schedule = CohortSchedule.of(first["", ATTACK_FREE], experiment)
     cases = cases_of(experiment, request.rules, request.attacks, request.quick, schedule)
-    study, runs = run_cases(cases.settings, request.split == "validation")
+    study, runs = run_cases(cases.settings, request.split == "validation", _is_provoked)
     result = _result(study, runs, cases, request, _conditions(experiment, cases, request, seeds))
     result.write()
     write_for_paper(result, _runs_by_column(runs))
@@ -275,11 +285,17 @@ def _conditions(experiment: Experiment, cases: Cases, request: StressRequest, se
     )
 
 
-def _without_planned_notes(run: Run) -> Run:
-    """Drop the note that an attack has no effect from a baseline, which has it only to measure its trigger."""
-    if get(run.config, "byzantine.clients"):
-        return run
-    return replace(run, unused=tuple(note for note in run.unused if not note.startswith("byzantine.")))
+def _is_provoked(config: Mapping[str, object], warning: WarningNote) -> bool:
+    """Return whether a warning is about what the test does on purpose, or about the harm that its table shows."""
+    if get(config, "byzantine.clients"):
+        is_attacked = get(config, LABEL) != HONEST_ONLY
+        return warning.topic == Topic.UNDEFENDED or (is_attacked and warning.topic in OUTCOMES)
+    return _is_about_trigger(config, warning)
+
+
+def _is_about_trigger(config: Mapping[str, object], warning: WarningNote) -> bool:
+    """Return whether it says that an attack has no effect in a baseline, which has it only to measure its trigger."""
+    return not get(config, "byzantine.clients") and any(key.startswith("byzantine.") for key in warning.settings)
 
 
 def _runs_of(study: Study, ids: Mapping[Case, Sequence[str]]) -> dict[Case, list[Run]]:
@@ -287,7 +303,7 @@ def _runs_of(study: Study, ids: Mapping[Case, Sequence[str]]) -> dict[Case, list
     named = {folder.name: run for run in study.planned for folder in (run.folder, *run.repeats)}
     by_id = {name.rpartition("-")[2]: run for name, run in named.items()}
     by_id |= {id: named[name] for id, name in study.index.longer.items() if name in named}
-    return {case: [_without_planned_notes(by_id[id]) for id in of_seeds] for case, of_seeds in ids.items()}
+    return {case: [without_expected(by_id[id], _is_about_trigger) for id in of_seeds] for case, of_seeds in ids.items()}
 
 
 def _result(
@@ -338,6 +354,7 @@ def _result(
         undefended=undefended,
         coverage=coverage,
         weaknesses=tuple(dict.fromkeys(clause for of_case in runs.values() for clause in weaknesses_of(of_case))),
+        warnings=describe_warnings([without_expected(run, _is_provoked) for run in study.asked]),
         auto_rules={
             rule: run.auto_rule
             for (rule, _), of_case in runs.items()
@@ -355,7 +372,7 @@ def _why_inconclusive(honest: Sequence[Run], metric: str) -> str:
         return f"in the honest-only baseline, {obstacle}"
     majority, value = honest[0].baseline, fmean(run.metrics[metric] for run in honest)
     if majority is None or MetricName.of(metric).measure != "accuracy":
-        if not all(NOT_LEARNED in run.message for run in honest):
+        if not all(run.warnings_on(Topic.NOT_LEARNED) for run in honest):
             return ""
         return "the honest-only baseline has learned nothing; first find settings that learn without an attack"
     if value > majority + TOLERATED_POINTS:
@@ -386,7 +403,7 @@ def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Scor
         outnumbered=any(run.outnumbered for run in runs),
         obstacle=_obstacle(runs),
         diverged=bool(obstructed) and all(run.mostly_rejected for run in obstructed),
-        limited=any(LIMITED in run.message for run in runs),
+        limited=any(run.warnings_on(Topic.LIMITED) for run in runs),
         is_flip=success.endswith(LabelFlip.success_metric),
     )
 
@@ -398,10 +415,9 @@ def _obstacle(runs: Sequence[Run]) -> str:
             return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
         if reason := failure_of(run, "refused") or _error_of_attack(run):
             return reason
-        if unused := next(
-            (note for note in run.unused if note.startswith(("aggregation.rule =", "byzantine.attack ="))), ""
-        ):
-            return unused
+        for warning, clause in zip(run.warnings_on(Topic.NO_EFFECT), run.unused, strict=True):
+            if {"aggregation.rule", "byzantine.attack"}.intersection(warning.settings):
+                return clause
         if sum(run.skipped) > TOLERATED_SKIPS * len(run.skipped):
             return f"{sum(run.skipped)} of {format_count(len(run.skipped), 'round')} were skipped for too few updates"
     return ""

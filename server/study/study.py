@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.lazy import lazy_property
+from fedgen.custom.origin import notebook
 from fedgen.errors import SettingError
 from fedgen.server.compare.choose import RunSelection, choice_in
 from fedgen.server.compare.differences import UNSET
@@ -17,6 +18,7 @@ from fedgen.server.compare.figures import summary
 from fedgen.server.compare.formats import as_text, cells, heads
 from fedgen.server.compare.metric_curves import MetricCurve, curve_of
 from fedgen.server.compare.page import PAGE, write_comparison
+from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run, read_runs, without_earlier
 from fedgen.server.compare.scales import Sides
 from fedgen.server.compare.table import At, RunTable, Spread, count_of, left_out, table_of, with_client_columns
@@ -24,6 +26,7 @@ from fedgen.server.compare.targets import with_costs
 from fedgen.server.report.card import Card
 from fedgen.server.run.notebook import LiveOutput, RateLimiter
 from fedgen.server.run.result import Stopped
+from fedgen.server.screen.script_views import ScriptStudyView, script_study_view
 from fedgen.server.screen.study_view import GOOD, StudyTally, StudyView
 from fedgen.server.screen.view_base import Clock
 from fedgen.server.store.file_names import RESOLVED, STUDY
@@ -125,6 +128,11 @@ class Study:
         if set(self.index.asked) - begun or states & {"running", "killed", "stopped"}:
             return "stopped"
         return "degraded" if "degraded" in states else "completed"
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Each warning of the runs once, after the runs that it concerns. Each of `runs` has its own `warnings`."""
+        return describe_warnings(self._current)
 
     @property
     def exit_code(self) -> int:
@@ -241,6 +249,7 @@ class Study:
             caption="" if figure is None else figure.caption,
             table=() if shown is None else (heads(shown), *cells(shown)),
             lines=[*dict.fromkeys(self.index.refused.values()), str(self.folder)],
+            warnings=self.warnings,
             link=("comparison", str(self.page)) if self.page.exists() and not progress else None,
         )
 
@@ -258,6 +267,13 @@ class StudyStopped(Stopped):
     def __init__(self, study: Study) -> None:
         super().__init__(f"the same call continues the study in {study.folder}")
         self.study = study
+
+
+def study_view(progress: bool) -> StudyView:
+    """Choose the view of a study that a script or a notebook has started."""
+    if not progress:
+        return ScriptStudyView()
+    return script_study_view() if notebook() is None else NotebookStudyView()
 
 
 class NotebookStudyView(StudyView):

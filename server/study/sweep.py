@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,10 +15,10 @@ from typing import Any, Literal
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.basics.lazy import lazy_property
+from fedgen.basics.notes import WarningNote, reworded
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom.naming import by_name
 from fedgen.custom.objects import Held, references_in
-from fedgen.custom.origin import notebook
 from fedgen.errors import SettingError
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.files.atomic import write_json
@@ -36,9 +35,10 @@ from fedgen.server.pools.project.baseline import with_baseline
 from fedgen.server.pools.project.snapshot import for_experiment, take_snapshot
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.run import guard as signals
-from fedgen.server.run.backend import idle_gpu_notes, local_workers_backend, uses_cluster
+from fedgen.server.run.backend import local_workers_backend, uses_cluster
 from fedgen.server.run.given_objects import register_objects
 from fedgen.server.screen.study_view import StudyView
+from fedgen.server.screen.warning_log import log_warning, print_notes
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, search_among
 from fedgen.server.store.own_sources import by_value, hash_modules, named_in_main
@@ -46,19 +46,28 @@ from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import (
     check_unchanged,
-    fault_warnings,
     is_done,
     legacy_notes,
     revisions_of,
     was_continued,
     with_rounds,
 )
+from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_expected
 from fedgen.server.study.matching import ROUNDS, StoredRuns, changed_common_settings
 from fedgen.server.study.measurements import MEASURES, measure_runs
 from fedgen.server.study.parts import select_part
 from fedgen.server.study.plan import Planned, plan_runs
-from fedgen.server.study.processes import Ended, Happened, Report, RunJob, RunPool, TerminalMessage
-from fedgen.server.study.study import NotebookStudyView, Study, StudyStopped
+from fedgen.server.study.processes import (
+    Ended,
+    Happened,
+    Progress,
+    Report,
+    RunJob,
+    RunPool,
+    RunWarning,
+    TerminalMessage,
+)
+from fedgen.server.study.study import Study, StudyStopped, study_view
 from fedgen.server.study.table import SelectSection, Sweep, parse_sweep, settings_of
 from fedgen.settings.experiment import Experiment, tables_of
 from fedgen.settings.old_keys import OldKeys, old_keys
@@ -88,6 +97,7 @@ def sweep(
     out: str | Path | None = None,
     runs_at_once: AtOnce = "auto",
     accept_code: bool = False,
+    progress: bool = True,
     **varying: object,
 ) -> Study:
     """Run a hyperparameter sweep over an experiment. A run that fails does not stop the others.
@@ -98,6 +108,7 @@ def sweep(
         runs_at_once: The number of concurrent runs; "auto" for one per CPU core, or one per GPU if they train on GPUs,
             also on a cluster as far as its memory allows.
         accept_code: Keep existing runs although the user's modules, or variables that they read, have changed.
+        progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
         **varying: The keys of [sweep], such as grid={"training.optimizer.lr": [0.01, 0.1]} and seeds=3.
 
     Returns:
@@ -108,14 +119,16 @@ def sweep(
             run in that case.
         StudyStopped: Ctrl-C or SIGTERM stopped the study. It is a `KeyboardInterrupt`.
     """
-    with nullcontext() if notebook() is None else NotebookStudyView() as view:
+    with study_view(progress) as view:
         tables, source, search_path = tables_from(experiment)
         held: list[Held] = []
         for key, value in varying.items():
             named = _values_by_name(value, held) if key in ("grid", "zip", "random") else by_name(value, held)
             tables["sweep"] = {**tables.get("sweep", {}), key: named}
         options = StudyOptions(runs_at_once, search_path, accept_code)
-        return study_of({"sweep": {}, **tables}, source, out, options, view)
+        study = study_of({"sweep": {}, **tables}, source, out, options, view)
+        view.end(f"{study.state}, see {study.page}")
+    return study
 
 
 def _values_by_name(table: object, held: list[Held], key: str = "") -> object:
@@ -153,6 +166,7 @@ class StudyOptions:
         part: (k, n) executes only the k-th of n shares of the runs.
         by_label: Name runs by label and seed alone.
         hides_test: Show no test metric, and write no comparison.
+        is_expected: Selects the warnings that are not shown.
     """
 
     runs_at_once: AtOnce = "auto"
@@ -161,6 +175,7 @@ class StudyOptions:
     part: tuple[int, int] = (1, 1)
     by_label: bool = False
     hides_test: bool = False
+    is_expected: IsExpected = lambda config, warning: False
 
 
 @passing_on_task_resources()
@@ -168,6 +183,7 @@ def study_of(
     tables: Mapping[str, Any], source: str, out: str | Path | None, options: StudyOptions, view: StudyView | None = None
 ) -> Study:
     """Run the study of an experiment file's tables, like `sweep`."""
+    view = view or study_view(progress=False)
     keep_fork_server()
     registry.search_in(options.search_path)
     sweep_table = parse_sweep(tables.get("sweep", {}), source)
@@ -176,34 +192,30 @@ def study_of(
     first, runs, index, version_warnings = _plan_part(tables, sweep_table, source, out, options)
     folder = index.folder
     index, warning_texts = check_unchanged(index, runs, options.accept_code)
-    warning_texts = [*warning_texts, *legacy_notes(folder, runs)]
-    for warning_text in warning_texts if view is None else ():
-        warnings.warn(warning_text, stacklevel=3)
-    notes = [
-        *_old_key_notes(tables, runs),
-        *warning_texts,
-        *version_warnings,
-        *fault_warnings(index),
-        *idle_gpu_notes(first),
-    ]
+    for warning_text in (*warning_texts, *legacy_notes(folder, runs)):
+        view.alert(WarningNote(warning_text))
+    print_notes([*version_warnings, *_old_key_warnings(tables, first)])
     continued = sweep_table.select if sweep_table.select and sweep_table.select.rounds else None
     if continued and options.part != (1, 1):
-        notes.append("sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued")
+        log_warning(
+            WarningNote("sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued")
+        )
         continued = None
     resizings: dict[str, Table] = {}
     pin = partial(pin_revisions, revisions=revisions_of(index, runs, resizings), resizings=resizings)
     drawn = "report" not in tables.get("tracking", {})
     interrupt = Interrupt()
-    runner = StudyRunner(index, options, drawn, view, interrupt, {}, pin, [run.experiment for run in runs])
+    runner = StudyRunner(index, options, drawn, view, interrupt, {}, pin, {run.name: run.experiment for run in runs})
     folder.mkdir(parents=True, exist_ok=True)
     with (
         run_folder.lock_folder(folder),
-        signals.stop_on_signal(interrupt, lambda what: None if view is None else view.note(what)),
+        signals.stop_on_signal(interrupt, view.note),
     ):
-        runner.run_study(first.experiment.name, runs, notes, continued)
+        runner.run_study(first.experiment.name, runs, continued)
         if not interrupt.requested:
             _measure(folder, sweep_table.metrics, view)
         study = runner.write_results()
+        runner.log_warnings(study)
     if interrupt.requested:
         raise StudyStopped(study)
     return study
@@ -229,20 +241,18 @@ def _plan_part(
     return first, runs, index, stored_runs.warnings(asked_runs, all_runs)
 
 
-def _old_key_notes(tables: Mapping[str, Any], runs: Sequence[Planned]) -> Iterator[str]:
-    keys = [*settings_of(tables.get("sweep", {})), *(key for run in runs for key in run.experiment.old.keys)]
-    return OldKeys(old_keys(keys)).notes()
+def _old_key_warnings(tables: Mapping[str, Any], first: Experiment) -> Iterator[str]:
+    """Name the old keys that only the table [sweep] has. The runs warn of their own."""
+    keys = old_keys(settings_of(tables.get("sweep", {})))
+    return OldKeys(tuple(key for key in keys if key not in first.old.keys)).notes()
 
 
-def _measure(folder: Path, metrics: Sequence[str], view: StudyView | None) -> None:
+def _measure(folder: Path, metrics: Sequence[str], view: StudyView) -> None:
     """Compute the requested `MEASURES` for the selected runs, and report any that fail."""
     if MEASURES.keys().isdisjoint(metrics):
         return
     for note in measure_runs(Study.open(folder).selected, metrics):
-        if view is None:
-            warnings.warn(note, stacklevel=4)
-        else:
-            view.note(f"note: {note}")
+        view.alert(WarningNote(note))
 
 
 def _record_search_cost(study: Study) -> None:
@@ -273,29 +283,32 @@ class StudyRunner:
     index: Index
     options: StudyOptions
     drawn: bool
-    view: StudyView | None
+    view: StudyView
     interrupt: Interrupt
     refused: dict[str, str]
     pin: Callable[[Experiment], Experiment]
-    experiments: Sequence[Experiment]
+    experiments: Mapping[str, Experiment]
+
+    @lazy_property
+    def _warnings(self) -> LiveWarnings:
+        return LiveWarnings(len(self.experiments))
 
     @lazy_property
     def _project(self) -> tuple[ProjectSnapshot, dict[Path, str]]:
         """The snapshot for all runs, and the hashes of the modules' files, both from before the first run."""
-        for_cluster = any(map(uses_cluster, self.experiments))
-        snapshot = take_snapshot(self.experiments, self.options.search_path, for_cluster)
+        experiments = list(self.experiments.values())
+        for_cluster = any(map(uses_cluster, experiments))
+        snapshot = take_snapshot(experiments, self.options.search_path, for_cluster)
         if for_cluster:  # once, instead of in the process of each run
             snapshot = with_baseline(snapshot, Interrupt())
-        return snapshot, hash_modules(self.experiments)
+        return snapshot, hash_modules(experiments)
 
-    def run_study(
-        self, name: str, runs: Sequence[Planned], notes: Sequence[str], continued: SelectSection | None
-    ) -> None:
+    def run_study(self, name: str, runs: Sequence[Planned], continued: SelectSection | None) -> None:
         """Execute the runs that are not done, then extend those that `continued` selects, and update the index."""
         index, folder = self.index, self.index.folder
         index.write()
         pending = [run for run in runs if not is_done(folder, run) and not was_continued(folder, run)]
-        self.run(name, runs, pending, [f"note: {note}" for note in notes])
+        self.run(name, runs, pending)
         if continued and not self.interrupt.requested:
             chosen = _continued_runs(Study.open(folder), runs, continued)
             self.run("chosen runs", chosen, [run for run in chosen if not is_done(folder, run)])
@@ -311,7 +324,7 @@ class StudyRunner:
             _record_search_cost(study)
         return study
 
-    def run(self, title: str, runs: Sequence[Planned], pending: Sequence[Planned], notes: Sequence[str] = ()) -> None:
+    def run(self, title: str, runs: Sequence[Planned], pending: Sequence[Planned]) -> None:
         """Execute `pending`, the subset of `runs` that is not done yet, and show the progress."""
         if not runs:
             return
@@ -320,17 +333,24 @@ class StudyRunner:
         at_once = _count_concurrent_runs(self.options.runs_at_once, typical, len(pending))
         pickled = pickle_objects(run.experiment for run in pending)
         jobs = [self._job(run, pickled) for run in pending]
-        listener = partial(_on_report, self.view, self.refused)
-        with RunPool(jobs, at_once, self.index.folder / file_names.PRINTED, listener) as pool:
+        with RunPool(jobs, at_once, self.index.folder / file_names.PRINTED, self._receive) as pool:
             if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(typical):
                 pool.fill_cluster(max(jobs, key=_size_of_job), self.interrupt)
                 at_once = pool.at_once
-            if self.view is not None:  # after the processes have begun, as it may start a thread
-                self.view.begin(title, str(self.index.folder), len(runs), len(runs) - len(pending), at_once)
-                for note in notes:
-                    self.view.note(note)
+            # The view may start a thread, so it begins after the processes.
+            self.view.begin(title, str(self.index.folder), len(runs), len(runs) - len(pending), at_once)
             with importing_in_background():
                 pool.run(self.interrupt)
+
+    def _receive(self, report: Report) -> None:
+        if not isinstance(report, RunWarning):
+            _on_report(self.view, self.refused, report)
+        elif not self.options.is_expected(self.experiments[report.name].model_dump(), report.warning):
+            self._warnings.add(report.name, report.warning)
+        self._warnings.log_if_due()
+
+    def log_warnings(self, study: Study) -> None:
+        self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked])
 
     def _job(self, run: Planned, pickled: Mapping[str, bytes]) -> RunJob:
         experiment = self.pin(run.experiment)
@@ -371,32 +391,25 @@ def _continued_runs(study: Study, runs: Sequence[Planned], select: SelectSection
     return [with_rounds(run, rounds) for run in runs if run.name in chosen]
 
 
-def _on_report(view: StudyView | None, refused: dict[str, str], report: Report) -> None:
+def _on_report(view: StudyView, refused: dict[str, str], report: Report) -> None:
     """Show a process's report, and add a run that could not begin to `refused`."""
     if isinstance(report, Ended) and report.state == "refused":
         refused[report.name] = report.message
     if isinstance(report, TerminalMessage):
         _show_message(view, report)
-        return
-    if view is None:
-        return
-    if isinstance(report, Ended):
+    elif isinstance(report, Ended):
         view.on_run_ended(report.name, report.state, report.metric, report.message)
     elif isinstance(report, Happened):
         view.on_run_event(report.name, report.what)
-    else:
+    elif isinstance(report, Progress):
         view.progress(report.name, report.done, report.rounds, report.metric)
 
 
-def _show_message(view: StudyView | None, message: TerminalMessage) -> None:
-    """Show the lines after the name of their run. Without a view, a note is a warning."""
+def _show_message(view: StudyView, message: TerminalMessage) -> None:
+    """Show the lines after the name of their run."""
+    show = view.alert if message.is_note else view.on_output
     for line in message.text.splitlines():
-        if view is not None:
-            view.note(f"{message.name}: {line}")
-        elif message.is_note:
-            warnings.warn(f"{message.name}: {line}", stacklevel=2)
-        else:
-            print(f"{message.name}: {line}", flush=True)
+        show(reworded(message.text, f"{message.name}: {line}"))
 
 
 def _names_cluster(experiment: Experiment) -> bool:
@@ -510,4 +523,6 @@ def _explicit_tables(experiment: Experiment) -> Table:
         name: {key: value for key, value in table.items() if key == "name" or value != default[name].get(key)}
         for name, table in tables.items()
     }
+    if "device" in experiment.training.model_fields_set:  # only the default gets a warning about an idle GPU
+        changed["training"]["device"] = experiment.training.device
     return experiment.old.restored(changed, {})

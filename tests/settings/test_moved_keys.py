@@ -230,9 +230,9 @@ def test_a_study_reports_old_keys_once(tmp_path: Path, capsys: pytest.CaptureFix
         '[sweep.grid]\n"federation.topology" = ["ring", "line"]\n'
     )
     assert main(["sweep", str(file), "--runs-at-once", "1", "--out", str(tmp_path / "study")]) == 0
-    printed = capsys.readouterr().out
+    printed = capsys.readouterr().err
     for old in ("federation.topology", "federation.keep"):
-        assert printed.count(f"note: {old} is now {MOVED[old]}; write it there") == 1
+        assert printed.count(f": {old} is now {MOVED[old]}; write it there") == 1
     assert main(["compare", str(tmp_path / "study"), "--rows", "federation.topology"]) == 0
 
 

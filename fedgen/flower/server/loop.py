@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from flwr.app import Array, Context, Message, RecordDict
 
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.contracts import Broadcast
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
@@ -294,7 +295,11 @@ class RoundRecorder:
         if self._screening.is_attack_idle:
             rounds = format_count(self._session.run_state.round, "round")
             self._control.note(
-                f"the attack has no effect: no Byzantine client trained in an attacked one of the app's {rounds}",
+                WarningNote(
+                    f"the attack has no effect: no Byzantine client trained in an attacked one of the app's {rounds}; "
+                    "lower byzantine.start, or raise byzantine.clients",
+                    Topic.NO_EFFECT,
+                ),
                 about="attack",
             )
         if self._sent and not self._outputs.arrays():

@@ -62,9 +62,13 @@ class GaussianResidual(GanNetworks):
         features = channels[-1] * height * width
         return BodyDiscriminator(features, nn.Sequential(*layers, nn.Flatten()), nn.Linear(features, 1))
 
+    @staticmethod
+    def supports(shape: Shape) -> bool:
+        return len(shape) == 3 and shape[0] in CHANNELS and max(shape[1:]) <= LARGEST_SIDE
+
     def _channels(self, shape: Shape) -> list[int]:
         """Return the channels at 1/2, 1/4 and 1/8 of the resolution, and at 1/16 for images above 32 x 32."""
-        if len(shape) != 3 or shape[0] not in CHANNELS or max(shape[1:]) > LARGEST_SIDE:
+        if not self.supports(shape):
             raise SettingError(
                 f"model.networks 'gaussian_residual' needs grey or colour images up to {LARGEST_SIDE} x {LARGEST_SIDE}"
                 f', and a sample has shape {list(shape)}; resize the images with data.dataset.size, or use "mlp"'

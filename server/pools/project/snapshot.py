@@ -18,6 +18,7 @@ from uuid import uuid4
 import numpy as np
 
 from fedgen import registry
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.clients.project.files import InputFile, ProjectFile, hash_file
 from fedgen.clients.project.imports import has_other_code
 from fedgen.clients.project.snapshot import NOTE_PREFIX, ProjectSnapshot
@@ -267,7 +268,8 @@ def size_limit_note(snapshot: ProjectSnapshot) -> str:
     names = [name for name, reason in snapshot.left_out.items() if reason == TOO_LARGE]
     if not names:
         return ""
-    return (
+    return WarningNote(
         f"{NOTE_PREFIX}a size limit leaves out {clip_text(join_words(names))}; if workers read these, put them on "
-        "every node at the same path, or name them in runtime.send"
+        "every node at the same path, or name them in runtime.send",
+        Topic.PROJECT,
     )
