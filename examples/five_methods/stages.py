@@ -80,8 +80,8 @@ class Stages:
         if folder.exists() and (result := fedgen.Result.open(folder)).state in ("completed", "degraded"):
             return result
         if folder.exists():
-            return fedgen.resume(folder, observers=[Progress()])
-        return fedgen.run(experiment, folder, observers=[Progress()], search_path=[str(HERE)])
+            return fedgen.resume(folder, observers=[Progress()], progress=False)
+        return fedgen.run(experiment, folder, observers=[Progress()], search_path=[str(HERE)], progress=False)
 
 
 class Progress(fedgen.Observer):
@@ -96,9 +96,6 @@ class Progress(fedgen.Observer):
         accuracy = record.metrics.get("accuracy")
         score = "" if accuracy is None else f": accuracy {accuracy:.1%}"
         print(f"  round {record.round + 1} of {self.rounds}{score}", file=sys.stderr)
-
-    def note(self, message: str) -> None:
-        print(f"  note: {message}", file=sys.stderr)
 
 
 def hash_settings_and_data(experiment: fedgen.Experiment) -> str:

@@ -41,8 +41,10 @@ def attribute_note(name: str) -> str:
     )
 
 
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(map(repr, names[:NAMED])) + (f" and {len(names) - NAMED} others" if names[NAMED:] else "")
+def list_names(names: Sequence[str]) -> str:
+    if len(names) <= NAMED + 1:
+        return ", ".join(map(repr, names))
+    return f"{', '.join(map(repr, names[:NAMED]))} and {len(names) - NAMED} others"
 
 
 def _aggregated_note(federation: Federation) -> str:
@@ -50,7 +52,7 @@ def _aggregated_note(federation: Federation) -> str:
     if not names:
         return ""
     return (
-        f"the buffers or frozen parameters {_listed(names)} change in training, and are aggregated like running "
+        f"the buffers or frozen parameters {list_names(names)} change in training, and are aggregated like running "
         "statistics; to keep one with its client, list it in model.local_tensors"
     )
 
@@ -65,8 +67,8 @@ def _teacher_note(federation: Federation) -> str:
     if not names:
         return ""
     return (
-        f"the frozen BatchNorm layers {_listed(names)} stay in evaluation mode, although their weights change; to let "
-        "them measure statistics as in plain PyTorch, set model.frozen_statistics = false"
+        f"the frozen BatchNorm layers {list_names(names)} stay in evaluation mode, although their weights change; to "
+        "let them measure statistics as in plain PyTorch, set model.frozen_statistics = false"
     )
 
 
@@ -86,7 +88,7 @@ def _kept_note(federation: Federation) -> str:
     else:
         why = model.policy.why_local or "as integers do unless model.aggregated_tensors lists them"
     return (
-        f"the buffers or frozen parameters {_listed(names)} stay with each client, {why}; each client's own "
+        f"the buffers or frozen parameters {list_names(names)} stay with each client, {why}; each client's own "
         "model is scored with its values, but a global or mean model has their initial values"
     )
 
@@ -99,7 +101,7 @@ def _trained_local_note(federation: Federation) -> str:
     if not names or federation.method.personal:
         return ""
     return WarningNote(
-        f"model.local_tensors also matches {_listed(names)}, but trained parameters are still aggregated; to keep "
+        f"model.local_tensors also matches {list_names(names)}, but trained parameters are still aggregated; to keep "
         'whole layers with the client, set training.method = "fedbn" or "fedrep"'
     )
 
@@ -128,7 +130,7 @@ def _statistics_note(federation: Federation) -> str:
     if not names:
         return ""
     return WarningNote(
-        f"the BatchNorm layers {_listed(names)} have their initial statistics and normalise nothing, as "
+        f"the BatchNorm layers {list_names(names)} have their initial statistics and normalise nothing, as "
         f"training.method {federation.experiment.training.method.name!r} runs the model in evaluation mode; start from "
         "trained weights, or use GroupNorm or track_running_stats=False"
     )
@@ -150,7 +152,7 @@ def _outside_note(federation: Federation) -> str:
     if not names:
         return ""
     return WarningNote(
-        f"the loss has a gradient for {_listed(names)}, outside the model that a client trains, so they are neither "
+        f"the loss has a gradient for {list_names(names)}, outside the model that a client trains, so they are neither "
         "trained nor sent; make them parameters of the model, and use the copy that your function is given, or freeze "
         "them with requires_grad_(False)"
     )
@@ -162,8 +164,8 @@ def _loop_note(federation: Federation) -> str:
     if not names:
         return ""
     return WarningNote(
-        f"training.fit refers to {_listed(names)}, outside the model that a client trains, so they are not sent; train "
-        "the copy that your function is given, and freeze the others with requires_grad_(False)"
+        f"training.fit refers to {list_names(names)}, outside the model that a client trains, so they are not sent; "
+        "train the copy that your function is given, and freeze the others with requires_grad_(False)"
     )
 
 
@@ -186,7 +188,7 @@ def _groups_note(federation: Federation) -> str:
     if not isinstance(optimizer, TorchOptimizer):
         return ""
     problems = [f"its parameter group {number} is empty" for number in optimizer.empty_groups]
-    problems += [f"it leaves out {_listed(optimizer.left_out)}"] if optimizer.left_out else []
+    problems += [f"it leaves out {list_names(optimizer.left_out)}"] if optimizer.left_out else []
     if not problems:
         return ""
     return WarningNote(
@@ -218,7 +220,7 @@ def _metrics_note(federation: Federation) -> str:
         return ""
     method = federation.experiment.training.method.name
     return WarningNote(
-        f"model.metrics {_listed(names)} cannot be computed, as training.method {method!r} trains no predictor; "
+        f"model.metrics {list_names(names)} cannot be computed, as training.method {method!r} trains no predictor; "
         "leave them out"
     )
 

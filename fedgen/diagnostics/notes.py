@@ -242,7 +242,9 @@ def _defence_note(federation: Federation) -> str:
         return ""
     rule = experiment.aggregation.rule.name
     return WarningNote(
-        f'Byzantine clients attack, and {rule!r} withstands none; set aggregation.rule = "auto"', Topic.UNDEFENDED
+        f'Byzantine clients attack, and {rule!r} withstands none; set aggregation.rule = "auto", and '
+        "aggregation.f to the number of attackers in a round",
+        Topic.UNDEFENDED,
     )
 
 

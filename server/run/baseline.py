@@ -45,8 +45,11 @@ CONSTANTS = {
 """Kind of targets -> its constant prediction in words."""
 
 
-def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]) -> str:
-    """Return a remark unless the last evaluation is known to beat a constant prediction, or a Gaussian."""
+def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord], cause: str = "") -> str:
+    """Return a remark unless the last evaluation is known to beat a constant prediction, or a Gaussian.
+
+    It names the likely cause, unless a `cause` is known.
+    """
     metrics = {name: value for name, value in final_metrics(records).items() if value is not None}
     if federation.alternates and not getattr(federation.learner.model.skeleton, "conditional", True):
         return ""  # its samples have no labels from which a classifier could learn
@@ -75,7 +78,11 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
         return WarningNote(f"whether the model has learned anything could not be tested: {verdict.reason}")
     constant = CONSTANTS[federation.dataset.kind]
     scored = "this is each client's own model on its local test set" if is_personalised else ""
-    parts = [f"the model is no better than always predicting {constant}", scored, _likely_cause(federation, records)]
+    parts = [
+        f"the model is no better than always predicting {constant}",
+        scored,
+        cause or _likely_cause(federation, records),
+    ]
     return WarningNote("; ".join(filter(None, parts)), Topic.NOT_LEARNED)
 
 

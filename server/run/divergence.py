@@ -1,12 +1,15 @@
-"""Notices that a method without gradients has made its model worse, which a learning rate that is too high does."""
+"""Notices that training has made a model worse, which a learning rate that is too high does."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import isfinite
+from math import isfinite, log
 
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
 from fedgen.federation import Federation
+from fedgen.federation.measures import find_measure
+from fedgen.settings.sections import AggregationSection, FederationSection
 from fedgen.tracking.record import Metrics, RoundRecord, final_metrics
 
 LOWER_RATE = "lower training.optimizer.lr, such as to a tenth"
@@ -14,29 +17,96 @@ LOWER_RATE = "lower training.optimizer.lr, such as to a tenth"
 DIVERGED = 0.5
 """The rise of the loss, relative to its first value, from which a run has diverged."""
 
+EXPLODED = 2
+"""The multiple of the cross-entropy of a uniform guess that no stable training reaches."""
+
+TEST_ALONE = 5
+"""The rise of the test loss from which a run without a training loss has diverged, rather than overfitted."""
+
 ROUNDING = 1e-4
 
 
 def describe_divergence(federation: Federation, records: Sequence[RoundRecord], initial: Metrics | None) -> str:
     """Say that the run has diverged, or ends worse than the given model with the `initial` metrics; else ""."""
-    traits = federation.declared.traits
-    training = [loss for record in records if (loss := record.metrics.get("train_loss")) is not None]
-    if traits.gradients or not traits.predicts or not training:
-        return ""
-    before = (initial or {}).get("loss")
-    after = final_metrics(records).get("loss")
-    if before is None or after is None:
-        name, before, after, tolerance = "training loss", training[0], training[-1], DIVERGED
-    else:
-        name, tolerance = "test loss", ROUNDING
-    if not isfinite(before) or after <= before + tolerance * abs(before):
-        return ""
-    is_slight = after <= before + DIVERGED * abs(before)
-    outcome = "the model is worse than the given one" if is_slight else "the run has diverged"
-    attack = federation.experiment.byzantine
-    unless = f", unless the attack {attack.attack.name!r} is the cause" if attack.clients else ""
+    finding = _overflow(federation, records)
+    if not finding and federation.declared.traits.predicts:
+        given = (initial or {}).get("loss")
+        has_gradients = federation.declared.traits.gradients
+        finding = _with_gradients(federation, records, given) if has_gradients else _without_gradients(records, given)
+    return WarningNote(f"{finding}; {_remedy(federation)}", Topic.DIVERGED) if finding else ""
+
+
+def _remedy(federation: Federation) -> str:
+    experiment = federation.experiment
+    remedy = LOWER_RATE
+    if experiment.training.fit or federation.declared.traits.own_data:
+        remedy = "lower the learning rate of your training code"
+    if experiment.federation.server_optimizer != FederationSection().server_optimizer:
+        remedy += ", or the rate of federation.server_optimizer"
+    if experiment.byzantine.clients:
+        return f"{remedy}, unless the attack {experiment.byzantine.attack.name!r} is the cause"
+    return f"{remedy}, unless the privacy noise is the cause" if federation.run_info.private else remedy
+
+
+def _series(records: Sequence[RoundRecord], name: str) -> list[float]:
+    return [value for record in records if (value := record.metrics.get(name)) is not None]
+
+
+def _overflow(federation: Federation, records: Sequence[RoundRecord]) -> str:
+    has_usual_limit = federation.experiment.aggregation.norm_limit == AggregationSection().norm_limit
+    may_be_malformed = "training.method" in federation.custom or federation.declared.traits.own_data
+    if records[-1].all_rejected and has_usual_limit and not may_be_malformed and not federation.run_info.cross_silo:
+        return "the run has diverged, as all its last updates were too large or not finite"
+    losses = [value for name, value in final_metrics(records).items() if name.endswith("loss") and value is not None]
+    return "" if all(map(isfinite, losses)) else "the run has diverged, as its loss is not finite"
+
+
+def _has_risen(before: float, after: float, tolerance: float = DIVERGED) -> bool:
+    return isfinite(before) and after > before + tolerance * abs(before)
+
+
+def _describe_rise(name: str, before: float, after: float) -> str:
+    outcome = "the run has diverged" if _has_risen(before, after) else "the model is worse than the given one"
     digits = 5 if f"{before:.3g}" == f"{after:.3g}" else 3
-    return WarningNote(
-        f"{outcome}, as its {name} has risen from {before:.{digits}g} to {after:.{digits}g}; {LOWER_RATE}{unless}",
-        Topic.DIVERGED,
-    )
+    return f"{outcome}, as its {name} has risen from {before:.{digits}g} to {after:.{digits}g}"
+
+
+def _without_gradients(records: Sequence[RoundRecord], given: float | None) -> str:
+    training, test = _series(records, "train_loss"), _series(records, "loss")
+    if not training:
+        return ""
+    if given is not None and test:
+        return _describe_rise("test loss", given, test[-1]) if _has_risen(given, test[-1], ROUNDING) else ""
+    return _describe_rise("training loss", training[0], training[-1]) if _has_risen(training[0], training[-1]) else ""
+
+
+def _with_gradients(federation: Federation, records: Sequence[RoundRecord], given: float | None) -> str:
+    """Both losses must agree: the test loss alone also rises by overfitting, and the training loss with the cohort."""
+    training, test = _series(records, "train_loss"), _series(records, "loss")
+    if not test:
+        return ""
+    first_test = test[0] if given is None else given
+    if not training:  # custom training code need not report it
+        return _describe_rise("test loss", first_test, test[-1]) if _has_risen(first_test, test[-1], TEST_ALONE) else ""
+    if given is not None and _has_risen(given, min(training[-1], test[-1])):
+        return _describe_rise("test loss", given, test[-1])
+    if _has_risen(training[0], training[-1]) and _has_risen(first_test if test[1:] else training[0], test[-1]):
+        return _describe_rise("training loss", training[0], training[-1])
+    # The local steps of the first round can diverge, so that no later loss is higher.
+    guess = _loss_of_guess(federation)
+    has_exploded = guess > 0 and max(training) > EXPLODED * max(guess, given or 0.0)
+    if has_exploded and min(training[-1], test[-1]) > guess:
+        return f"the run has diverged, as its training loss reached {max(training):.3g}, and a guess has {guess:.3g}"
+    return ""
+
+
+def _loss_of_guess(federation: Federation) -> float:
+    """Return the cross-entropy of a uniform prediction, or 0 for another loss."""
+    experiment = federation.experiment
+    if experiment.training.compute_loss or federation.declared.traits.own_data:
+        return 0.0
+    loss = find_measure("loss", experiment.model.loss)
+    is_from_torch = isinstance(loss, TorchLoss) and loss.function in OF_CLASSES and loss.reduction == "mean"
+    if not is_from_torch and experiment.model.loss_name != "cross_entropy":
+        return 0.0
+    return log(max(1, len(federation.dataset.classes)))

@@ -9,7 +9,7 @@ from contextlib import suppress
 from math import isfinite, log, sqrt
 from pathlib import Path
 
-from fedgen.basics.notes import WarningNote, reworded
+from fedgen.basics.notes import Topic, WarningNote, reworded, topic_of
 from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.method import EvalData
@@ -29,6 +29,9 @@ from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.file_names import ENVIRONMENT
 from fedgen.server.store.journal import Journal
 from fedgen.server.store.run_folder import read_object
+from fedgen.server.store.stored_warnings import events_with
+from fedgen.server.words import bound_name, format_count
+from fedgen.settings.sections import TrainingSection
 from fedgen.tracking.record import Metrics, RoundRecord
 from fedgen.tracking.result import State
 
@@ -84,10 +87,24 @@ def closing_remarks(
             WarningNote(f"the generator has collapsed, or is not trained yet: {verdicts['collapsed'].reason}")
         )
     if divergence := describe_divergence(federation, records, initial):
-        remarks.append(divergence)
+        remark = compare_with_baseline(federation, records, divergence) if federation.declared.traits.gradients else ""
+        remarks.append(reworded(divergence, remark) if topic_of(remark) == Topic.NOT_LEARNED else divergence)
     elif not (degrades and "hardly_learned" in failed):
         remarks.append(compare_with_baseline(federation, records))
     return [*filter(None, remarks)]
+
+
+def broken_bound_warnings(folder: Path) -> list[WarningNote]:
+    """Return a warning if some rounds had more Byzantine updates than the rule is set to tolerate."""
+    events = [event for event in events_with(folder, b'"bound_broken"') if event["event"] == "bound_broken"]
+    if not events:
+        return []
+    most = max(event["byzantine"] for event in events)
+    text = (
+        f"{format_count(len(events), 'round')} had up to {most} Byzantine updates, and the rule gives no guarantee "
+        f"beyond {events[0]['f']}; raise {bound_name(events[0])}, or lower byzantine.clients"
+    )
+    return [WarningNote(text, Topic.BOUND_BROKEN)]
 
 
 def _is_informative(federation: Federation, record: RoundRecord) -> bool:
@@ -114,7 +131,8 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     for score, chance in scores:
         if not (verdict := beats_chance(y, score, chance, LITTLE * (1 - chance))).fails:
             return verdict
-    if gossip:
+    is_corrected = any(wrapper.name == "variance_correction" for wrapper in experiment.aggregation.wrappers)
+    if gossip and not experiment.gossip.seed_agreement and not is_corrected:
         remedy = (
             "peers that start from different initial models shrink each other's weights; set gossip.seed_agreement = "
             'true, or aggregation.wrappers = ["variance_correction"]'
@@ -123,6 +141,8 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
         remedy = "its clients have personalised models; set data.client_test, such as 0.2, to evaluate them"
     elif not (record.metrics.get("loss") or 0) <= WORSE_THAN_CHANCE * log(len(federation.dataset.classes)):
         remedy = f"its loss is far above that of a guess; {LOWER_RATE}"
+    elif federation.declared.traits.gradients:
+        remedy = "it needs more steps; raise federation.rounds, or change training.optimizer.lr"
     else:
         remedy = (
             "it needs more steps; raise federation.rounds or training.method.samples, or change training.optimizer.lr"
@@ -135,7 +155,13 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     )
 
 
-_GAN_REMEDY = "leave training.optimizer, keep_optimizer and steps to the method, or train longer"
+def _gan_remedy(federation: Federation) -> str:
+    training = federation.experiment.training
+    suggested = federation.declared.traits.suggested
+    defaults = TrainingSection.model_validate(suggested)
+    if all(getattr(training, key) == getattr(defaults, key) for key in suggested):
+        return "train longer"
+    return "leave training.optimizer, keep_optimizer and steps to the method, or train longer"
 
 
 def _learns_labels(federation: Federation, record: RoundRecord) -> Verdict | None:
@@ -159,7 +185,7 @@ def _learns_labels(federation: Federation, record: RoundRecord) -> Verdict | Non
     return Verdict(
         "fails",
         f"classifiers trained on its samples are correct for {100 * accuracy:.1f} % of real ones, no better than the "
-        f"majority-class baseline; {_GAN_REMEDY}",
+        f"majority-class baseline; {_gan_remedy(federation)}",
     )
 
 
@@ -172,7 +198,9 @@ def _keeps_spread(federation: Federation, record: RoundRecord) -> Verdict | None
         return Verdict("untested", "no class has two finite generated samples and two distinct real ones")
     if spread >= COLLAPSED:
         return Verdict("holds")
-    return Verdict("fails", f"its samples have {100 * spread:.1f} % of the spread of real ones; {_GAN_REMEDY}")
+    return Verdict(
+        "fails", f"its samples have {100 * spread:.1f} % of the spread of real ones; {_gan_remedy(federation)}"
+    )
 
 
 def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:

@@ -15,7 +15,7 @@ from fedgen.federation import Federation
 from fedgen.federation.input_trial import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
 from fedgen.machine.device import on_host
-from fedgen.server.run.ending import client_sha256, closing_remarks, how_to_resume, try_report
+from fedgen.server.run.ending import broken_bound_warnings, client_sha256, closing_remarks, how_to_resume, try_report
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.raw_check import MISMATCH
 from fedgen.server.run.recorded import record_of
@@ -23,6 +23,7 @@ from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.rejections import describe_limited_attackers, describe_rejections
 from fedgen.server.run.result import Result, State
 from fedgen.server.run.scoring import Scorer, is_scored, read_initial_metrics, scores_rows, with_saved_metrics
+from fedgen.server.run.unchanged_tensors import describe_unchanged
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
@@ -161,8 +162,12 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         rejections = describe_rejections(recovery.federation, recovery.folder, records)
         limited = describe_limited_attackers(recovery.federation, recovery.folder, records)
         remarks = closing_remarks(recovery.federation, records, initial)
+        if not all(record.skipped for record in records):  # which the message explains
+            remarks.append(describe_unchanged(recovery.federation, recovery.loop, run_state))
         message = "; ".join(filter(None, [message, rejections, limited, *remarks]))
         warnings += [remark for remark in (rejections, limited, *remarks) if isinstance(remark, WarningNote)]
+        if all(warning.topic != Topic.UNDEFENDED for warning in warnings):
+            warnings += broken_bound_warnings(recovery.folder)
     privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,

@@ -261,6 +261,7 @@ class Runner:
     def _train(self, run_state: RunState, journal: Journal, backend: Backend) -> None:
         """Start the pool, run the remaining rounds on it, and stop it."""
         if not self._count_rounds_left(run_state):
+            self._log_final_notes(run_state, journal)  # they follow the last checkpoint, so the resume has cut them off
             self._deliver_model_again(run_state, journal, backend)
             return
         with self._usage.outside_rounds("starting workers"):

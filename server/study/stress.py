@@ -372,7 +372,7 @@ def _why_inconclusive(honest: Sequence[Run], metric: str) -> str:
         return f"in the honest-only baseline, {obstacle}"
     majority, value = honest[0].baseline, fmean(run.metrics[metric] for run in honest)
     if majority is None or MetricName.of(metric).measure != "accuracy":
-        if not all(run.warnings_on(Topic.NOT_LEARNED) for run in honest):
+        if not all(run.warnings_on(Topic.NOT_LEARNED) or run.warnings_on(Topic.DIVERGED) for run in honest):
             return ""
         return "the honest-only baseline has learned nothing; first find settings that learn without an attack"
     if value > majority + TOLERATED_POINTS:

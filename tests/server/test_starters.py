@@ -64,7 +64,7 @@ def test_every_starter_experiment_learns(purpose: str, tmp_path: Path) -> None:
         load_experiment(path).replace(runtime={"backend": "serial"}), tmp_path / "run", search_path=[str(tmp_path)]
     )
     metric, least = LEARNED[purpose]
-    assert result.state == "completed"
+    assert (result.state, result.warnings) == ("completed", ())
     assert (result.metrics[metric] or 0) > least
 
 

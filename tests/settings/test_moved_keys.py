@@ -165,7 +165,7 @@ def test_notes_report_old_keys_when_a_run_begins(tmp_path: Path, capsys: pytest.
     expected_notes = [
         f"{old} is now {MOVED[old]}; write it there" for old in ("federation.topology", "federation.keep")
     ]
-    printed = capsys.readouterr().out
+    printed = capsys.readouterr().err
     assert [printed.count(note) for note in expected_notes] == [1, 1]
     events = [each["reason"] for each in read_lines(tmp_path / "run" / "events.jsonl") if each["event"] == "note"]
     assert [reason for reason in events if " is now " in reason] == expected_notes

@@ -72,7 +72,7 @@ ANSWERS = {
 }
 
 
-def test_a_file_is_explained_once(table: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_run_explains_its_file(table: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write(
         tmp_path,
         "experiment.toml",
@@ -86,8 +86,8 @@ def test_a_file_is_explained_once(table: Path, tmp_path: Path, capsys: pytest.Ca
         outputs.append(printed.out + printed.err)
     assert "heart 40 %, lung 40 %, day 20 %" in outputs[0]
     assert "999 in 6 rows" in outputs[0]
-    assert "999" not in outputs[1]
-    assert "heart" not in outputs[1]
+    assert "999 in 6 rows" in outputs[1]
+    assert "heart 40 %" in outputs[1]
     report = (tmp_path / "runs" / "first" / "report.html").read_text("utf-8")
     assert "&lt;b&gt;ward" in report
     assert "heart 40 %, lung 40 %, day 20 %" in report

@@ -139,15 +139,14 @@ def test_an_observer_that_raises_is_dropped_and_the_run_is_unaffected(
 LINE = next(n for n, line in enumerate(Path(__file__).read_text().splitlines(), 1) if "raise self.error" in line)
 
 
-def test_all_observers_may_be_dropped_and_the_last_is_logged(
+def test_all_observers_may_be_dropped_and_each_is_logged(
     tiny: Callable[..., Experiment], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     bad = [Listening("round", ValueError("one")), Listening("note", ValueError("two"))]
     with caplog.at_level(logging.WARNING):
         assert run(tiny(), tmp_path / "run", observers=bad).state == "completed"
     assert ["one" in event["reason"] for event in dropped(tmp_path / "run")] == [True, False]
-    (warning,) = caplog.records
-    assert "ValueError: two" in warning.getMessage()
+    assert [message.rpartition("ValueError: ")[2] for message in caplog.messages] == ["one", "two"]
 
 
 def test_a_failed_run_stays_failed_and_has_its_end(

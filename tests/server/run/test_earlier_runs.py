@@ -238,3 +238,15 @@ def test_a_loaded_experiment_finds_the_modules_and_data_beside_its_file(tmp_path
     experiment = fedgen.load_experiment(tmp_path / "experiment.toml").replace(federation={"rounds": 1})
     result = fedgen.run(experiment, tmp_path / "run")
     assert json.loads((result.folder / "environment.json").read_text())["search_path"] == [str(tmp_path)]
+
+
+@pytest.mark.parametrize(("networks", "is_advised"), [("mlp", True), (GAN["networks"], False)])
+def test_a_generator_that_lost_to_the_gaussian_is_a_warning(networks, is_advised, tiny, data, tmp_path, caplog):
+    result = fedgen.run(tiny(data=data, model=GAN | {"networks": networks}, training=FEDSYN), tmp_path / "run")
+    stored = result.to_json()
+    stored["metrics"]["tstr_knn_accuracy"] = 0.3
+    (result.folder / "result.json").write_text(json.dumps(stored))
+    caplog.clear()
+    fedgen.check(tiny(data=data | {"synthetic": {"generator": str(result.folder), "samples": 40}}))
+    (warning,) = [message for message in caplog.messages if "loses to one Gaussian" in message]
+    assert ('model.networks = "gaussian_residual"' in warning) == is_advised

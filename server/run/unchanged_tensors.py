@@ -1,0 +1,71 @@
+"""Names the trained tensors that still have their initial values after the last round."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.custom.moving import cuda_as_host
+from fedgen.diagnostics.module_notes import list_names
+from fedgen.federation import Federation
+from fedgen.machine.device import on_host
+from fedgen.server.rounds.loop import Loop
+from fedgen.server.store.checkpoint import RunState
+
+MAX_WEIGHTS = 1 << 27
+"""The size of the largest module that is built again for its initial weights."""
+
+ROUNDING = 1e-6
+"""The change, relative to a tensor's largest value, that averaging equal models or SPSA's grid can cause."""
+
+COORDINATE_WISE = ("median", "trimmed_mean", "bulyan", "meamed", "phocas")
+
+
+def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) -> str:
+    """Return a warning that names these tensors, or "" if there is none."""
+    if run_state.round <= 0 or loop.end_to_end_encrypted or not _is_comparable(federation):
+        return ""
+    names = _find_unchanged(federation, loop.final_model(federation, run_state.state, run_state.round - 1))
+    is_whole_model = len(names) == len(federation.learner.model.parameters.shapes)
+    if not names or (federation.method.personal and not is_whole_model):  # whose clients may keep some layers
+        return ""
+    remedy = "if the loss does not depend on them, freeze them with requires_grad_(False)"
+    rule = federation.experiment.aggregation.rule.name
+    if rule in COORDINATE_WISE and not set(names) <= set(federation.learner.model.reach.unused):
+        remedy = (
+            f"{rule!r} keeps a coordinate that few clients change, as in embeddings, so set aggregation.rule = "
+            '"geometric_median"'
+        )
+    elif is_whole_model:
+        remedy = "check the learning rate, and that the updates reach the model"
+    return WarningNote(f"the trained tensors {list_names(names)} never changed; {remedy}", Topic.UNCHANGED)
+
+
+def _is_comparable(federation: Federation) -> bool:
+    """Return whether the run has a common model, whose initial weights are cheap to build again."""
+    traits = federation.declared.traits
+    if traits.local or traits.one_shot or traits.own_server or federation.evaluator_client_state:
+        return False
+    model = federation.learner.model
+    has_all_tensors = model.parameters.shapes.items() <= federation.method.layout.shapes.items()
+    return has_all_tensors and sum(each.numel() for each in model.skeleton.parameters()) <= MAX_WEIGHTS
+
+
+def _find_unchanged(federation: Federation, row: Tensor) -> list[str]:
+    """Return the names of the parameters that have their initial values in row[d]."""
+    model, layout = federation.learner.model, federation.method.layout
+    if row.shape != (layout.size,):  # a custom method may keep something else
+        return []
+    with cuda_as_host(federation.only_workers_have_gpus):
+        initial = model.layout.view(on_host(model.initial(federation.run_info.streams, 0)))
+    final = layout.view(on_host(row))
+    tolerance = ROUNDING if federation.run_info.gossip or federation.declared.traits.replicated else 0.0
+    trained = [name for name in model.parameters.shapes if initial[name].numel()]
+    changed = {name for name in trained if not _is_close(initial[name], final[name], tolerance)}
+    # A bias before a normalisation or a softmax has no gradient, although its layer learns.
+    biases = {f"{name.removesuffix('weight')}bias" for name in changed}
+    return [name for name in trained if name not in changed and name not in biases]
+
+
+def _is_close(initial: Tensor, final: Tensor, tolerance: float) -> bool:
+    return bool((final - initial).abs_().max() <= tolerance * initial.abs().max())

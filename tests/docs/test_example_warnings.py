@@ -1,0 +1,31 @@
+"""Correct use is quiet: these are the warnings with which the example experiments begin."""
+
+import pytest
+from paths import ROOT
+
+from fedgen.server.cli import main
+
+NEED_DOWNLOADS = (
+    *("adult", "diloco", "fedsyn-cifar", "fedsyn-mnist", "ggeur-", "spsa-"),
+    *("study-methods", "study-personalised", "study-rules"),
+)
+EXAMPLES = [
+    path.stem
+    for path in sorted(ROOT.glob("examples/*.toml"))
+    if not path.stem.startswith(NEED_DOWNLOADS) and not path.stem.endswith(".schema")
+]
+
+WARNINGS = {"ifca": ["set aggregation.f = 2"], "tables": ["training rows are few for epsilon = 10"]}
+"""Example -> a part of each of its warnings."""
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_an_example_begins_with_the_listed_warnings(name, caplog):
+    if name.startswith("flower"):
+        pytest.importorskip("flwr")
+    assert main(["run", str(ROOT / "examples" / f"{name}.toml"), "--check"]) == 0
+    warnings = [record.getMessage() for record in caplog.records if record.name == "fedgen"]
+    expected = WARNINGS.get(name, [])
+    assert len(warnings) == len(expected), warnings
+    assert all(part in warning for part, warning in zip(expected, warnings, strict=True))

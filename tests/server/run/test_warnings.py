@@ -1,0 +1,207 @@
+"""A warning reaches the user of a script or a study once, and following its remedy removes it."""
+
+import json
+import logging
+import pickle
+import re
+import sys
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import fedgen
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.server.compare.runs import Run
+from fedgen.server.report.page import write_report
+from fedgen.server.run import backend
+from fedgen.server.screen.warning_log import log_warning
+from fedgen.server.study.live_warnings import HOLD_S, LiveWarnings
+
+Y = torch.arange(360) % 3
+X = 2 * torch.eye(3, 8)[Y] + 0.5 * torch.randn(360, 8, generator=torch.Generator().manual_seed(0))
+LEAK = "also occur in the training set"
+
+
+def data(x=X, test=slice(300, None), **keys):
+    clients = [TensorDataset(*part) for part in zip(x[:300].chunk(6), Y[:300].chunk(6), strict=True)]
+    return {"train": clients, "test": TensorDataset(x[test], Y[test]), **keys}
+
+
+def net():
+    return nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 3))
+
+
+def normalised():
+    return nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 3))
+
+
+class Forgetful(nn.Module):
+    def __init__(self, frozen: bool = False):
+        super().__init__()
+        self.used = net()
+        self.spare = nn.Linear(2, 2).requires_grad_(not frozen)
+
+    def forward(self, x):
+        return self.used(x)
+
+
+def embedded():
+    return nn.Sequential(nn.Embedding(18, 4), nn.Flatten(), nn.Linear(4, 3))
+
+
+def rate(lr, **training):
+    return {"training": {"optimizer": {"name": "sgd", "lr": lr}, **training}}
+
+
+def experiment(**tables):
+    usual = {"data": data(), "model": net, "federation": {"rounds": 4, "cohort": 1.0}, **rate(0.3)}
+    return fedgen.Experiment(**usual | tables, runtime={"backend": "serial"}, tracking={"report": False})
+
+
+def leaking():
+    return experiment(data=data(test=slice(60)))
+
+
+def topics(result):
+    return [warning.topic for warning in result.warnings]
+
+
+ATTACK = {"byzantine": {"clients": 2, "attack": "sign_flip"}}
+REMEDIES = {
+    "remove them from one of the sets": ({"data": data(test=slice(60))}, {"data": data()}),
+    "set data.standardise = true": ({"data": data(100 * X)}, {"data": data(100 * X, standardise=True)}),
+    "lower training.optimizer.lr, such as to a tenth": (rate(20.0), rate(2.0)),
+    "change training.optimizer.lr": (rate(1e-6), rate(0.3)),
+    'set aggregation.rule = "auto"': (ATTACK, {"aggregation": {"rule": "auto", "f": 2}}),
+    "set aggregation.f = 2": (
+        {**ATTACK, "aggregation": {"rule": "trimmed_mean", "f": 1}},
+        {"aggregation": {"rule": "trimmed_mean", "f": 2}},
+    ),
+    "in gossip; leave it out": ({"aggregation": {"wrappers": ["variance_correction"]}}, {"aggregation": {}}),
+    "leave out data.partition and data.clients": ({"data": data(partition="iid", clients=5)}, {"data": data()}),
+    "add test samples of every class": ({"data": data(test=(torch.arange(360) >= 300) & (Y > 0))}, {"data": data()}),
+    "freeze them with requires_grad_(False)": ({"model": Forgetful}, {"model": {"name": Forgetful, "frozen": True}}),
+}
+"""Remedy -> (the tables with the mistake, those that following the remedy changes)."""
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("remedy", REMEDIES)
+def test_following_a_remedy_gives_a_quiet_run(remedy, tmp_path, capsys):
+    mistake, correction = REMEDIES[remedy]
+    wrong = fedgen.run(experiment(**mistake), tmp_path / "wrong")
+    printed = capsys.readouterr()
+    assert (printed.out, printed.err.count(remedy)) == ("", 1)
+    assert any(remedy in warning for warning in wrong.warnings)
+    assert all(len(re.split(r"\. (?=[A-Z])", warning)) <= 3 for warning in wrong.warnings)
+    right = fedgen.run(experiment(**mistake | correction), tmp_path / "right", progress=False)
+    assert (right.warnings, *capsys.readouterr()) == ((), "", "")
+
+
+def test_check_every_run_and_a_resume_show_a_warning(tmp_path, caplog):
+    fedgen.check(leaking())
+    for name in ("first", "second"):
+        result = fedgen.run(leaking(), tmp_path / name, progress=False)
+    resumed = fedgen.resume(result.folder, experiment=leaking(), rounds=5, progress=False)
+    (warning,) = result.warnings
+    assert caplog.record_tuples == [("fedgen", logging.WARNING, warning)] * 4
+    assert resumed.warnings == fedgen.Result.open(result.folder).warnings == (warning,)
+
+
+@pytest.mark.extra
+def test_reports_begin_with_the_warnings(tmp_path):
+    result = fedgen.run(leaking(), tmp_path / "run")
+    assert LEAK in write_report(result.folder).read_text().partition("</header>")[0]
+    assert LEAK in result._repr_html_()
+
+
+def test_a_program_with_its_own_logging_sees_a_warning_once(capsys, monkeypatch):
+    monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler(sys.stderr)])
+    log_warning(WarningNote("100 %s\x1b"))
+    assert capsys.readouterr().err == "100 %s \n"
+
+
+def test_a_pickled_warning_keeps_its_fields():
+    warning = WarningNote("text", Topic.NO_EFFECT, ["aggregation.f"])
+    assert pickle.loads(pickle.dumps(warning)).to_json() == warning.to_json()
+
+
+def test_notes_without_a_level_still_open(tmp_path):
+    result = fedgen.run(leaking().replace(aggregation={"f": 1}), tmp_path / "run")
+    events = result.folder / "events.jsonl"
+    events.write_text(events.read_text().replace('"level": "warning", ', ""))
+    stored = {key: value for key, value in result.to_json().items() if key != "warnings"}
+    (result.folder / "result.json").write_text(json.dumps(stored))
+    (warning,) = fedgen.Result.open(result.folder).warnings
+    assert (warning.topic, warning.settings) == (Topic.NO_EFFECT, ("aggregation.f",))
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        rate(1e12),
+        rate(50.0, method="scaffold"),
+        rate(50.0, method="local"),
+        rate(50.0, method="spsa"),
+        rate(50.0) | {"federation": {"mode": "gossip", "rounds": 4}, "gossip": {"topology": "ring"}},
+        rate(50.0) | {"model": {"name": net, "loss": nn.CrossEntropyLoss(label_smoothing=0.1)}},
+    ],
+)
+def test_any_method_says_that_it_has_diverged(tables, tmp_path):
+    assert Topic.DIVERGED in topics(fedgen.run(experiment(**tables), tmp_path / "run"))
+
+
+@pytest.mark.parametrize("tables", [{"model": normalised}, rate(0.3, method="fedrep")])
+def test_tensors_that_need_not_change_are_not_named(tables, tmp_path):
+    assert Topic.UNCHANGED not in topics(fedgen.run(experiment(**tables), tmp_path / "run"))
+
+
+def test_embeddings_that_the_median_freezes_are_named(tmp_path):
+    own_tokens = (3 * (torch.arange(360) // 50 % 6) + Y)[:, None]
+    frozen = experiment(data=data(own_tokens), model=embedded, aggregation={"rule": "median", "f": 1})
+    assert re.search("'0.weight' never changed.*geometric_median", fedgen.run(frozen, tmp_path / "a").warnings[-1])
+    advised = frozen.replace(aggregation={"rule": "geometric_median"})
+    assert Topic.UNCHANGED not in topics(fedgen.run(advised, tmp_path / "b"))
+
+
+def test_an_idle_gpu_is_a_warning_unless_the_cpu_was_chosen(monkeypatch, caplog):
+    monkeypatch.setattr(backend, "gpus", lambda: 1)
+    fedgen.check(experiment(training={"device": "cpu"}))
+    assert not caplog.messages
+    fedgen.check(experiment())
+    assert 'set training.device = "cuda"' in caplog.text
+
+
+@pytest.mark.extra
+def test_a_study_shows_each_warning_once_with_its_runs(tmp_path, capsys):
+    grid = {"training.optimizer.lr": [0.3, 50.0]}
+    for _ in ("new", "finished"):
+        study = fedgen.sweep(leaking(), out=tmp_path / "study", grid=grid, seeds=2, runs_at_once=1, progress=False)
+        assert capsys.readouterr() == ("", "".join(f"warning: {warning}\n" for warning in study.warnings))
+    for text in ("\n".join(study.warnings), str(study), study.page.read_text().partition("</header>")[0]):
+        assert text.count(LEAK) == text.count("has diverged") == 1
+        assert re.search(r"in 2 of 4 runs \(lr=50[^ ]*; lr=50.*has diverged", text)
+    assert [row.remark.count("2 diverged") for row in study.table().rows] == [0, 1]
+
+
+@pytest.mark.extra
+def test_a_stress_test_shows_only_the_warnings_that_it_does_not_provoke(tmp_path, caplog):
+    result = fedgen.stress(leaking(), rules=["median"], attacks=["sign_flip"], out=tmp_path / "test", runs_at_once=1)
+    (warning,) = result.warnings
+    assert caplog.messages == [warning]
+    assert str(result).count(LEAK) == result.page.read_text().count(LEAK) == 1
+
+
+def test_a_long_study_shows_a_warning_before_it_ends(tmp_path, caplog):
+    now = 0.0
+    live = LiveWarnings(2, clock=lambda: now)
+    warning = WarningNote("a mistake")
+    live.add("a", warning)
+    live.log_if_due()
+    assert not caplog.messages
+    now += HOLD_S
+    live.log_if_due()
+    live.finish([Run(tmp_path / name, name, "completed", "", {}, {}, {}, {}, {}, warnings=(warning,)) for name in "ab"])
+    assert caplog.messages == ["so far in 1 of 2 runs (a): a mistake", '"a mistake" above concerns every run']
