@@ -444,7 +444,8 @@ def _list(parsed: argparse.Namespace) -> int:
 
 
 def _schema(parsed: argparse.Namespace) -> int:
-    from fedgen.server.commands.reference import experiment_schema, key_table
+    from fedgen.server.commands.reference import key_table
+    from fedgen.server.commands.schema import experiment_schema
 
     print(key_table() if parsed.markdown else json.dumps(experiment_schema(), indent=2))
     return 0

@@ -1,4 +1,4 @@
-"""Documents registry and configuration: a listing, a table of keys, a JSON Schema."""
+"""Documents registry and configuration: a listing, and tables of keys."""
 
 from __future__ import annotations
 
@@ -39,64 +39,6 @@ def _lines(members: Mapping[str, Maker]) -> list[str]:
 
 def _current_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
     return {key: field for key, field in model.model_fields.items() if not is_historical(field)}
-
-
-def experiment_schema() -> Schema:
-    """JSON Schema of the experiment file, with the registered names and their parameters."""
-    schema = Experiment.model_json_schema()
-    _expand(schema)
-    schema["$schema"] = "https://json-schema.org/draft/2020-12/schema"
-    return schema
-
-
-def _expand(node: object, enclosing: frozenset[str] = frozenset()) -> None:
-    """Replace each kind by its components. Within itself, as for the networks of a GAN, it is any name or table."""
-    if isinstance(node, dict):
-        kind, default = node.pop("x-fedgen-kind", None), node.pop("x-fedgen-default", None)
-        if kind in enclosing:
-            node["type"] = ["string", "object"]
-        elif kind is not None:
-            node.update(_choices(kind, default))
-            enclosing |= {kind}
-        for value in list(node.values()):
-            _expand(value, enclosing)
-    elif isinstance(node, list):
-        for value in node:
-            _expand(value, enclosing)
-
-
-def _choices(kind: str, default: str | None) -> Schema:
-    tables, named = [], {"type": ["string", "object"]}
-    for name, member in registry.members(kind).items():
-        parameters = registry.parameters(member).model_json_schema()
-        properties = {"name": {"const": name}, **parameters.get("properties", {})}
-        if kind == "model":
-            properties |= {"loss": named, "metrics": {"type": "array", "items": named}}
-            properties["ignored_target"] = {"anyOf": [{"type": "integer"}, {"const": "auto"}]}
-            properties |= {"init": {"enum": ["module", "xavier"]}, "weights": {"type": "string"}}
-            properties |= {"label_smoothing": {"type": "number"}, "class_weights": {"type": ["string", "array"]}}
-            properties |= {"frozen_dropout": {"type": "boolean"}, "save_trained_only": {"type": "boolean"}}
-            properties |= {key: {"type": "boolean"} for key in ("frozen_statistics", "aggregate_changes")}
-            properties |= {key: {"type": "array"} for key in ("aggregated_tensors", "local_tensors")}
-            properties["output_kind"] = {"enum": ["auto", "logits", "log_probabilities", "probabilities", "legacy"]}
-            properties["frozen_dtype"] = {"enum": ["float32", "bfloat16"]}
-            properties["quantisation"] = {"enum": ["nf4"]}
-            properties["trained"] = {"x-fedgen-kind": "subset", "x-fedgen-default": "all"}
-        tables.append(
-            {
-                "title": name,
-                "description": registry.summary(member),
-                "type": "object",
-                "properties": properties,
-                "required": [] if kind == "model" or name == default else ["name"],
-                "additionalProperties": False,
-            }
-        )
-    own_part = {"type": "object", "properties": {"name": {"type": "string", "pattern": ":"}}, "required": ["name"]}
-    import_path = {"type": "string", "pattern": ":"}
-    known = list(registry.members(kind))
-    names = {"anyOf": [{"enum": known}, import_path]} if known else import_path
-    return {"anyOf": [*tables, own_part] if kind == "model" else [names, *tables, own_part]}
 
 
 def key_table() -> str:
