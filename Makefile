@@ -15,6 +15,10 @@ PYTHON ?= $(shell for p in python3.11 python3 python3.14 python3.13 python3.12; 
 # Compiles on all cores, where pip would use one, and skips test suites and Ray's unused libraries.
 COMPILE := $(BIN)/python -m compileall -qq -j 0 -x 'site-packages/(.*/tests|ray/(data|rllib|serve|train|tune))/'
 
+# Editors cannot follow the import hook of an editable installation, but they read NAME-stubs, which Python ignores.
+LINK_FOR_EDITORS := for packages in .venv/lib/python*/site-packages; do \
+  [ ! -d "$$packages" ] || ln -sfn "$$PWD/fedgen" "$$packages/fedgen-stubs"; done
+
 PIP_LOG := .venv/pip.log
 EVERY := 10
 # Says every few seconds what pip does, until the shell that runs it ends.
@@ -41,6 +45,7 @@ $(STAMP): pyproject.toml constraints.txt setup.py $(wildcard fedgen/native/*.[ch
 	  echo "Compiling what is installed" >> $(PIP_LOG); \
 	  $(COMPILE) .venv/lib benchmarks clients fedgen server tests/helpers || true; kill $$alive; \
 	else kill $$alive; tail -n 20 $(PIP_LOG) >&2; exit 1; fi
+	@$(LINK_FOR_EDITORS)
 	@touch $@
 
 run: setup ## train 100 clients on digits (examples/quickstart.toml) and write a report
