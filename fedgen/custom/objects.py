@@ -94,6 +94,11 @@ def prefer(objects: Iterable[Held]) -> None:
         held.last_use = next(_USES)
 
 
+def forget(objects: Iterable[Held]) -> None:
+    """Keep `lookup` from finding these, even if something still has them."""
+    _HELD.difference_update(objects)
+
+
 def lookup(reference: str) -> Held | None:
     return max((held for held in _HELD if held.reference == reference), key=lambda held: held.last_use, default=None)
 

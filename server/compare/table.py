@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -350,7 +351,7 @@ def missing_result_notes(table: RunTable) -> list[str]:
 
 def reason_of(run: Run) -> str:
     """Return why a run has no result, on one line and without the resume command."""
-    text = " ".join(printable(run.message.partition("; `fedgen resume")[0]).split())
+    text = " ".join(printable(re.split(r"; `fedgen(?: resume|\.run)", run.message)[0]).split())
     return text if len(text) <= 300 else f"{text[:300]} ..."
 
 

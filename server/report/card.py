@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
@@ -15,6 +14,7 @@ from fedgen.server.drawing.canvas import COLOURS, inline
 from fedgen.server.drawing.curves import Series, by_round
 from fedgen.server.early_stopping import Points
 from fedgen.server.store.file_names import REPORT, RESOLVED, RESULT, STUDY
+from fedgen.server.store.run_folder import resume_command
 from fedgen.server.store.stored_run import StoredRun, points_of
 from fedgen.server.words import (
     STATE_MARKS,
@@ -181,7 +181,7 @@ class FolderReader(RunReader):
 
 def _so_far(folder: Path, records: Sequence[RoundRecord]) -> dict[str, Any]:
     """Build a substitute for result.json, which a run writes only when it ends."""
-    command = shlex.join(["fedgen", "resume", str(folder)])
+    command = resume_command(folder)
     return {
         "state": "stopped",
         "rounds": max([record.round + 1 for record in records], default=0),

@@ -12,6 +12,7 @@ from fedgen.files.keys import get
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.store.file_names import BEST, CLIENT_TESTS, RESOLVED
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, WITHHELD
+from fedgen.server.store.run_folder import needs_script, resume_command
 from fedgen.server.words import (
     after_rounds,
     beside_baseline,
@@ -209,7 +210,8 @@ def commands(run: RunFolder) -> list[tuple[str, str]]:
     # The original file would lack the changes of the command line.
     rows.append(("Run it again from the start", shlex.join(["fedgen", "run", f"{folder}/{RESOLVED}"])))
     if run.state != "completed" and not _is_app(run):
-        rows.append(("Resume this run", shlex.join(["fedgen", "resume", folder])))
+        command = resume_command(run.folder) if needs_script(run.folder) else shlex.join(["fedgen", "resume", folder])
+        rows.append(("Resume this run", command))
     return rows
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from math import isfinite, log, sqrt
@@ -28,7 +27,7 @@ from fedgen.server.store.checkpoint import RunState, digest
 from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.file_names import ENVIRONMENT
 from fedgen.server.store.journal import Journal
-from fedgen.server.store.run_folder import read_object
+from fedgen.server.store.run_folder import needs_script, read_object, resume_command
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.server.words import bound_name, format_count
 from fedgen.settings.sections import TrainingSection
@@ -224,12 +223,12 @@ def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:
 
 
 def how_to_resume(folder: Path, state: State, reason: str) -> str:
-    command = f"`{shlex.join(['fedgen', 'resume', str(folder)])}` continues"
+    command = f"`{resume_command(folder)}` continues"
     if state == "stopped":
         return f"{command} this run"
     own_code = ""
     with suppress(SettingError):  # a damaged file
-        if read_object(folder / ENVIRONMENT).get("code"):
+        if read_object(folder / ENVIRONMENT).get("code") and not needs_script(folder):
             own_code = " (with --accept-code, if your code changes)"
     return f"{reason}; {command} once this is fixed{own_code}"
 

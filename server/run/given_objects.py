@@ -12,9 +12,10 @@ from fedgen.errors import SettingError
 from fedgen.files.keys import paths
 from fedgen.server import experiment_file
 from fedgen.server.run.adjustments import ADJUSTABLE
+from fedgen.server.run.initial_weights import find_substitutes, finished_error
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.store import file_names
-from fedgen.server.store.stored_run import CHANGED_DEFAULTS
+from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.completion import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
 from fedgen.settings.experiment import Experiment, parse_experiment
 
@@ -41,7 +42,16 @@ def register_objects(experiment: Experiment, resumed: Path | None = None) -> Non
         )
 
 
-def changes_in(given: Experiment, recorded: Recorded) -> Table:
+def substitutes_for(given: Experiment, recorded: Recorded) -> dict[str, objects.Held]:
+    """Return the modules with other initial weights, by dotted key. Raises SettingError if the run has finished."""
+    run = StoredRun(recorded.folder)
+    substitutes = find_substitutes(given, run.config, recorded.environment)
+    if substitutes and run.has_finished:
+        raise finished_error(recorded.folder)
+    return substitutes
+
+
+def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[str] = ()) -> Table:
     """Return the dotted keys that `given` changes for a resumed run. Raises SettingError for another experiment."""
     objects.prefer(given.objects)
     stored = recorded.experiment({})
@@ -49,7 +59,7 @@ def changes_in(given: Experiment, recorded: Recorded) -> Table:
     first = parse_experiment(experiment_file.read_text(path), str(path)) if path.exists() else stored
     defaults = earlier_defaults(first.model_dump(), recorded.environment.get(CHANGED_DEFAULTS, ()))
     resolved, begun = _flat(stored), _flat(first)
-    now = _flat(given, defaults)
+    now = _flat(given, defaults) | {key: resolved[key] for key in substituted}
     changes = {
         key: now.get(key) for key in now | begun if not any(_is_same(key, now, other) for other in (begun, resolved))
     }

@@ -10,7 +10,7 @@ import sys
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cache
 from hashlib import sha256
@@ -46,6 +46,7 @@ from fedgen.server.run.changes import (
     compare_samples,
     without_unstable,
 )
+from fedgen.server.run.initial_weights import OTHER_WEIGHTS, given_modules, modules_record
 from fedgen.server.run.loops import deployment_of
 from fedgen.server.store import file_names, old_formats, own_sources
 from fedgen.server.store.corrections import CORRECTED, correction_names
@@ -54,7 +55,7 @@ from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
 from fedgen.server.store.moved import FOLDER, code_at, search_path_of
 from fedgen.server.store.own_sources import Sources
-from fedgen.server.store.run_folder import read_object
+from fedgen.server.store.run_folder import needs_script, read_object
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS
 from fedgen.settings.choice import Choice, build_nested
 from fedgen.settings.completion import absent_settings, changed_defaults, complete
@@ -249,10 +250,16 @@ class Recorded:
         present, sources = CurrentVariables(), own_sources.sources(experiment)
         files = self._changed_files(sources)
         changes = CodeChanges(frozenset(files)) if files else self._changed_variables(present, experiment)
+        if OTHER_WEIGHTS in self.environment:  # their structures have been compared instead
+            modules = {held.reference.replace(":", ".") for held in given_modules(experiment).values()}
+            changes = replace(changes, changed=changes.changed - modules)
         if changes.changed and not accept:
             command = shlex.join(["fedgen", "resume", str(self.folder), "--accept-code"])
+            advice = f"`{command}` (accept_code=True)"
+            if needs_script(self.folder):
+                advice = f"fedgen.resume({str(self.folder)!r}, experiment=experiment, accept_code=True)"
             what = _describe_files(files) if files else changes.describe_changed("this run began")
-            raise SettingError(f"{what}; restore it, or continue with the changed code: `{command}` (accept_code=True)")
+            raise SettingError(f"{what}; restore it, or continue with the changed code: {advice}")
         return code_record(sources, present.hashes(experiment, self.folder)), changes
 
     def _changed_files(self, sources: Sources) -> list[str]:
@@ -316,7 +323,9 @@ class Recorded:
 
 
 def _describe_files(files: list[str]) -> str:
-    return f"{' and '.join(files)}: changed since this run began (the hash differs)"
+    of_script = f"the code that your script or notebook defines (the run's {file_names.MAIN} has a copy)"
+    names = [of_script if file == file_names.MAIN else file for file in files]
+    return f"{' and '.join(names)}: changed since this run began (the hash differs)"
 
 
 def code_record(sources: Sources, hashes: Hashes) -> Table:
@@ -395,6 +404,7 @@ def describe_environment(
         "lower_is_better": directions(federation),
         "identity": federation.experiment.identity,
         **_initial_weights(federation),
+        **modules_record(federation),
         **pretrained_record(federation.experiment),
         FOLDER: str(folder.resolve()),
         "search_path": list(search_path),

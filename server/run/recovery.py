@@ -47,6 +47,7 @@ class Recovery:
         self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every)
         self.usage = Usage()
         self.interrupt = interrupt
+        self.is_from_checkpoint = False
         self._began = began
         self._earlier_seconds = 0.0
         self._saved: int | None = None  # the round of the last checkpoint that this process has written
@@ -67,6 +68,7 @@ class Recovery:
         run_state = self._rewind(loaded, partial(truncate, self.folder))
         if loaded is None:
             return run_state, ()
+        self.is_from_checkpoint = True
         self._earlier_seconds = loaded[1].seconds
         return run_state, loaded[2]
 

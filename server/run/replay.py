@@ -13,6 +13,7 @@ from fedgen.files.local_path import local_path
 from fedgen.machine.process import process_kept
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.measures import honest_participants
+from fedgen.server.run.initial_weights import OTHER_WEIGHTS
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.without_gpu import also_without_gpu
 from fedgen.server.store import checkpoint, file_names
@@ -65,6 +66,11 @@ def replay(
         raise SettingError(f"--step {step}: the first round is 0")
     if out is not None:
         check_new(local_path(out), (".safetensors",), "a model is written to .safetensors")
+    if OTHER_WEIGHTS in recorded.environment and not from_checkpoint:
+        raise SettingError(
+            f"{folder} was resumed with other initial weights, so its start model is unknown; begin at a checkpoint: "
+            "--from-checkpoint (from_checkpoint=True)"
+        )
     experiment = recorded.experiment({})
     federation = recorded.federation(experiment)
     recorded.check(federation)

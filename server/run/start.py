@@ -18,6 +18,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.auto_rule import describe_auto
 from fedgen.files.atomic import Unwritable, write_json, write_text
+from fedgen.files.local_path import local_path
 from fedgen.machine.cores import cores_used_by
 from fedgen.machine.process import process_kept
 from fedgen.old_names import with_old_names
@@ -27,13 +28,13 @@ from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.project.snapshot import project_of_run
 from fedgen.server.pools.spread import spread
 from fedgen.server.report.topology import network_record
-from fedgen.server.run import guard
+from fedgen.server.run import guard, initial_weights
 from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describe_adjustment, with_settings_of
 from fedgen.server.run.backend import uses_cluster
 from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Builder, Deployment
-from fedgen.server.run.given_objects import changes_in, register_objects
+from fedgen.server.run.given_objects import changes_in, register_objects, substitutes_for
 from fedgen.server.run.loops import check_federation, deployment_of
 from fedgen.server.run.observers import Observers, build_observers
 from fedgen.server.run.recorded import (
@@ -43,12 +44,14 @@ from fedgen.server.run.recorded import (
     noting_unstable_variables,
     partition_record,
 )
+from fedgen.server.run.rerun import finished_result
 from fedgen.server.run.result import Result as Result
 from fedgen.server.run.result import RunFailed as RunFailed
 from fedgen.server.run.result import RunStopped as RunStopped
 from fedgen.server.run.runner import Runner
 from fedgen.server.run.views import with_view
 from fedgen.server.screen.view_base import show_progress
+from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import file_names, own_sources, run_folder
 from fedgen.server.store.corrections import warnings_for_run
 from fedgen.settings.conflicts import check_situation
@@ -80,8 +83,9 @@ def run(
     search_path: Sequence[str] = (),
     debug: bool = False,
     progress: bool = True,
+    resume: bool = False,
 ) -> Result:
-    """Run an experiment from its first round.
+    """Run an experiment from its first round or, with `resume`, from where it has stopped.
 
     Args:
         experiment: An `Experiment`, or the path of a TOML file.
@@ -92,6 +96,8 @@ def run(
         debug: Run in this process with the sequential engine and without trial batches, and raise the first exception
             unchanged. The hash may differ from that of a normal run.
         progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
+        resume: If `out` holds a run of the same experiment, continue it, or return it if it has finished. A line on
+            stderr says which. The experiment may have more rounds, and another [runtime] and [tracking].
 
     Returns:
         A `Result` with the end state, the metrics by round and the run folder.
@@ -111,10 +117,16 @@ def run(
         search_path = tuple(dict.fromkeys([*experiment.search_path, *search_path]))
         register_objects(experiment)
         keep_fork_server(experiment.objects)
-        folder = run_folder.choose(out, experiment.experiment.name)
         registry.search_in(search_path)
         if is_debugging():
             experiment = for_debugging(experiment)
+        if resume and out is None:
+            raise SettingError('resume=True needs the folder of the run: fedgen.run(experiment, "runs/a", resume=True)')
+        if resume and out is not None and (local_path(out) / file_names.RESOLVED).exists():
+            return _run_again(experiment, local_path(out), observers, progress)
+        folder = run_folder.choose(out, experiment.experiment.name)
+        if resume:
+            print_notes([f"starting a new run in {folder}"])
         with (
             project_of_run(experiment, search_path, uses_cluster(experiment)) as project_notes,
             with_view(observers, progress, plain=debug) as observers,
@@ -132,6 +144,15 @@ def run(
                 notes=notes,
                 start_time=start_time,
             )
+
+
+def _run_again(experiment: Experiment, folder: Path, observers: Sequence[Observer], progress: bool) -> Result:
+    """Continue the run of this experiment in a folder, or return it if it has finished."""
+    if (result := finished_result(experiment, folder)) is not None:
+        print_notes([f"returning the finished run in {folder}"])
+        return result
+    print_notes([f"continuing the run in {folder}"])
+    return resume(folder, experiment=experiment, observers=observers, progress=progress)
 
 
 def _check_new_federation(experiment: Experiment, build_federation: Builder) -> Federation:
@@ -202,7 +223,8 @@ def resume(
     Args:
         folder: The run folder.
         experiment: The experiment with which the run began, if it has Python objects, which the folder does not store.
-            It may differ in its rounds, and in what `overrides` may change.
+            It may differ in its rounds, in what `overrides` may change and, unless the run has finished, in the
+            initial values of a module's trained weights.
         rounds: A new, larger number of rounds.
         overrides: New values for dotted keys of [runtime] and [tracking]. The device and the settings that save
             memory may also change, and the hash with them. Other changes that affect the result are refused.
@@ -218,14 +240,41 @@ def resume(
         RunFailed: The run could not continue.
         RunStopped: Ctrl-C or SIGTERM stopped the run. It is a `KeyboardInterrupt`.
     """
+    recorded = Recorded.read(Path(folder))
+    registry.search_in(recorded.search_path)
+    substitutes = {} if experiment is None else substitutes_for(experiment, recorded)
+    with initial_weights.standing_in(substitutes, recorded.folder):
+        new_settings = {} if experiment is None else changes_in(experiment, recorded, substitutes)
+        new_settings.update(overrides or {})
+        if rounds is not None:
+            new_settings["federation.rounds"] = rounds
+        return _continue_run(
+            recorded,
+            new_settings,
+            observers,
+            has_other_weights=bool(substitutes),
+            accept_code=accept_code,
+            progress=progress,
+        )
+
+
+def _continue_run(
+    recorded: Recorded,
+    new_settings: Mapping[str, object],
+    observers: Sequence[Observer],
+    *,
+    has_other_weights: bool,
+    accept_code: bool,
+    progress: bool,
+) -> Result:
+    """Check a stored run, and train its remaining rounds with some dotted keys changed."""
     start_time = monotonic()
     interrupt = Interrupt()
-    folder = Path(folder)
-    recorded = Recorded.read(folder)
-    registry.search_in(recorded.search_path)
+    folder = recorded.folder
 
     # 1. The experiment with which the run continues.
-    new_settings = _collect_new_settings(recorded, experiment, rounds, overrides)
+    if has_other_weights:
+        recorded = replace(recorded, environment={initial_weights.OTHER_WEIGHTS: "replaced", **recorded.environment})
     resumed_experiment = recorded.experiment(new_settings)
     register_objects(resumed_experiment, resumed=folder)
     keep_fork_server(resumed_experiment.objects)
@@ -237,7 +286,16 @@ def resume(
         # 2. The federation, the checkpoint, and notes on what has changed.
         with show_progress(observers):
             runner = _rebuild_runner(recorded, resumed_experiment, all_observers, interrupt, start_time)
+        if has_other_weights:
+            initial_weights.check_frozen(runner.federation, folder, recorded.environment)
         run_state = runner.restore()
+        if has_other_weights:
+            has_checkpoint = runner.recovery.is_from_checkpoint
+            runner.startup_events.add("note", initial_weights.substitution_warning(has_checkpoint))
+            if not has_checkpoint:
+                recorded = replace(
+                    recorded, environment={**recorded.environment, initial_weights.OTHER_WEIGHTS: "used"}
+                )
         for note in (*project_notes, *warnings_for_run(folder)):
             runner.startup_events.add("note", note)
         _check_planned_rounds(runner, recorded, run_state.round)
@@ -249,7 +307,7 @@ def resume(
 
         # 3. The run folder, in the current format.
         environment = recorded.upgrade(resumed_experiment, code, adjustment)
-        if environment != recorded.environment:
+        if has_other_weights or environment != recorded.environment:
             write_json(folder / file_names.ENVIRONMENT, environment)
         _restore_missing_files(runner)
         write_text(folder / file_names.RESOLVED, experiment_file.dump(resumed_experiment))
@@ -262,19 +320,6 @@ def resume(
         ):
             result = runner.run(run_state)
     return replace(result, objects=resumed_experiment.objects)
-
-
-def _collect_new_settings(
-    recorded: Recorded, experiment: Experiment | None, rounds: int | None, overrides: Mapping[str, object] | None
-) -> dict[str, object]:
-    """Return {dotted key: value} of the settings that the arguments of `resume` change."""
-    new_settings: dict[str, object] = {}
-    if experiment is not None:
-        new_settings.update(changes_in(experiment, recorded))
-    new_settings.update(overrides or {})
-    if rounds is not None:
-        new_settings["federation.rounds"] = rounds
-    return new_settings
 
 
 @process_kept()

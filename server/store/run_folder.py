@@ -6,6 +6,7 @@ import atexit
 import fcntl
 import json
 import os
+import shlex
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from fedgen.custom.objects import REFERENCE
 from fedgen.errors import SettingError
 from fedgen.files.atomic import writing
 from fedgen.files.local_path import local_path
@@ -46,6 +48,22 @@ def remove_ray_home(home: Path) -> None:
 LOCK = ".lock"
 
 
+def needs_script(folder: Path) -> bool:
+    """Return whether a run names Python objects, or code of a script or notebook, which no command can import."""
+    try:
+        settings = (folder / file_names.RESOLVED).read_text("utf-8")
+    except (OSError, ValueError):
+        return False
+    return REFERENCE.search(settings) is not None or '"__main__:' in settings
+
+
+def resume_command(folder: Path) -> str:
+    """Return the command or the Python call that continues a run."""
+    if needs_script(folder):
+        return f"fedgen.run(experiment, {str(folder)!r}, resume=True)"
+    return shlex.join(["fedgen", "resume", str(folder)])
+
+
 def choose(out: str | Path | None, name: str) -> Path:
     """Choose the folder of a new run: `out`, or runs/NAME-TIME. Refuses one with files that a run would overwrite."""
     if out is None:
@@ -54,7 +72,7 @@ def choose(out: str | Path | None, name: str) -> Path:
     existing = [name for name in file_names.ALL if (folder / name).exists()]
     if file_names.RESOLVED in existing:
         raise SettingError(
-            f"--out {folder} holds a run; continue it with `fedgen resume {folder}` or name another folder"
+            f"--out {folder} holds a run; continue it with `{resume_command(folder)}` or name another folder"
         )
     if existing:
         raise SettingError(

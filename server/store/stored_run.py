@@ -111,6 +111,10 @@ class StoredRun:
     def warnings(self) -> tuple[WarningNote, ...]:
         return stored_warnings(self.folder, self.result)
 
+    @property
+    def has_finished(self) -> bool:
+        return self.state in ("completed", "degraded")
+
     def contents(self, name: str, absent: str = "") -> Record:
         """Read a JSON object; empty if there is none. `absent` begins the notice about a missing file."""
         path = self.folder / name

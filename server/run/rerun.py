@@ -1,0 +1,61 @@
+"""For `run(..., resume=True)`: checks that a folder holds the same experiment, and opens it if it has finished."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from fedgen.basics.notes import WarningNote
+from fedgen.errors import SettingError
+from fedgen.files.keys import get
+from fedgen.server.run.adjustments import ADJUSTABLE
+from fedgen.server.run.changes import compare_samples
+from fedgen.server.run.given_objects import changes_in, substitutes_for
+from fedgen.server.run.initial_weights import OTHER_WEIGHTS, finished_error
+from fedgen.server.run.loops import deployment_of, loop_of
+from fedgen.server.run.recorded import Recorded
+from fedgen.server.run.result import Result
+from fedgen.server.screen.warning_log import print_notes
+from fedgen.server.store.corrections import warnings_for_run
+from fedgen.server.store.stored_run import StoredRun
+from fedgen.settings.experiment import Experiment
+
+
+def finished_result(experiment: Experiment, folder: Path) -> Result | None:
+    """Return the run in a folder and show its warnings, or return None if it has work left. Nothing is written.
+
+    Raises SettingError if it has other settings or, once it has finished, other code, data or initial weights.
+    """
+    recorded, run = Recorded.read(folder), StoredRun(folder)
+    changes = changes_in(experiment, recorded, substitutes_for(experiment, recorded))
+    for key in ADJUSTABLE:
+        if key in changes:
+            raise SettingError(
+                f"{folder} has a run with {key} = {get(run.config, key)!r}, and the experiment has {changes[key]!r}; "
+                f"name another folder, or continue with the new value: fedgen.resume({str(folder)!r}, "
+                "experiment=experiment)"
+            )
+    rounds, stored_rounds = experiment.federation.rounds, run.setting("federation", "rounds")
+    if rounds < stored_rounds:
+        raise SettingError(
+            f"{folder} has a run with federation.rounds = {stored_rounds}, and the experiment has {rounds}; ask for at "
+            "least as many, or name another folder"
+        )
+    if not run.has_finished or rounds > stored_rounds or "privacy.epsilon_budget" in changes:
+        return None
+    if recorded.environment.get(OTHER_WEIGHTS) == "used":
+        raise finished_error(folder)
+    unchecked = _check_code_and_data(recorded, recorded.experiment(changes))
+    result = replace(Result.open(folder), objects=experiment.objects)
+    print_notes(map(WarningNote, dict.fromkeys([*result.warnings, *warnings_for_run(folder), *unchecked])))
+    return result
+
+
+def _check_code_and_data(recorded: Recorded, experiment: Experiment) -> list[str]:
+    """Raise SettingError if they have changed, and describe what cannot be compared."""
+    _, changes = recorded.compare_code(experiment, accept=False)
+    if loop_of(experiment).resumable and not experiment.cross_silo:  # apps and sites load their own data
+        federation = deployment_of(experiment).rebuild(recorded.folder, experiment)
+        recorded.check(federation)
+        changes |= compare_samples(recorded.environment["data"], federation.dataset)
+    return [changes.describe_unknown()] if changes.unknown else []
