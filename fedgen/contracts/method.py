@@ -17,7 +17,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.scaling import Scaling
@@ -53,6 +53,8 @@ class Traits:
         implied: Given the method's parameters, returns the settings {table: {key: value}} that it fixes.
         local: Its clients send nothing, so there is no global model, and their own models are evaluated instead.
         resolves: The parameters whose value "auto" it replaces when it is built. A run stores what it has chosen.
+        default_lr: Given the method's parameters, the module and the number of clients per round, returns the value of
+            `training.optimizer.lr = "auto"`.
     """
 
     alternating: bool = False
@@ -66,6 +68,7 @@ class Traits:
     implied: Callable[[Mapping[str, Any]], Mapping[str, Mapping[str, object]]] | None = None
     local: bool = False
     resolves: tuple[str, ...] = ()
+    default_lr: Callable[[Mapping[str, Any], nn.Module, int], float] | None = None
 
     @property
     def predicts(self) -> bool:

@@ -23,6 +23,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
+from fedgen.diagnostics.cohort_note import small_cohort_note
 from fedgen.diagnostics.finetuning_notes import finetuning_notes
 from fedgen.diagnostics.function_notes import function_notes
 from fedgen.diagnostics.module_notes import module_notes
@@ -66,6 +67,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         _success_note,
         _idle_filter_note,
         _determinism_note,
+        small_cohort_note,
     ]
     first = [*filter(None, [_scale(federation)] if of_training_samples else [])]  # which spoils a run
     if of_training_samples and not federation.declared.traits.own_data:

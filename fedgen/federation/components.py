@@ -55,7 +55,14 @@ from fedgen.federation.learning import build_model, engine_of, is_pretrained, le
 from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
 from fedgen.federation.probing import ProbeResult
-from fedgen.federation.resolve import build_privacy_mechanism, resolve_auto, with_aggregated, with_dp_sgd, with_noise
+from fedgen.federation.resolve import (
+    build_privacy_mechanism,
+    resolve_auto,
+    with_aggregated,
+    with_dp_sgd,
+    with_learning_rate,
+    with_noise,
+)
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, lacks_bfloat16
 from fedgen.machine.gpu_notes import add_gpu_note
@@ -152,6 +159,7 @@ class Components:
         self.engine_reason = probe.engine_reason
 
         # 2. The trainer.
+        unresolved = with_learning_rate(unresolved, model, self.declared.traits)
         samples_per_client = float(counts.double().mean())
         learner = learner_of(unresolved, model, self.engine, on_host)
         learner = with_augmenter(unresolved, example_data, learner)

@@ -12,7 +12,7 @@ import torch
 
 from fedgen import registry
 from fedgen.basics.reading_rules import ReadingRules
-from fedgen.contracts import Method, PrivacyCost, RunInfo
+from fedgen.contracts import Method, PrivacyCost, RunInfo, Traits
 from fedgen.errors import SettingError
 from fedgen.federation.auto_rule import apply_defence
 from fedgen.federation.blocks import ClientCost, block_size, slice_width
@@ -28,9 +28,10 @@ from fedgen.privacy.dp_sgd import PrivateSteps
 from fedgen.privacy.noise import PerParticipant, PerSample
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.settings.choice import unset
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, resolve_cohort
 from fedgen.settings.privacy_gaps import asks_for_epsilon
 from fedgen.training.learner import Learner
+from fedgen.training.optimizers import Sgd
 
 
 def resolve_device(experiment: Experiment, gpus: int | None = None) -> Experiment:
@@ -88,9 +89,23 @@ def resolve_auto(
             "slice": slice_width(experiment) if width == "auto" else width,
             "weights": "samples" if experiment.weighs_samples else "equal",
         },
-        federation={"evaluate_every": _evaluate_every(experiment, samples, tested)},
+        federation={
+            "cohort": resolve_cohort(experiment).cohort,
+            "evaluate_every": _evaluate_every(experiment, samples, tested),
+        },
         runtime={"data_dir": str(data_folder(experiment.runtime.data_dir))},
     )
+
+
+def with_learning_rate(experiment: Experiment, model: Model, traits: Traits) -> Experiment:
+    """Resolve `training.optimizer.lr = "auto"` to the method's choice, or else to the default of SGD."""
+    optimizer = experiment.training.optimizer.model_dump()
+    if optimizer.get("lr") != "auto":
+        return experiment
+    lr = Sgd.lr
+    if traits.default_lr is not None:
+        lr = traits.default_lr(experiment.training.method.params, model.skeleton, experiment.cohort_size)
+    return experiment.replace(training={"optimizer": {**optimizer, "lr": lr}})
 
 
 def with_aggregated(experiment: Experiment, model: Model) -> Experiment:

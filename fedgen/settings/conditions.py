@@ -19,6 +19,9 @@ WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10
 WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
 """Models whose outputs mean the same whether or not a trial checks them."""
 
+FEW_CLIENTS = 14
+"""The largest number of clients of which a tenth rounds to one."""
+
 MERGES = ("delta_sum", "variance_correction")
 """Rule wrappers that are no defence."""
 
@@ -112,3 +115,25 @@ def lists_edges(tables: Tables) -> bool:
 
 def has_trace(tables: Tables) -> bool:
     return bool(get(tables, "virtual_time.trace"))
+
+
+def uses_spsa(tables: Tables) -> bool:
+    """Return whether the method is SPSA, or a subclass of it."""
+    return get(tables, "training.method.eps_schedule") is not None or get(tables, "training.method.name") == "spsa"
+
+
+def has_privacy(tables: Tables) -> bool:
+    """Return whether anything adds the noise of differential privacy."""
+    owners = [get(tables, "privacy"), get(tables, "training.method"), *get(tables, "training.wrappers", ())]
+    has_epsilon = any(get(owner, "epsilon") is not None for owner in owners)
+    return has_epsilon or get(tables, "privacy.release.name", "none") != "none"
+
+
+def trains_all_by_default(tables: Tables) -> bool:
+    """Return whether the default cohort has all clients, because a tenth would be one.
+
+    With privacy, sampling amplifies the guarantee. With a buffer, the cohort is only the default concurrency.
+    """
+    if get(tables, "data.clients", 0) > FEW_CLIENTS:
+        return False
+    return not (is_gossip(tables) or get(tables, "federation.buffer") or has_privacy(tables))

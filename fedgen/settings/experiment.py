@@ -17,10 +17,12 @@ from fedgen.custom.naming import by_name, objects_of_results
 from fedgen.custom.objects import Held, held_in, prefer
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.errors import SettingError
+from fedgen.files.keys import put
 from fedgen.files.toml_json import number_in_toml, read_toml
 from fedgen.old_names import with_old_members
 from fedgen.settings.attack_schedule import schedule_conflicts
 from fedgen.settings.choice import (
+    Choice,
     PartKind,
     Section,
     conflict,
@@ -33,8 +35,10 @@ from fedgen.settings.choice import (
     with_rounds,
 )
 from fedgen.settings.combinations import Stage
+from fedgen.settings.conditions import trains_all_by_default
 from fedgen.settings.conflicts import find_conflicts
 from fedgen.settings.data_defaults import with_data_defaults
+from fedgen.settings.frozen_hash import LATER as LATER
 from fedgen.settings.frozen_hash import digest
 from fedgen.settings.identity import decisive_settings
 from fedgen.settings.idle import SettingsInUse
@@ -57,11 +61,24 @@ from fedgen.settings.sections import (
 )
 
 
+def _default_cohort(tables: Table) -> float:
+    return 1.0 if trains_all_by_default(tables) else 0.1
+
+
+def resolve_cohort(experiment: Experiment) -> FederationSection:
+    """Return the experiment's [federation], with the fraction that the cohort "auto" stands for."""
+    if experiment.federation.cohort != "auto":
+        return experiment.federation
+    return experiment.federation.model_copy(update={"cohort": _default_cohort(experiment.model_dump())})
+
+
 def cohort_size(data: DataSection, federation: FederationSection, buffered: bool = True) -> int:
     """Return the number of updates per round. A fraction is rounded half up, to at least one; gossip uses all."""
     cohort = federation.buffer if buffered and federation.buffer else federation.cohort
     if federation.mode == "gossip":
         return data.clients
+    if cohort == "auto":  # as without privacy, which only `resolve_cohort` knows of
+        cohort = _default_cohort({"data": data.model_dump(), "federation": federation.model_dump()})
     return cohort if isinstance(cohort, int) else max(1, int(cohort * data.clients + 0.5))
 
 
@@ -236,7 +253,7 @@ class Experiment(SettingsInUse, Section):
     def _possible(self) -> Self:
         trusts_itself = "root_samples" in self.aggregation.rule.params
         wrong = [
-            *conflicts(self.data, self.federation, self.aggregation, self.byzantine, self.faults, trusts_itself),
+            *conflicts(self.data, resolve_cohort(self), self.aggregation, self.byzantine, self.faults, trusts_itself),
             *schedule_conflicts(self.byzantine, self.data.clients, self.cohort_size),
         ]
         if wrong or find_conflicts(self, stage=Stage.SETTINGS):
@@ -246,7 +263,7 @@ class Experiment(SettingsInUse, Section):
     @property
     def cohort_size(self) -> int:
         """The number of clients per round. A fraction is rounded half up, to at least one; gossip uses all."""
-        return cohort_size(self.data, self.federation)
+        return cohort_size(self.data, resolve_cohort(self))
 
     @property
     def end_to_end_encrypted(self) -> bool:
@@ -292,7 +309,7 @@ class Experiment(SettingsInUse, Section):
     @property
     def concurrency(self) -> int:
         """The number of clients that train at the same time for an asynchronous server."""
-        return self.federation.concurrency or cohort_size(self.data, self.federation, buffered=False)
+        return self.federation.concurrency or cohort_size(self.data, resolve_cohort(self), buffered=False)
 
     @property
     def timed(self) -> bool:
@@ -374,13 +391,13 @@ class Experiment(SettingsInUse, Section):
         prefer(self.objects)
         held: list[Held] = []
         of_results = objects_of_results(tables)
-        tables, old = move_old_keys(by_name(tables, held))
+        tables, old = move_old_keys(_as_tables(by_name(tables, held)))
         merged: Table = {name: getattr(self, name) for name in type(self).model_fields}
         present = {name: merged[name].model_dump() for name in merged.keys() & tables.keys()}
         if "device" not in self.training.model_fields_set:  # only the default gets a note about an idle GPU
             present.get("training", {}).pop("device", None)
         method = name_of(tables.get("training", {}).get("method", self.training.method))
-        if method != self.training.method.name and self.training.optimizer == TrainingSection().optimizer:
+        if method != self.training.method.name and _is_default_sgd(self.training.optimizer):
             del present["training"]["optimizer"]  # a new method may suggest another one
         chosen = {**self.model.model_dump(), **tables.get("model", {})}
         pretrained = any(map(registry.is_pretrained, (self.model.name, str(chosen["name"]))))
@@ -393,6 +410,30 @@ class Experiment(SettingsInUse, Section):
         changed = Experiment(**OldKeys(tuple({*self.old.keys, *old}), self.old.idle).restored(merged, tables))
         vars(changed)["_of_results"] += (*vars(self).get("_of_results", ()), *of_results)
         return with_search_path(changed, self.search_path)
+
+
+def _as_tables(arguments: Table) -> Table:
+    """Return the arguments of `Experiment.replace` as mappings. Raises SettingError for what is no table."""
+    tables = {}
+    for name, keys in arguments.items():
+        table, _, key = name.partition(".")
+        if key and table in Experiment.model_fields:
+            raise SettingError(f"replace takes tables, not the key {name!r}; write {table}={put({}, key, keys)!r}")
+        if isinstance(keys, Section):
+            tables[name] = keys.model_dump()
+        elif isinstance(keys, Mapping):
+            tables[name] = dict(keys)
+        elif name == "model" and isinstance(keys, str):
+            tables[name] = {"name": keys}
+        else:
+            Experiment(**{name: keys})  # which says where a misplaced key belongs
+            raise SettingError(f"{name}: expected a table of the keys to change, got {keys!r}")
+    return tables
+
+
+def _is_default_sgd(optimizer: Choice) -> bool:
+    default = TrainingSection().optimizer.model_dump()
+    return optimizer.model_dump() in (default, {**default, "lr": "auto"})
 
 
 def with_search_path(experiment: Experiment, folders: tuple[str, ...]) -> Experiment:

@@ -12,7 +12,7 @@ from pydantic_core import PydanticCustomError
 from fedgen.basics.idle import NoEffect
 from fedgen.settings import conditions
 from fedgen.settings.choice import Choice, Count, CustomFunction, Named, NameOrTable, PartKind, Section, Share, conflict
-from fedgen.settings.history import Historical, Since
+from fedgen.settings.history import DefaultChanged, Historical, Since
 from fedgen.settings.idle import SettingValues, without
 from fedgen.settings.old_keys import ReadWhereTheyWere
 
@@ -436,10 +436,12 @@ class FederationSection(ReadWhereTheyWere, Section):
         description="star: server-based (centralised) federated learning; gossip: decentralised learning among peers",
     )
     rounds: int = Field(100, ge=0, description="number of rounds; 0: run only the method's setup phase")
-    cohort: Count | Share = Field(
-        0.1,
-        description="clients sampled per round in star mode: a count (integer) or a fraction of all (0 < fraction <= "
-        "1.0)",
+    cohort: Annotated[
+        Count | Share | Literal["auto"], DefaultChanged("0.5", before=0.1, where=conditions.trains_all_by_default)
+    ] = Field(
+        "auto",
+        description="clients sampled per round, as a count or a fraction; auto: 0.1, or all of up to 14 without "
+        "privacy or a buffer",
     )
     min_clients: Count = Field(
         1, description="minimum number of valid updates in star mode; a round with fewer is skipped"

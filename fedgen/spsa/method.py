@@ -34,6 +34,7 @@ from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
 from fedgen.rows import LocalRows
+from fedgen.spsa.default_rate import choose_rate
 from fedgen.spsa.exhibits import (
     SECTION,
     tabulate_last_step,
@@ -77,7 +78,13 @@ class Spsa(SpsaParameters):
     """
 
     # A run stores the value that the method has chosen for eps = "auto".
-    traits: ClassVar[Traits] = Traits(gradients=False, replicated=True, resolves=("eps",))
+    traits: ClassVar[Traits] = Traits(
+        gradients=False,
+        replicated=True,
+        resolves=("eps",),
+        suggested={"optimizer": {"name": "sgd", "lr": "auto"}},
+        default_lr=choose_rate,
+    )
 
     display_name = "SPSA"
 

@@ -7,16 +7,27 @@ from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Protocol, Self
 
 import torch
-from pydantic import Field
+from pydantic import Field, PlainSerializer, WithJsonSchema, WrapValidator
 from torch import Tensor, nn
 
 from fedgen.basics.idle import NoEffect
 from fedgen.parameters import Tensors
 from fedgen.registry import register
+from fedgen.settings import conditions
+from fedgen.settings.history import DefaultChanged
 from fedgen.settings.idle import without
 from fedgen.training.torch_optimizers import TorchOptimizer
 
 Rate = Annotated[float, Field(gt=0, description="learning rate")]
+RateOrAuto = Annotated[
+    float,
+    Field(gt=0, description="learning rate; auto, the default for spsa: lowered for its weights and directions"),
+    WrapValidator(lambda value, validate: value if value == "auto" else validate(value)),
+    PlainSerializer(lambda value: value),
+    WithJsonSchema({"anyOf": [{"type": "number", "exclusiveMinimum": 0}, {"const": "auto"}]}),
+]
+"""A run replaces "auto" before it builds the optimiser, which therefore always has a number."""
+
 Decay = Annotated[float, Field(ge=0, description="L2 penalty, added to the gradient")]
 Beta = Annotated[float, Field(ge=0, lt=1, description="decay rate of a moment estimate")]
 
@@ -59,7 +70,7 @@ class Sgd:
     """
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("momentum", "nesterov"),)
-    lr: Rate = 0.1
+    lr: Annotated[RateOrAuto, DefaultChanged("0.5", before=0.1, where=conditions.uses_spsa, now="auto")] = 0.1
     momentum: Annotated[float, Field(ge=0, lt=1, description="momentum")] = 0.0
     nesterov: Annotated[bool, Field(description="use Nesterov momentum")] = False
     weight_decay: Decay = 0.0

@@ -47,7 +47,7 @@ def substitutes_for(given: Experiment, recorded: Recorded) -> dict[str, objects.
     run = StoredRun(recorded.folder)
     substitutes = find_substitutes(given, run.config, recorded.environment)
     if substitutes and run.has_finished:
-        raise finished_error(recorded.folder)
+        raise finished_error(recorded.folder, substitutes)
     return substitutes
 
 

@@ -116,9 +116,9 @@ def check_frozen(federation: Federation, folder: Path, environment: Mapping[str,
         )
 
 
-def finished_error(folder: Path) -> SettingError:
+def finished_error(folder: Path, keys: Iterable[str] = ("model",)) -> SettingError:
     return SettingError(
-        f"{folder} holds a finished run that began with other initial weights; read it with "
+        f"{folder} holds a finished run that began with other initial weights ({', '.join(keys)}); read it with "
         f"fedgen.Result.open({str(folder)!r}), or name another folder and {SEED_ADVICE}"
     )
 

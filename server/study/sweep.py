@@ -10,7 +10,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 from threading import Thread
-from typing import Any, Literal
+from typing import Any, Literal, Never
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
@@ -69,8 +69,10 @@ from fedgen.server.study.processes import (
 )
 from fedgen.server.study.study import Study, StudyStopped, study_view
 from fedgen.server.study.table import SelectSection, Sweep, parse_sweep, settings_of
-from fedgen.settings.experiment import Experiment, tables_of
+from fedgen.settings.choice import with_optimizer
+from fedgen.settings.experiment import Experiment, Keys, tables_of
 from fedgen.settings.old_keys import OldKeys, old_keys
+from fedgen.settings.sections import TrainingSection
 from fedgen.tracking.record import strict
 
 
@@ -90,6 +92,9 @@ AtOnce = int | Literal["auto"]
 CHECKPOINTS = 4
 """The default number of checkpoints of a run in a study."""
 
+FROM_FILE: Any = ...
+"""The default of an argument that replaces a key of [sweep]. It is not None, which removes the key."""
+
 
 def sweep(
     experiment: Experiment | str | Path,
@@ -98,9 +103,25 @@ def sweep(
     runs_at_once: AtOnce = "auto",
     accept_code: bool = False,
     progress: bool = True,
-    **varying: object,
+    grid: Keys = FROM_FILE,
+    seeds: int | Sequence[int] | None = FROM_FILE,
+    zip: Keys | Sequence[Keys] = FROM_FILE,
+    list: Keys | Sequence[Keys] = FROM_FILE,
+    random: Keys | None = FROM_FILE,
+    when: Keys | Sequence[Keys] = FROM_FILE,
+    skip: Keys | Sequence[Keys] = FROM_FILE,
+    select: Keys | None = FROM_FILE,
+    labels: Keys = FROM_FILE,
+    metrics: Sequence[str] = FROM_FILE,
+    against: Sequence[str] = FROM_FILE,
+    target: float | None = FROM_FILE,
+    rows: str | None = FROM_FILE,
+    columns: str | None = FROM_FILE,
+    **unknown: Never,
 ) -> Study:
     """Run a hyperparameter sweep over an experiment. A run that fails does not stop the others.
+
+    The arguments from `grid` on are the keys of [sweep], and replace those of the file.
 
     Args:
         experiment: An `Experiment`, or the path of a TOML file, which may have a table [sweep].
@@ -109,7 +130,21 @@ def sweep(
             also on a cluster as far as its memory allows.
         accept_code: Keep existing runs although the user's modules, or variables that they read, have changed.
         progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
-        **varying: The keys of [sweep], such as grid={"training.optimizer.lr": [0.01, 0.1]} and seeds=3.
+        grid: Lists of values by dotted key, such as {"training.optimizer.lr": [0.01, 0.1]}; all combinations are run.
+        seeds: The number of seeds, counted from 0, or a list of seeds.
+        zip: Lists of equal length by dotted key, whose values are paired by position.
+        list: Explicit combinations of settings.
+        random: A random search: its "count", and a range or a list by dotted key.
+        when: Conditional settings: the runs that match "case" also get "set".
+        skip: Combinations that are not run.
+        select: Selects the settings "over" by the validation metric "on".
+        labels: Display names of settings and values.
+        metrics: The metrics of the tables and plots.
+        against: The costs against which the metrics are drawn.
+        target: A value of the first metric; the table has the costs of reaching it.
+        rows: The setting for the rows of heat maps.
+        columns: The setting for their columns.
+        **unknown: Refused, with the name that is most similar.
 
     Returns:
         The study.
@@ -119,10 +154,11 @@ def sweep(
             run in that case.
         StudyStopped: Ctrl-C or SIGTERM stopped the study. It is a `KeyboardInterrupt`.
     """
+    varying = {key: value for key, value in locals().items() if key in Sweep.model_fields and value is not FROM_FILE}
     with study_view(progress) as view:
         tables, source, search_path = tables_from(experiment)
         held: list[Held] = []
-        for key, value in varying.items():
+        for key, value in {**varying, **unknown}.items():
             named = _values_by_name(value, held) if key in ("grid", "zip", "random") else by_name(value, held)
             tables["sweep"] = {**tables.get("sweep", {}), key: named}
         options = StudyOptions(runs_at_once, search_path, accept_code)
@@ -525,4 +561,7 @@ def _explicit_tables(experiment: Experiment) -> Table:
     }
     if "device" in experiment.training.model_fields_set:  # only the default gets a warning about an idle GPU
         changed["training"]["device"] = experiment.training.device
+    suggested = with_optimizer({"method": experiment.training.method}, experiment.model)
+    if experiment.training.optimizer != TrainingSection.model_validate(suggested).optimizer:
+        changed["training"]["optimizer"] = tables["training"]["optimizer"]  # even if it is another method's default
     return experiment.old.restored(changed, {})

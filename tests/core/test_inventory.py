@@ -22,6 +22,7 @@ from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.server.cli import parser
 from fedgen.settings.choice import Choice
+from fedgen.settings.completion import with_equivalent_defaults
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.old_keys import MOVED
 
@@ -62,7 +63,7 @@ def accepted(path: str, value: Any) -> bool:
 @COMMITS
 def test_every_key_takes_its_values_and_has_its_default(commit: str) -> None:
     """[runtime] decides no result, and may have better defaults."""
-    now = json.loads(json.dumps(Experiment().model_dump()))
+    now = json.loads(json.dumps(with_equivalent_defaults(Experiment().model_dump())))
     for path, known in INVENTORIES[commit]["keys"].items():
         refused = [value for value in (known["default"], *known["values"]) if not accepted(path, value)]
         assert (path, refused) == (path, [])

@@ -248,6 +248,8 @@ def keys_of(names: Iterable[str], rounds: int) -> Keys | None:
         keys["training.steps"] = 2
     if method.traits.gradients and not method.traits.alternating and not hasattr(method, "app"):
         keys["training.optimizer"] = {"lr": 0.3}
+    if method.traits.default_lr:  # whose cautious choice learns too little in a few rounds
+        keys["training.optimizer"] = {"lr": 0.1}
     if not hasattr(method, "app"):
         keys["data.partition"] = {"name": "dirichlet", "alpha": 1.0, "minimum": 8}
     keys |= {"gossip.seed_agreement": True} if "federation.mode" in asked else {"federation.cohort": COHORT}

@@ -48,7 +48,7 @@ EPOCH = {"training": {"steps": None, "batch_size": 32}}
 PERSONAL = {"data": {"partition": "iid", "client_test": 0.2}}
 GOSSIP = {"federation": {"mode": "gossip", "cohort": None}, "gossip": {"topology": "ring"}}
 EVENTS = {"federation": {"rounds": 24, "evaluate_every": 12}, "gossip": {"clock": "events"}}
-SPSA = {"training": {"method": "spsa", "steps": None}}
+SPSA = {"training": {"method": "spsa", "steps": None, "optimizer": {"lr": 0.1}}}
 PRIVATE = {"privacy": {"epsilon": 8.0, "noise": "repeatable"}, "data": {"partition": "iid"}}
 GAN = {
     "model": {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "latent": 4},

@@ -1,0 +1,96 @@
+"""The defaults that follow other settings: the cohort, and SPSA's learning rate."""
+
+import inspect
+
+import pytest
+from torch import nn
+
+import fedgen
+from fedgen import Experiment, SettingError
+from fedgen.basics.notes import WarningNote
+from fedgen.diagnostics.cohort_note import small_cohort_note
+from fedgen.federation import Federation
+from fedgen.server.study.sweep import tables_from
+from fedgen.server.study.table import Sweep
+
+
+@pytest.mark.parametrize(
+    ("clients", "tables", "cohort", "warns"),
+    [
+        (3, {}, 3, False),
+        (14, {}, 14, False),
+        (15, {}, 2, True),
+        (44, {}, 4, True),
+        (45, {}, 5, False),
+        (20, {"federation": {"cohort": 0.1}}, 2, False),
+        (20, {"federation": {"mode": "gossip"}}, 20, False),
+        (10, {"federation": {"buffer": 1}}, 1, True),
+        (10, {"federation": {"buffer": 1, "concurrency": 2}}, 2, False),
+        (10, {"privacy": {"release": "central"}}, 1, True),
+    ],
+)
+def test_the_default_cohort_has_all_of_few_clients_or_warns_if_it_is_small(clients, tables, cohort, warns):
+    federation = Federation(Experiment(data={"clients": clients}, model={"name": "logistic"}, **tables))
+    assert federation.experiment.concurrency == cohort
+    assert federation.experiment.federation.cohort != "auto"
+    assert isinstance(small_cohort_note(federation), WarningNote) == warns
+
+
+def test_the_default_cohort_follows_a_replaced_number_of_clients():
+    assert Experiment(data={"clients": 5}).replace(data={"clients": 100}).cohort_size == 10
+
+
+def network():
+    """It has 7,510 weights, and 1,010 in its head."""
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 100), nn.ReLU(), nn.Linear(100, 10))
+
+
+def spsa(trained="all", optimizer=None, **parameters):
+    training = {"method": {"name": "spsa", **parameters}, "optimizer": optimizer or {}}
+    return Experiment(data={"clients": 6}, model={"name": network, "trained": trained}, training=training)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "rate"),
+    [
+        ({}, 0.0017),
+        ({"optimizer": {"weight_decay": 0.01}}, 0.0017),
+        ({"samples": 2}, 0.0035),
+        ({"group": 3}, 0.00058),
+        ({"shared": True, "samples": 3}, 0.00087),
+        ({"trained": "head"}, 0.0047),
+        ({"trained": "head", "samples": 30}, 0.1),
+        ({"optimizer": {"lr": 0.1}}, 0.1),
+    ],
+    ids=str,
+)
+def test_the_default_rate_of_spsa_follows_weights_and_directions(arguments, rate):
+    federation = Federation(spsa(**arguments))
+    assert federation.experiment.training.optimizer.params["lr"] == rate
+    assert federation.method.recipe.lr(0) == pytest.approx(rate, rel=1e-5)
+
+
+def test_a_replaced_method_brings_its_own_rate():
+    with_sgd = spsa().replace(training={"method": "sgd"})
+    assert with_sgd.training.optimizer.params["lr"] == 0.1
+    assert with_sgd.replace(training={"method": "spsa"}) == spsa()
+
+
+def test_a_sweep_keeps_values_that_were_once_the_defaults():
+    experiment = spsa(optimizer={"lr": 0.1}).replace(federation={"cohort": 0.1})
+    assert Experiment(**tables_from(experiment)[0]) == experiment
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [({"seed": 1}, "experiment.seed"), ({"data.clients": 5}, "data={'clients': 5}"), ({"training": 1}, "training")],
+)
+def test_replace_explains_an_argument_that_is_no_table(arguments, advice):
+    with pytest.raises(SettingError, match=advice):
+        Experiment().replace(**arguments)
+
+
+def test_sweep_declares_every_key_of_its_table_and_explains_others():
+    assert Sweep.model_fields.keys() <= inspect.signature(fedgen.sweep).parameters.keys()
+    with pytest.raises(SettingError, match="seeds"):
+        fedgen.sweep(Experiment(), seed=3)

@@ -1,0 +1,109 @@
+"""The declared history of settings: identities, and runs and studies that an earlier version began."""
+
+import json
+import re
+
+import pytest
+
+import fedgen
+from fedgen import Experiment, SettingError
+from fedgen.files.keys import put
+from fedgen.server.commands.reference import historical_table, key_table, listing
+from fedgen.server.experiment_file import dump
+from fedgen.server.store.stored_run import CHANGED_DEFAULTS
+from fedgen.server.study.plan import short_id
+from fedgen.server.study.sweep import StudyOptions, _plan_part
+from fedgen.server.study.table import parse_sweep
+from fedgen.settings import frozen_hash
+from fedgen.settings.completion import historical_notes, with_equivalent_defaults
+
+BOOST = "byzantine.attack.boost_model"
+BACKDOOR = {"federation": {"mode": "gossip"}, "byzantine": {"clients": 1, "attack": {"name": "backdoor"}}}
+CORRECTIONS = [[{"name": "variance_correction", "norms_by_name": each}] for each in (True, False)]
+GRAPH_FILE = {"federation": {"mode": "gossip"}, "gossip": {"topology": {"name": "file", "path": "graph.txt"}}}
+SPSA = {"data": {"clients": 5}, "model": {"name": "logistic"}, "training": {"method": "spsa"}}
+EARLIER_SPSA = put(put(SPSA, "training.optimizer.lr", 0.1), "federation.cohort", 0.1)
+
+
+@pytest.mark.parametrize(
+    ("tables", "key", "values"),
+    [
+        (BACKDOOR, BOOST, [False, True]),
+        ({"byzantine": {"attack": {"name": "ipm"}}}, "byzantine.attack.full_search", [False, True]),
+        ({"training": {"method": {"name": "fedsyn"}}}, "training.method.judged_size", [0, 32]),
+        ({"model": {"name": "transformers", "folder": "bert"}}, "model.train_new", [False, True]),
+        ({"model": {"name": "torch.nn:Identity"}}, "model.output_kind", ["auto", "logits", "legacy"]),
+        (GRAPH_FILE, "gossip.topology.match_names", [False, True]),
+        (GRAPH_FILE, "gossip.topology.format", ["auto", "edges"]),
+        ({"data": {"dataset": {"name": "table", "path": "a.csv"}}}, "data.dataset.reading", [1, 2, 3, 4, 5]),
+        ({}, "data.seed_loading", [False, True]),
+        ({}, "aggregation.wrappers", CORRECTIONS),
+        (SPSA, "federation.cohort", ["auto", 0.1]),
+        (SPSA, "training.optimizer.lr", ["auto", 0.1]),
+    ],
+)
+def test_each_value_has_its_own_identity(tables, key, values):
+    assert len({Experiment(**put(tables, key, value)).identity for value in values}) == len(values)
+
+
+def test_a_historical_setting_has_a_note_and_is_listed_only_for_upgrades():
+    assert ["boost_model" in text for text in (listing("attack"), key_table(), historical_table())] == [0, 0, 1]
+    assert not [*historical_notes(Experiment(**BACKDOOR).model_dump())]
+    (note,) = historical_notes(Experiment(**put(BACKDOOR, BOOST, True)).model_dump())
+    assert f"{BOOST} = true" in note
+
+
+def plan(tables, folder, **sweep):
+    """Return the runs, the index and the warnings of a study, without executing it."""
+    return _plan_part(tables, parse_sweep(sweep, "test"), "test", folder, StudyOptions())[1:]
+
+
+def store_earlier_study(tables, folder, absent="", **sweep):
+    """Write a study of one run as a version up to 0.4.0 did, without the parameter `absent`. Return the run's name."""
+    (run,), index, _ = plan(tables, folder, **sweep)
+    identity = frozen_hash.digest(frozen_hash.hashed_settings(with_equivalent_defaults(run.experiment.model_dump())))
+    name = run.name.replace(run.id, short_id(identity, run.experiment.federation.rounds))
+    index.write()
+    study = json.loads((folder / "study.json").read_text().replace(run.name, name))
+    study["base"] = {key: value for key, value in study["base"].items() if not key.endswith(f".{absent}")}
+    (folder / "study.json").write_text(json.dumps(study))
+    (folder / "runs" / name).mkdir(parents=True)
+    (folder / "runs" / name / "experiment.toml").write_text(re.sub(rf", {absent} = \w+", "", dump(run.experiment)))
+    return name
+
+
+@pytest.mark.parametrize("stored", [{"absent": "boost_model"}, {"grid": {BOOST: [True]}}], ids=["absent", "written"])
+def test_a_stored_run_serves_only_the_value_with_which_it_ran(stored, tmp_path):
+    name = store_earlier_study(BACKDOOR, tmp_path, **stored)
+    runs, _, warnings = plan(BACKDOOR, tmp_path, grid={BOOST: [False, True]})
+    assert ([run.name == name for run in runs], warnings) == ([False, True], [])
+
+
+def test_an_earlier_study_continues_with_the_earlier_setting_or_else_with_a_warning(tmp_path):
+    tables = {"data": {"partition": {"name": "domains"}}}
+    name = store_earlier_study(tables, tmp_path, absent="in_file_order")
+    (run,), _, warnings = plan(put(tables, "data.partition.in_file_order", True), tmp_path)
+    assert (run.name, warnings) == (name, [])
+    (run,), _, (warning,) = plan(tables, tmp_path)
+    assert run.name == name
+    assert "in_file_order = true" in warning
+
+
+def test_further_runs_of_an_earlier_study_get_its_defaults(tmp_path):
+    name = store_earlier_study(EARLIER_SPSA, tmp_path)
+    (first, second), _, warnings = plan(SPSA, tmp_path, seeds=2)
+    assert first.name == name
+    assert (second.experiment.cohort_size, second.experiment.training.optimizer.params["lr"]) == (1, 0.1)
+    assert len(warnings) == 2
+
+
+def test_a_run_keeps_an_earlier_default_but_a_chosen_value_is_a_difference(tmp_path):
+    short = {"federation": {"rounds": 1}, "runtime": {"backend": "serial"}, "tracking": {"report": False}}
+    stored = fedgen.run(Experiment(**EARLIER_SPSA).replace(**short), tmp_path)
+    with_defaults = Experiment(**SPSA, **short)
+    with pytest.raises(SettingError, match=r"lr = 0\.1"):
+        fedgen.run(with_defaults, tmp_path, resume=True)
+    environment = json.loads((tmp_path / "environment.json").read_text())
+    del environment[CHANGED_DEFAULTS]
+    (tmp_path / "environment.json").write_text(json.dumps(environment))
+    assert fedgen.run(with_defaults, tmp_path, resume=True).sha256 == stored.sha256
