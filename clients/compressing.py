@@ -53,6 +53,15 @@ def publish(
     return advance_public(public, _send_rows(components, channel, block, models - public, weights))
 
 
+def restart_public(block: Block, peers: frozenset[int]) -> Block:
+    """Forget the stale public copies of returning peers. Their neighbours get the new ones uncompressed."""
+    if not peers or PUBLIC not in block.client_state:
+        return block
+    public = block.client_state[PUBLIC]
+    is_returning = torch.isin(block.clients, torch.tensor(sorted(peers))).to(public.device)
+    return replace(block, client_state={**block.client_state, PUBLIC: public.masked_fill(is_returning[:, None], 0)})
+
+
 def public_or(public: Tensor, models: Tensor) -> Tensor:
     """Return the public copies [n, d], and models[n, d] for peers that have none yet."""
     return torch.where(public.any(1, keepdim=True), public, models)

@@ -138,7 +138,7 @@ def _present_changes_as_aggregate(
         mark_used(*RULE, *CENTRAL_NOISE)  # records that the settings of the rule and of noise have taken effect
         changes = merged_models.sub_(base_models)[:, : components.method.layout.size]
         if inputs.public is not None:
-            changes = changes * components.experiment.gossip.consensus_step
+            changes = changes * float(components.experiment.gossip.consensus_step)
         return Aggregation(components.privacy_mechanism.combined(changes, mechanism_context))
 
     return Inbox(clients=receivers, weights=equal_weights, updates=None, combine=compute_changes)
@@ -159,7 +159,8 @@ def _merge_all_at_once(components: Components, inputs: MergeInputs, peers: Recei
     )
     with components.seeded("rule", inputs.round, peers):
         result = merge_batched(components.rule, inboxes)
-    return MergedModels(result.models, result.diagnostics, batched_memory=result.memory)
+    alone = peers.clients.numpy()[np.diff(admitted.indptr) == 0].tolist()
+    return MergedModels(result.models, result.diagnostics, batched_memory=result.memory, alone=alone)
 
 
 def _merge_one_by_one(components: Components, inputs: MergeInputs, peers: Receivers, admitted: Matrix) -> MergedModels:

@@ -19,7 +19,7 @@ from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.attacking import apply_byte_forgery, attack_block_rows
 from fedgen.clients.client_failures import train_survivors
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, build_block
-from fedgen.clients.compressing import publish
+from fedgen.clients.compressing import publish, restart_public
 from fedgen.clients.remote import move_tensor
 from fedgen.clients.sharded import concat_rows, partly_known, select_rows
 from fedgen.contracts import Block, Update
@@ -38,6 +38,9 @@ VALID_STATISTICS = "sound"
 
 NORM_MARGIN = 1e-4
 """The relative amount by which an observed norm is raised, so that rounding does not leave it below the true one."""
+
+NOT_FINITE = "update is not finite"
+"""The reason why a peer discards its own training."""
 
 SEEN_PREFIX = "seen."
 """The prefix under which a checkpoint stores the observations of messages."""
@@ -190,6 +193,11 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
 
     layout = federation.sent_layout(broadcast.reply_layout)
     own_models, start_messages = _build_messages(federation, layout, block, update)
+    own_seen = observe(federation, own_models)
+    diverged = _find_diverged(own_models, own_seen)
+    if diverged:  # these peers keep their last models
+        own_models[diverged] = start_messages[diverged].to(own_models.dtype)
+        own_seen = observe(federation, own_models)
     sent, weights = attack_block_rows(
         federation,
         phase=inputs.broadcast.phase,
@@ -206,13 +214,20 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
     channel = federation.channel(layout)
     if channel:
         weights = weights.clone()
-        decoded = publish(federation, channel, block, sent, weights, start_messages)
+        decoded = publish(
+            federation, channel, restart_public(block, broadcast.returning), sent, weights, start_messages
+        )
         sent = decoded.rows
         malformed = decoded.malformed
         client_state = client_state | decoded.state
         sizes = decoded.sizes
     else:
         sent, weights, malformed = apply_byte_forgery(federation, layout, inputs.round, block.clients, sent, weights)
+
+    if diverged:  # they also keep their client state, and only attackers send a message all the same
+        client_state = _restore_state(block, client_state, diverged)
+        is_byzantine = federation.byzantine_among(block.clients, inputs.round)
+        malformed = malformed | {position: NOT_FINITE for position in diverged if not is_byzantine[position]}
 
     report = BlockReport(
         clients=block.clients,
@@ -224,10 +239,26 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
         noisy_steps=noisy_steps,
         sizes=sizes,
     )
-    models = Models(own=own_models, seen=observe(federation, own_models), sent=None, sent_seen=None)
+    models = Models(own=own_models, seen=own_seen, sent=None, sent_seen=None)
     if sent is not own_models:
         models = replace(models, sent=sent, sent_seen=observe(federation, sent))
     return TrainedPeers(report, RemoteRef(models))
+
+
+def _find_diverged(models: Tensor, seen: Tensors) -> list[int]:
+    """Return the positions of the models[n, d] whose norm or running statistics are not finite."""
+    is_finite = seen[NORM].isfinite()
+    if VALID_STATISTICS in seen and not seen[VALID_STATISTICS].all():
+        is_finite &= on_host(models.isfinite().all(1))
+    return (~is_finite).nonzero().flatten().tolist()
+
+
+def _restore_state(block: Block, client_state: Tensors, positions: list[int]) -> Tensors:
+    """Return the new client state of a block, in which the peers at these positions have their old one."""
+    restored = {name: value.clone() for name, value in client_state.items()}
+    for name, value in restored.items():
+        value[positions] = block.stored(name, value)[positions].to(value)
+    return restored
 
 
 def _build_messages(federation: Federation, layout: Layout, block: Block, update: Update) -> tuple[Tensor, Tensor]:

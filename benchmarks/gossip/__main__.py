@@ -3,8 +3,8 @@
 python -m benchmarks.gossip [--tiny] [SEED ...] [PART ...]
 
 Parts: topologies, delta, byzantine, events, speed; example (writes docs/images/gossip-variance.svg); curves (MNIST,
-needs FEDGEN_DATA_DIR; writes docs/images/gossip.svg). The parts diffusion, diffusion_attacked and rules, and with
-FEDGEN_DATA_DIR diffusion_cifar, have the setting of `label_skew`.
+needs FEDGEN_DATA_DIR; writes docs/images/gossip.svg). The parts diffusion, diffusion_attacked, persistent and
+rules, and with FEDGEN_DATA_DIR diffusion_cifar, have the setting of `label_skew`.
 
 Standardised inputs, MLP 64-64-64-10, Xavier initialisation with a different seed at every peer, Dirichlet .5, SGD .01
 with momentum .9 and weight decay 5e-4, batch 16, keep .5, evaluated every round (plain averaging every fifth). A cell

@@ -17,8 +17,7 @@ ROWS: dict[str, tuple[list[Tables], dict[str, float]]] = {
     "exact diffusion, one step, QSGD": ([RING, DIFFUSION, EVERY_STEP, QUANTISED], {"cosine": 0.2}),
     "plain gossip, four steps": ([RING], {"constant": 0.05, "cosine": 0.1}),
     "server, one step": ([SERVER, EVERY_STEP], {"cosine": 0.2}),
-    "plain gossip, one step, QSGD": ([RING, EVERY_STEP, QUANTISED], {"cosine": 0.2}),
-    "server, four steps": ([SERVER], {"constant": 0.1, "cosine": 0.2}),
+    "server, four steps": ([SERVER], {"constant": 0.05}),
 }
 """The settings of each row, and its schedules with the rates at which their searches start."""
 

@@ -47,6 +47,10 @@ RULES: dict[str, Any] = {
 }
 
 
+def home(tiny: bool) -> Path:
+    return Path(SCRATCH.name) if tiny else ROOT / "runs" / "gossip"
+
+
 def tune(validated: Callable[[float], float], rate: float) -> float:
     """Double or halve a learning rate for as long as the validation accuracy rises."""
     for factor in (2, 0.5):
@@ -62,13 +66,12 @@ def tuned_runs(
 
     `rates` has the schedules to try, each with the rate at which its search starts.
     """
-    home = Path(SCRATCH.name) if tiny else ROOT / "runs" / "gossip"
     length: Tables = {"federation": {"rounds": 1}} if tiny else {}
 
     @cache
     def run(seed: int, schedule: str, lr: float) -> Result:
         own: Tables = {"experiment": {"seed": seed}, "training": {"optimizer": {"lr": lr}, "schedule": schedule}}
-        return kept_run(experiment(*changes, length, own, base=SHARDS), home)
+        return kept_run(experiment(*changes, length, own, base=SHARDS), home(tiny))
 
     def validated(schedule: str, lr: float) -> float:
         return 0 if tiny else run(seeds[0], schedule, lr).metrics.get("validation_accuracy") or 0
@@ -126,6 +129,22 @@ def diffusion_attacked(seeds: list[int], tiny: bool) -> str:
     return table(("attack", *METHODS), rows)
 
 
+def persistent(seeds: list[int], tiny: bool) -> str:
+    """The same setting under sparse ALIE, after 300 rounds at a constant rate of 0.2: the honest peers' accuracy."""
+    setting: Tables = {
+        "training": {"optimizer": {"lr": 0.2}},
+        "federation": {"rounds": 1 if tiny else 300},
+        "byzantine": {"clients": 2, "per_neighbour": True, "attack": "benchmarks.gossip.sparse_alie:SparseAlie"},
+    }
+
+    def run(seed: int, method: Tables) -> Result:
+        return kept_run(experiment(DEFENDED, setting, method, {"experiment": {"seed": seed}}, base=SHARDS), home(tiny))
+
+    return table(
+        list(METHODS), [[peers_accuracy([run(seed, method) for seed in seeds]) for method in METHODS.values()]]
+    )
+
+
 def rules(seeds: list[int], tiny: bool) -> str:
     """Plain gossip in the same setting, under optimised attacks: the honest peers' mean accuracy in %."""
     attacks = ["alie"] if tiny else ["none", "alie", "ipm"]
@@ -137,4 +156,4 @@ def rules(seeds: list[int], tiny: bool) -> str:
     return table(("rule", *attacks), rows)
 
 
-PARTS = {part.__name__: part for part in (diffusion, diffusion_attacked, rules)}
+PARTS = {part.__name__: part for part in (diffusion, diffusion_attacked, persistent, rules)}

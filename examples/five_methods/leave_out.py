@@ -28,7 +28,7 @@ class Variant:
 UNCORRECTED, MEAN = {"aggregation.wrappers": []}, {"aggregation.rule": "mean"}
 SHORT = {"experiment.name": "gradients", "data.synthetic": {}, **UNCORRECTED}
 SHORT |= {"federation.rounds": 16, "federation.evaluate_every": 1}
-DIFFUSION = {"training.method": "exact_diffusion"}
+DIFFUSION = {"training.method": {"name": "exact_diffusion", "half_life": 0}}
 LAST_LAYER = {**SHORT, "model.trained": "head"}
 VARIANTS = {
     "all five": Variant(),

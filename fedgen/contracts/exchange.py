@@ -51,6 +51,8 @@ class Broadcast:
         local: The names in `reply_layout` that stay with each client. They are neither compressed nor counted as
             traffic.
         keeps_rows: Whether the server reads `Inbox.updates` besides the aggregate, so that workers must not add them.
+        returning: In gossip, the peers that are back after an absence, whose rows of `start` may be models that they
+            have pulled from their neighbours. The run sets it.
     """
 
     start: Tensor
@@ -66,6 +68,7 @@ class Broadcast:
     screened: bool = False
     local: frozenset[str] = frozenset()
     keeps_rows: bool = False
+    returning: frozenset[int] = frozenset()
 
     @property
     def changes(self) -> bool:

@@ -119,7 +119,7 @@ def _is_data_object(value: object) -> bool:
 
 def _is_graph_or_matrix(value: object) -> bool:
     """Return whether a value may be a graph or a matrix, rather than the name or the table of a topology."""
-    is_table = isinstance(value, Mapping) and not type(value).__module__.startswith("networkx.")
+    is_table = isinstance(value, Mapping) and not type(value).__module__.startswith(("networkx.", "scipy."))
     return is_data(value) and not is_table and not type(value).__module__.startswith("fedgen.")
 
 

@@ -7,6 +7,7 @@ from itertools import cycle, islice
 
 import numpy as np
 
+from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
 from fedgen.topology.graph import Matrix
@@ -23,16 +24,21 @@ DISTURBED: Parameters = {"decay": 0.95, "gain": 0.5, "warmup": 5}
 ROBUST: Parameters = {"decay": 0.9, "gain": 0.3, "warmup": 5}
 """For robust rules. A bias that passes the rule in every round grows at most 1 + gain / (1 - decay) times."""
 
+ROBUST_HALF_LIFE = 60
+"""The rounds in which the default gain halves under a robust rule. Late in a run, that bias outweighs the benefit."""
+
 SIMULATED_ROUNDS, PROBES, GROWTH_LIMIT = 400, 4, 10.0
 
 
 def with_diffusion_defaults(experiment: Experiment) -> Experiment:
     """Fill in the open parameters from the least damped defaults that suit the run and converge on its graph."""
     method = experiment.training.method
-    if not _uses_diffusion(experiment) or None not in method.params.values():
+    if not _uses_diffusion(experiment) or {None, "auto"}.isdisjoint(method.params.values()):
         return experiment
     network = network_of(experiment)
     given = {name: value for name, value in method.params.items() if value is not None}
+    if given["half_life"] == "auto":
+        given["half_life"] = ROBUST_HALF_LIFE if _is_defended(experiment) and "gain" not in given else 0
     candidates = [{**defaults, **given} for defaults in _suitable_defaults(experiment, network)]
     matrices = network.period_matrices()
     chosen = next((each for each in candidates if not diverges(matrices, each)), candidates[-1])
@@ -43,9 +49,25 @@ def _uses_diffusion(experiment: Experiment) -> bool:
     return experiment.training.method.name == "exact_diffusion" and experiment.federation.mode == "gossip"
 
 
+def _is_defended(experiment: Experiment) -> bool:
+    aggregation = experiment.aggregation
+    return aggregation.rule.name != "mean" or any(each.name != "variance_correction" for each in aggregation.wrappers)
+
+
+def constant_gain_note(experiment: Experiment) -> str:
+    """Warn if exact diffusion keeps amplifying what attackers get past a robust rule; otherwise return ""."""
+    is_exposed = _uses_diffusion(experiment) and _is_defended(experiment) and experiment.byzantine.clients
+    if not is_exposed or experiment.training.method.params["half_life"]:
+        return ""
+    return WarningNote(
+        "exact diffusion with a constant gain adds up the bias of a persistent attack, and can end below plain "
+        f"gossip; set training.method.half_life = {ROBUST_HALF_LIFE}"
+    )
+
+
 def _suitable_defaults(experiment: Experiment, network: GossipNetwork) -> list[Parameters]:
     aggregation, faults = experiment.aggregation, experiment.faults
-    if aggregation.rule.name != "mean" or any(each.name != "variance_correction" for each in aggregation.wrappers):
+    if _is_defended(experiment):
         return [ROBUST]
     misses_messages = faults != type(faults)() or experiment.timed
     has_fixed_mixing = network.static and network.graph(0).symmetric and not experiment.weighs_samples

@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from fedgen.basics.notes import WarningNote
 from fedgen.custom.weight_copies import has_part_of
+from fedgen.federation.diffusion import constant_gain_note
 from fedgen.files.edge_lists import UNUSED
 from fedgen.topology.file import File
 from fedgen.topology.graph import GivenMixing
@@ -24,7 +26,7 @@ def gossip_notes(federation: Federation) -> list[str]:
     experiment = federation.experiment
     if experiment.federation.mode != "gossip":
         return []
-    notes = _file_notes(federation)
+    notes = [*_file_notes(federation), constant_gain_note(experiment)]
     if experiment.data.clients > 1:
         notes.append(_names_note(federation))
         if experiment.merges_models:
@@ -36,7 +38,10 @@ def _file_notes(federation: Federation) -> list[str]:
     topology = federation.network.topology
     remarks = topology.remarks(federation.network.peers) if isinstance(topology, File) else []
     uses_weights = federation.experiment.gossip.mixing == "given"
-    return [f"gossip.topology.path: {remark}" for remark in remarks if not (uses_weights and remark == UNUSED)]
+    notes = [f"gossip.topology.path: {remark}" for remark in remarks if remark != UNUSED]
+    if UNUSED in remarks and not uses_weights:
+        notes.append(WarningNote(f"gossip.topology.path: {UNUSED}"))
+    return notes
 
 
 def _names_note(federation: Federation) -> str:
@@ -46,7 +51,7 @@ def _names_note(federation: Federation) -> str:
     unmatched = unmatched_nodes(network.contacts(0), network.client_names)
     if not unmatched:
         return ""
-    return (
+    return WarningNote(
         f"gossip.topology has a node {unmatched[0]!r}, and no client has that name, so the sorted nodes stand for the "
         "clients in their order; give the nodes exactly the clients' names to match them by name"
     )
@@ -57,13 +62,13 @@ def _weights_note(federation: Federation) -> str:
     if isinstance(network.mixing_in(0), GivenMixing):
         if federation.rule.linear or federation.merges_batched:
             return ""
-        return (
+        return WarningNote(
             "the weights of gossip.topology set how much of its own model a peer keeps, but most robust rules weigh "
-            "its neighbours equally"
+            'its neighbours equally; set aggregation.rule = "mean" to mix with all the weights'
         )
     if not network.graph(0).has_weights or isinstance(network.topology, File):  # a file has its own remark
         return ""
-    return 'the edge weights of gossip.topology are unused; set gossip.mixing = "given" to mix with them'
+    return WarningNote('the edge weights of gossip.topology are unused; set gossip.mixing = "given" to mix with them')
 
 
 def _hub_note(federation: Federation) -> str:
@@ -93,7 +98,7 @@ def _equal_start_note(federation: Federation) -> str:
         return ""
     if not torch.equal(model.initial(federation.streams, 0), model.initial(federation.streams, 1)):
         return ""
-    return (
+    return WarningNote(
         "all peers start from the same initial weights, although gossip.seed_agreement = false"
         f"{', so variance correction has nothing to restore' if is_corrected else ''}; set it to true, or give a "
         "function that builds the module without seeding torch or loading weights"

@@ -10,9 +10,9 @@ from fedgen.basics.arrays import Array
 from fedgen.basics.lazy import lazy_property
 from fedgen.machine.generator import system_uniform
 from fedgen.machine.memory import BLOCK_BYTES_MOST
+from fedgen.scheduling.churn import Churn
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
-from fedgen.topology.network import Churn
 
 
 class Participants:
@@ -22,7 +22,7 @@ class Participants:
         self._experiment = experiment
         self._streams = streams
         self._counts = counts
-        self._churn = Churn.of(experiment.faults)
+        self._churn = Churn(experiment.faults, len(counts), streams)
         self._all = torch.arange(len(counts))
         self.byzantine = self._byzantine(0)
         self._redrawn = 0, self.byzantine
@@ -42,14 +42,14 @@ class Participants:
             elif (attack := self._experiment.byzantine).per_cohort and attack.clients and attack.attacks_in(round):
                 chosen = self._with_attackers(round, size, attack.per_cohort)
             elif size < len(chosen):
-                chosen = np.sort(self._sample_clients("cohort", round, size).numpy())
+                chosen = np.sort(self._order_candidates(round)[:size].numpy())
             if self._experiment.federation.mode == "star":
                 chosen = chosen[~self.find_absent(round)[chosen]]
         return self.blocks(chosen, row_bytes)
 
     def find_absent(self, round: int) -> Array:
         """Return bool[N], the clients that are away in this round or have not joined yet."""
-        return self._churn.find_absent(self._streams, len(self._all), round)
+        return self._churn.find_absent(round)
 
     def blocks(self, chosen: Array, row_bytes: int = 0) -> list[Tensor]:
         block = self._experiment.training.block
@@ -61,7 +61,7 @@ class Participants:
 
     def newcomers(self, round: int) -> Tensor:
         """Return int64[k], the clients that join in this round."""
-        return torch.from_numpy(np.flatnonzero(self._churn.joining_rounds(len(self._all)) == round))
+        return torch.from_numpy(np.flatnonzero(self._churn.joining_rounds == round))
 
     def lost(self, clients: Tensor, round: int) -> Tensor:
         """Return bool[n], the clients whose update never reaches the server."""
@@ -106,9 +106,19 @@ class Participants:
 
     def _with_attackers(self, round: int, size: int, attackers: int) -> Array:
         """Sample a sorted cohort of `size` clients, of which exactly `attackers` are Byzantine."""
-        order = self._sample_clients("cohort", round, len(self._all))
+        order = self._order_candidates(round)
         byzantine = self.is_compromised(order, round)
         return np.sort(torch.cat([order[byzantine][:attackers], order[~byzantine][: size - attackers]]).numpy())
+
+    def _order_candidates(self, round: int) -> Tensor:
+        """Return the clients from which a cohort is taken, in random order.
+
+        Present clients take the places of absent ones, unless privacy noise is calibrated for sampling from all.
+        """
+        order = self._sample_clients("cohort", round, len(self._all))
+        if self._experiment.privacy.epsilon is not None:
+            return order
+        return torch.from_numpy(order.numpy()[~self.find_absent(round)[order.numpy()]])
 
     def _sample_clients(self, purpose: str, round: int, count: int) -> Tensor:
         keys = self._streams.words(purpose, round, self._all, 1)[:, 0]

@@ -16,6 +16,7 @@ from fedgen.contracts import Method, PrivacyCost, RunInfo, Traits
 from fedgen.errors import SettingError
 from fedgen.federation.auto_rule import apply_defence
 from fedgen.federation.blocks import ClientCost, block_size, slice_width
+from fedgen.federation.consensus_step import with_consensus_step
 from fedgen.federation.diffusion import with_diffusion_defaults
 from fedgen.federation.participants import Participants
 from fedgen.federation.pretrained import with_lora_settings
@@ -82,7 +83,7 @@ def resolve_auto(
         "epochs": None if experiment.training.steps else experiment.training.epochs or 1,
         "keep_optimizer": experiment.keeps_optimizer,
     }
-    return experiment.replace(
+    return with_consensus_step(experiment).replace(
         data={"standardise": standardised if standardise == "auto" else standardise},
         training={"block": block, "engine": engine, **(training if gradients else {})},
         aggregation={

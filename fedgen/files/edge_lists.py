@@ -19,7 +19,7 @@ CELL = re.compile(r'"([^"]*)"|(\{.*\}|[^\s,;]+)')
 COMMENT = re.compile(r"^\s*%.*|#(?![A-Z/0]+[!?]|N/A).*")
 """A comment, unless it is a spreadsheet's error value such as #REF!, which must not hide an edge."""
 
-UNUSED = "the weights and other columns of edges are unused; gossip.mixing sets the weights"
+UNUSED = 'the weights and other columns of edges are unused; set gossip.mixing = "given" to mix with the weights'
 
 WEIGHT = re.compile(r"""\{.*['"]weight['"]: *([^,}]+).*\}""")
 
@@ -33,6 +33,8 @@ def read_edges(path: Path, peers: int, format: Format) -> tuple[list[Edge], list
     """
     rows = [cells for line in read_text(path).content.splitlines() if (cells := _cells(line))]
     remarks = []
+    if _begins_with_node_count(rows):
+        del rows[0]
     while len(rows) > 1 and _is_heading(rows[0], rows[1:]):
         remarks.append(f"the line {' '.join(rows.pop(0))!r} is taken for a heading")
     if format == "auto" and (format := _recognise(rows, peers)) == "adjacency":
@@ -64,6 +66,12 @@ def _name(cell: str) -> str:
         if {".", "+"} & {*cell} and float(cell).is_integer():
             return str(int(float(cell)))
     return cell
+
+
+def _begins_with_node_count(rows: Sequence[Sequence[str]]) -> bool:
+    """Whether the first line has only the number of the nodes that the edges on the other lines connect."""
+    nodes = {name for row in rows[1:] for name in row[:2]}
+    return len(rows) > 1 and rows[0] == [str(len(nodes))] and all(len(row) > 1 for row in rows[1:])
 
 
 def _is_heading(row: Sequence[str], later: Sequence[Sequence[str]]) -> bool:

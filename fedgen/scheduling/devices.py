@@ -121,12 +121,15 @@ class Devices:
 
         A peer's messages share its uplink and its downlink, so each takes as long as all of them together.
         """
+        upload_s, download_s = self.link_s(receivers, senders, sizes)
+        seconds: Array = self.latency_s[senders] + upload_s[senders] + download_s[receivers]
+        return seconds
+
+    def link_s(self, receivers: Array, senders: Array, sizes: Array) -> tuple[Array, Array]:
+        """Return the seconds float64[N] for which these messages occupy each peer's uplink, and its downlink."""
         sent_bytes = np.bincount(senders, weights=sizes, minlength=len(self.step_s))
         received_bytes = np.bincount(receivers, weights=sizes, minlength=len(self.step_s))
-        upload_s = self.latency_s + sent_bytes * self.up_s
-        download_s = received_bytes * self.down_s
-        seconds: Array = upload_s[senders] + download_s[receivers]
-        return seconds
+        return sent_bytes * self.up_s, received_bytes * self.down_s
 
 
 def _draw_properties(

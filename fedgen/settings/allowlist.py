@@ -273,7 +273,9 @@ TABLE: Mapping[str, PolicyRow] = {
         "virtual_time", availability_period_s=None, trace=None, trace_start_s="auto", deadline_s=None, tick_s=None
     ),
     **_settings("gossip", "mixing self_weight protocol seed_agreement", topology=PolicyRow(kind="topology")),
-    **_simulation_only("gossip", clock="rounds", consensus_step=0.2, hops=1, signatures=None),
+    **_simulation_only("gossip", clock="rounds", hops=1, signatures=None),
+    # Earlier runs have stored 0.2.
+    "gossip.consensus_step": PolicyRow(Values(lambda step: step in ("auto", 0.2), f"{SIMULATED}; leave it out")),
     **_simulation_only(
         "virtual_time", training_ticks=(8, 12), stragglers=0.0, slowdown=4.0, delay=(0, 0), inbox=1.0, age_decay=0.0
     ),
@@ -305,7 +307,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **dict(_declared_rows()),
     # Methods.
     **_parts("method", "sgd scaffold fednova fedbn", ditto="strength", feddyn="alpha", fedrep="head_epochs"),
-    **_part("method", "exact_diffusion", "decay gain warmup"),
+    **_part("method", "exact_diffusion", "decay gain warmup half_life"),
     **_part("method", "local", "", PolicyRow(never(f"{SIMULATED}; choose another one"))),
     **_part("method", "flower", "app run_config config", PolicyRow(never(f"{SIMULATED}; choose another one"))),
     **_part(

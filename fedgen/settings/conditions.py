@@ -38,6 +38,10 @@ def is_gossip(tables: Tables) -> bool:
     return bool(get(tables, "federation.mode") == "gossip")
 
 
+def compresses_gossip(tables: Tables) -> bool:
+    return is_gossip(tables) and get(tables, "training.compression.name", "none") != "none"
+
+
 def has_pretrained_model(tables: Tables) -> bool:
     name = get(tables, "model.name", "")
     return name == "transformers" or is_pretrained(name)

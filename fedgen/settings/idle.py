@@ -111,7 +111,8 @@ OF_MODE: Mapping[str, tuple[str, ...]] = {
         "gossip.hops",
         "gossip.signatures",
         "gossip.clock",
-        *(f"faults.{key}" for key in ("loss", "late", "churn", "churn_rounds", "away", "newcomers")),
+        "faults.loss",
+        "faults.late",
         "byzantine.per_neighbour",
     ),
     "gossip in virtual time": tuple(
@@ -142,6 +143,7 @@ IN_SECONDS = (
 
 SIMULATED = tuple(path for mode in OF_MODE for path in OF_MODE[mode] if path.startswith(("faults.", "virtual_time.")))
 SIMULATED += (
+    *(f"faults.{key}" for key in ("churn", "churn_rounds", "away", "newcomers")),
     "gossip.clock",
     "gossip.consensus_step",
     "training.compression",

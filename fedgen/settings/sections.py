@@ -505,8 +505,10 @@ class GossipSection(ReadWhereTheyWere, Section):
         "push",
         description="on an edge i -> j: i sends to j, i requests from j, or both; equivalent on undirected graphs",
     )
-    consensus_step: Share = Field(
-        0.2, description="consensus step size (gamma) of CHOCO-SGD, with training.compression"
+    consensus_step: Annotated[
+        Share | Literal["auto"], DefaultChanged("0.5", before=0.2, where=conditions.compresses_gossip)
+    ] = Field(
+        "auto", description="consensus step size (gamma) of CHOCO-SGD, with training.compression; auto: by compressor"
     )
     seed_agreement: bool = Field(False, description="all peers start from the same initial model")
     hops: Count = Field(1, description="spsa: number of links that a message crosses per round")
@@ -596,7 +598,7 @@ class VirtualTimeSection(Section):
 
 
 class FaultsSection(Section):
-    """Simulated faults: dropouts; in gossip and with spsa also lost and late messages, churn and late joiners."""
+    """Simulated faults: dropouts, churn and late joiners; in gossip and with spsa also lost and late messages."""
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (without("churn", "churn_rounds", "away"),)
     dropout: float = Field(0.0, ge=0, lt=1, description="probability that a client abandons the work of a round")
@@ -607,11 +609,11 @@ class FaultsSection(Section):
         lt=1,
         description="probability that a message arrives after its round; in gossip it is used in the next round",
     )
-    churn: float = Field(0.0, ge=0, lt=1, description="probability per round that a peer or client drops out")
+    churn: float = Field(0.0, ge=0, lt=1, description="probability per round that a present peer or client leaves")
     churn_rounds: tuple[int, int] | None = Field(
-        None, strict=False, description="first and last round in which participants drop out; none: all rounds"
+        None, strict=False, description="first and last round in which participants leave; none: all rounds"
     )
-    away: int = Field(20, ge=1, description="number of rounds after which a participant that dropped out returns")
+    away: int = Field(20, ge=1, description="number of rounds after which a participant that has left returns")
     newcomers: tuple[Count, ...] | None = Field(
         None,
         strict=False,

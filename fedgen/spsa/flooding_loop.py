@@ -27,7 +27,7 @@ from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import note_rejected
 from fedgen.server.rounds.exchange import Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
-from fedgen.server.rounds.gossip import Gossip, remove_absent_peers, shard_state, summarise_peers
+from fedgen.server.rounds.gossip import Gossip, note_isolation, remove_absent_peers, shard_state, summarise_peers
 from fedgen.server.rounds.loop import Control, Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import (
     Metrics,
@@ -37,6 +37,7 @@ from fedgen.server.rounds.measures import (
     own_metrics,
 )
 from fedgen.server.rounds.peer_clock import PeerClock
+from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.spsa.commutative import add_units, compute_units
@@ -90,9 +91,11 @@ class Flooding(Gossip):
         network = FloodingNetwork(federation, round, clock, method.log_format.count_payload_bytes(clients=1))
 
         # 1. The present peers measure derivatives at their own weights; attacks and admission act on them.
-        is_absent = clock.begin_round(is_away=federation.network.find_absent(round))
+        is_away, is_absent = clock.begin_round()
         blocks = remove_absent_peers(federation.cohort(round, everyone=True), is_absent)
         broadcast, outcome = _measure(session, blocks)
+        presence = PeerPresence.of(session).after(round, is_away, trained=outcome.inbox.clients)
+        counted = presence.counted_peers(federation, round)
         stopwatch.lap("train")
 
         # 2. The new messages join those in flight. The log gets what they will add up to once all have arrived.
@@ -108,12 +111,12 @@ class Flooding(Gossip):
         stopwatch.lap("aggregate")
 
         # 4. The peers are evaluated. If the run ends here, all remaining messages are delivered first.
-        evaluation, is_last = _evaluate_unless_last(session, state, training_metrics, evaluate)
+        evaluation, is_last = _evaluate_unless_last(session, state, counted, training_metrics, evaluate)
         if is_last:
             drained_flood = network.drain(flood)
             state = _apply_messages(session, state, before=flood, after=drained_flood)
             flood = drained_flood
-            evaluation = _evaluate(session, state)
+            evaluation = _evaluate(session, state, counted)
             report_traffic(session, flood)
             warn_near_limit(session, method, state)
 
@@ -129,7 +132,7 @@ class Flooding(Gossip):
             reports=outcome.reports,
             counts=outcome.counts,
             metrics=training_metrics,
-            commit=partial(_commit, federation, outcome, flood),
+            commit=partial(_commit, federation, outcome, flood, presence),
         )
         newly_known_count = int(flood.known.sum() - previous_flood.known.sum())
         record = finish_round(
@@ -141,7 +144,10 @@ class Flooding(Gossip):
             aggregation=rule_metrics,
             bytes=_count_traffic(before=previous_flood, after=flood),
             messages=newly_known_count,
+            members=presence.count_members(counted),
         )
+        if not flood.arrived.any():
+            note_isolation(session, record)
         return clock.commit(record)
 
 
@@ -274,7 +280,7 @@ def _read_grid(state: Tensors) -> Grid:
 
 
 def _evaluate_unless_last(
-    session: Session, state: Tensors, training_metrics: Metrics, is_due: bool
+    session: Session, state: Tensors, counted: Tensor, training_metrics: Metrics, is_due: bool
 ) -> tuple[PeerEvaluation | None, bool]:
     """Return the evaluation if one is due, and whether this is the last round, whose evaluation has to come later."""
     round = session.run_state.round
@@ -282,13 +288,13 @@ def _evaluate_unless_last(
         return None, True
     if not is_due:
         return None, session.is_last(round, training_metrics)
-    metrics, metrics_by_peer = _evaluate(session, state)  # early stopping needs this to decide
+    metrics, metrics_by_peer = _evaluate(session, state, counted)  # early stopping needs this to decide
     return (metrics, metrics_by_peer), session.is_last(round, metrics | training_metrics)
 
 
-def _evaluate(session: Session, state: Tensors) -> PeerEvaluation:
-    metrics_by_peer = evaluate_all_peers(session, state)
-    return summarise_peers(session, state, metrics_by_peer, kept=()), metrics_by_peer  # SPSA keeps no client state
+def _evaluate(session: Session, state: Tensors, counted: Tensor) -> PeerEvaluation:
+    metrics_by_peer = evaluate_all_peers(session, state, counted)
+    return summarise_peers(session, state, metrics_by_peer, counted, kept=()), metrics_by_peer  # SPSA keeps no state
 
 
 def _defer(evaluation: PeerEvaluation | None) -> Callable[[], PeerEvaluation] | None:
@@ -310,9 +316,12 @@ def _count_traffic(before: Flood, after: Flood) -> Traffic:
     return Traffic(up=sent_bytes, down=arrived_bytes)
 
 
-def _commit(federation: Federation, outcome: Outcome, flood: Flood, run_state: RunState) -> None:
+def _commit(
+    federation: Federation, outcome: Outcome, flood: Flood, presence: PeerPresence, run_state: RunState
+) -> None:
     """Keep the state of the exchange, and the messages that are still in flight."""
     outcome.commit(run_state)
+    run_state.schedule = run_state.schedule | presence.to_tensors()
     # A rule is applied to all messages of a step together, so they have to stay together.
     in_flight = flood.without_finished(mark_required_receivers(federation), whole_steps=_get_spsa(federation).shared)
     run_state.loop_state = run_state.loop_state | in_flight.to_tensors()

@@ -100,6 +100,11 @@ class Graph:
         weights = sparse.csr_array(pulled if protocol == "pull" else pulled.T)
         if protocol == "push_pull":  # an edge without a reverse edge has its weight in both directions
             weights = weights + pulled - pulled.multiply(weights != 0)
+        if np.allclose(weights.sum(0), 1) and weights.sum(1).max() > 1 + ROW_SUM_TOLERANCE:
+            raise SettingError(
+                "the edge weights of gossip.topology sum to 1 over the models that a peer sends, but must do so over "
+                "those that it receives; reverse the edges, such as with graph.reverse()"
+            )
         rest = np.where(weights.diagonal() == 0, np.maximum(1 - weights.sum(1), 0), 0)
         return replace(cls.of_matrix(weights + sparse.diags_array(rest)), is_matrix=False)
 
@@ -207,7 +212,7 @@ class MetropolisHastings:
         return sparse.csr_array((weights, (edges.row, edges.col)), shape=edges.shape)
 
     def share(self, received: Array) -> Array:
-        return received
+        return received.clip(max=1)  # the weights of messages that were sent on several graphs may sum to more
 
 
 @dataclass(frozen=True)
@@ -233,7 +238,7 @@ class GivenMixing:
         return graph.given
 
     def share(self, received: Array) -> Array:
-        return received
+        return received.clip(max=1)
 
 
 def mixing_of(name: str, self_weight: float | None) -> Mixing:

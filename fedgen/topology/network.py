@@ -13,7 +13,6 @@ from fedgen.errors import SettingError
 from fedgen.machine.libraries import networkx as nx
 from fedgen.parameters import Array
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.sections import FaultsSection
 from fedgen.streams import Streams
 from fedgen.topology.base import RandomTopology, Topology
 from fedgen.topology.file import File
@@ -21,52 +20,12 @@ from fedgen.topology.given import FunctionTopology
 from fedgen.topology.graph import Contact, GivenMixing, Graph, Matrix, Mixing, matrix, mixing_of
 from fedgen.topology.nodes import check_round_names, match_clients
 
-FOREVER = 2**62
-
 MAX_SAMPLED_GRAPHS = 32
 MAX_SAMPLED_PEERS = 32_768
 """The limits on the random graphs, and on their total peers, from which the mixing speed is estimated."""
 
 MAX_CONNECTION_ATTEMPTS = 100
 """How often a static random graph is drawn, until it connects all peers."""
-
-
-@dataclass(frozen=True)
-class Churn:
-    """Participants that leave for a while, or join late.
-
-    Attributes:
-        probability: The probability that a participant leaves in a round.
-        away: The number of rounds for which it then stays away.
-        first, last: The rounds between which participants may leave.
-        newcomers: The rounds in which the participants with the highest numbers join.
-    """
-
-    probability: float = 0.0
-    away: int = 20
-    first: int = 0
-    last: int = FOREVER
-    newcomers: tuple[int, ...] = ()
-
-    @classmethod
-    def of(cls, faults: FaultsSection) -> Churn:
-        first, last = faults.churn_rounds or (0, FOREVER)
-        return cls(probability=faults.churn, away=faults.away, first=first, last=last, newcomers=faults.newcomers or ())
-
-    def joining_rounds(self, participants: int) -> Array:
-        """Return each participant's first round int64[N]; far in the past for those that are no newcomers."""
-        rounds = np.full(participants, -FOREVER)
-        rounds[participants - len(self.newcomers) :] = sorted(self.newcomers)
-        return rounds
-
-    def find_absent(self, streams: Streams, participants: int, round: int) -> Array:
-        """Return bool[N], the participants that left in the last `away` rounds or have not joined yet."""
-        is_absent: Array = self.joining_rounds(participants) > round
-        if self.probability:
-            for leaving_round in range(max(self.first, round - self.away + 1), min(self.last, round) + 1):
-                uniform = streams.uniform("churn", leaving_round, torch.arange(participants), 1)
-                is_absent |= uniform[:, 0].numpy() < self.probability
-        return is_absent
 
 
 @dataclass(frozen=True)
@@ -83,7 +42,6 @@ class GossipNetwork:
         protocol: Whether a peer pushes its model to its contacts, pulls theirs, or both.
         name: The topology's name, for messages.
         loss, late: The probabilities that a message is lost, and that it is late.
-        churn: The absences of peers.
         client_names: The peers' names, if they have any.
         rounds: The planned rounds, beyond which a user's function is not asked for a graph.
         other_weights: A setting of mixing weights that a matrix would override, or "".
@@ -97,7 +55,6 @@ class GossipNetwork:
     name: str = "topology"
     loss: float = 0.0
     late: float = 0.0
-    churn: Churn = field(default_factory=Churn)
     client_names: Sequence[str] = ()
     rounds: int = MAX_SAMPLED_GRAPHS
     other_weights: str = ""
@@ -132,10 +89,6 @@ class GossipNetwork:
         edge_numbers = torch.from_numpy(receivers.astype(np.int64) * self.peers + senders)
         occurs: Array = self.streams.uniform(purpose, round, edge_numbers, 1)[:, 0].numpy() < probability
         return occurs
-
-    def find_absent(self, round: int) -> Array:
-        """Return bool[N], the peers that are offline in a round."""
-        return self.churn.find_absent(self.streams, self.peers, round)
 
     def mixing_in(self, round: int) -> Mixing:
         """Return the mixing of a round: that of `gossip.mixing`, unless the user has given a matrix."""
@@ -229,7 +182,6 @@ def network_of(experiment: Experiment, client_names: Sequence[str] = ()) -> Goss
         name=choice.name,
         loss=faults.loss,
         late=faults.late,
-        churn=Churn.of(faults),
         client_names=client_names,
         rounds=experiment.federation.rounds,
         other_weights=_name_weight_setting(experiment),

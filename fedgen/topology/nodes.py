@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Hashable, Sequence
 from numbers import Real
 from typing import Any
@@ -22,7 +23,10 @@ def _order(node: Any) -> tuple[object, ...]:
         return 2, *map(_order, node)
     if isinstance(node, str) and node.isdecimal():
         return 0, int(node)
-    return (0, node) if isinstance(node, Real) else (1, str(node))
+    if isinstance(node, Real):
+        return 0, node
+    parts = re.split(r"(\d+)", str(node))  # text and digits in turn, so that client_2 precedes client_10
+    return 1, [int(part) if part.isdecimal() else part for part in parts], str(node)
 
 
 def sort_nodes(graph: nx.Graph) -> list[Hashable]:

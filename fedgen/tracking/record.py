@@ -69,6 +69,8 @@ class RoundRecord:
         simulated_s: The simulated seconds from the start of the run to the end of this round; None without a clock.
         honest_rejected: The number of clients that are not Byzantine and whose update was rejected; None for 0.
         all_rejected: True if there are such clients, and no update was admitted; otherwise None.
+        members: In simulated gossip, the number of honest peers that the held-out metrics cover: those that have
+            trained and are not away. It is 0 until one has trained, and the metrics are then of the initial models.
     """
 
     round: int
@@ -91,6 +93,7 @@ class RoundRecord:
     simulated_s: float | None = None
     honest_rejected: int | None = None
     all_rejected: bool | None = None
+    members: int | None = None
 
     def to_json(self) -> dict[str, Json]:
         """Convert the record to its line of metrics.jsonl.
@@ -144,6 +147,7 @@ class RoundRecord:
             simulated_s=_number("simulated_s", fields.get("simulated_s")),
             honest_rejected=_count("honest_rejected", fields.get("honest_rejected")),
             all_rejected=_truth("all_rejected", fields.get("all_rejected", False)) or None,
+            members=_count("members", fields.get("members")),
         )
 
 

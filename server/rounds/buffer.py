@@ -70,6 +70,8 @@ class BufferedRound(ScheduledRound):
             flights = [flight for flight in flights if self.round - flight.version <= most]
             self.late = len(stored) - len(flights)
         idle = self.present()
+        self.lost += sum(not idle[flight.client] for flight in flights)  # a client that leaves abandons its work
+        flights = [flight for flight in flights if idle[flight.client]]
         idle[[flight.client for flight in flights]] = False
         buffer: list[Flight] = []
         while len(buffer) < experiment.cohort_size:

@@ -19,7 +19,7 @@ from fedgen.parameters import Tensors
 from fedgen.server.metric_directions import MEANS, OF_CLIENTS, directions
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.loop import PendingState, Session, state_after
-from fedgen.server.rounds.measures import Metrics, honest
+from fedgen.server.rounds.measures import Metrics, honest, honest_participants, without_absent
 from fedgen.server.store.file_names import CLIENTS
 from fedgen.server.words import members_of, metric_label, upper_first
 from fedgen.training.personal_model import HAS_PERSONAL, PERSONAL
@@ -29,13 +29,20 @@ MOST_POINTS = 200
 
 
 def evaluate_clients(
-    session: Session, state: Tensors, kept: Sequence[PendingState], may_be_undefined: bool = False
+    session: Session,
+    state: Tensors,
+    kept: Sequence[PendingState],
+    may_be_undefined: bool = False,
+    counted: Tensor | None = None,
 ) -> Metrics:
-    """Evaluate the uncommitted state on each local test set, log the values, and summarise the honest clients.
+    """Evaluate the uncommitted state on each local test set, log the values, and summarise the counted clients.
 
     Personalised models are evaluated on their clients' validation samples too, and on those with a trigger.
+    By default, the honest clients that are present count.
     """
     federation, round = session.federation, session.run_state.round
+    if counted is None:
+        counted = without_absent(federation, honest_participants(federation, round), round)
     assigned = HAS_PERSONAL in session.run_state.clients.names or any(HAS_PERSONAL in each.state for each in kept)
     is_personalised = assigned or needs_state(federation) or bool(federation.experiment.model.local_tensors)
     validates = is_personalised and federation.validates_clients
@@ -51,13 +58,13 @@ def evaluate_clients(
     metrics: Metrics = {}
     for number in triggered_sets(federation) if rates_attack else ():
         name = federation.evaluations[number].report_name("accuracy")
-        honest_rates = values.pop(name)[honest(federation, torch.arange(federation.run_info.clients), round)]
+        honest_rates = values.pop(name)[counted]
         metrics[str(MetricName.of(name).over("client"))] = float(honest_rates.mean()) if len(honest_rates) else None
     for split, sizes in counts.items():
         measured = sizes.nonzero().flatten()
         if not len(measured):
             continue
-        sound = honest(federation, measured, round)
+        sound = torch.isin(measured, counted)
         prefix = "" if split == "test" else f"{split}_"
         of_split = {
             name.removeprefix(prefix): each for name, each in values.items() if MetricName.of(name).split == split
@@ -75,7 +82,8 @@ def evaluate_clients(
 
 
 def _log(session: Session, measured: Tensor, sound: Tensor, values: Tensors) -> None:
-    session.journal.table(CLIENTS, _table(session, measured, sound, values))
+    is_honest = honest(session.federation, measured, session.run_state.round)
+    session.journal.table(CLIENTS, _table(session, measured, is_honest, values))
     if session.federation.experiment.tracking.report:
         for curves in _curves(session.federation, measured, sound, values):
             session.journal.exhibit({"round": session.run_state.round, "by": "run", **curves.to_json()})

@@ -16,7 +16,7 @@ from fedgen.exhibits import KINDS, ReportItem
 from fedgen.machine.generator import isolated_rng
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.measures import honest_participants
+from fedgen.server.rounds.presence import counted_participants
 from fedgen.server.store.checkpoint import flat
 from fedgen.tracking.record import RoundRecord
 
@@ -29,7 +29,7 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
     context = ReportContext(
         round=record.round,
         last=session.is_last(record.round, record.metrics),
-        honest=honest_participants(federation, record.round),
+        honest=counted_participants(federation, run_state),
         members="peers" if federation.experiment.federation.mode == "gossip" else "clients",
         dataset=federation.dataset,
         samples=federation.real_count,

@@ -21,13 +21,15 @@ class Deliveries:
 
     Attributes:
         received: CSR [N, N], the mixing weights of the messages that arrive in this round, with a row per receiver.
-        late_receivers, late_senders: [l], the edges on which a message arrives in the next round.
+        late_receivers, late_senders, late_weights: [l], the edges on which a message arrives in the next round, and
+            their mixing weights.
         links: All messages that were sent, with their sizes.
     """
 
     received: Matrix
     late_receivers: Array
     late_senders: Array
+    late_weights: Array
     links: Links
 
 
@@ -63,5 +65,9 @@ def deliver_messages(
         edges = (receivers[arrives], senders[arrives])
         received = sparse.csr_array((mixing_weights[arrives], edges), shape=graph_weights.shape)
     return Deliveries(
-        received=received, late_receivers=receivers[is_late], late_senders=senders[is_late], links=timely_links
+        received=received,
+        late_receivers=receivers[is_late],
+        late_senders=senders[is_late],
+        late_weights=mixing_weights[is_late],
+        links=timely_links,
     )

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgen.clients.peers import Messages
 from fedgen.clients.remote import InitialTensor, move_tensor
 from fedgen.clients.sharded import Sharded, as_sharded
 from fedgen.contracts import Broadcast
@@ -45,12 +46,16 @@ from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
 from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
 from fedgen.server.rounds.peers import inbox_of_all
-from fedgen.server.rounds.rejoin import pull_models
+from fedgen.server.rounds.presence import PeerPresence, counted_participants
+from fedgen.server.rounds.rejoin import Pulls, pull_models
 from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import format_count
 from fedgen.settings.choice import within
 from fedgen.tracking.record import RoundRecord, Traffic
+
+HAS_MERGED = "has_merged"
+"""The name in `RunState.schedule` of the flag that a peer has merged a message."""
 
 CHECKED_ROUNDS = 20
 """The number of rounds in which a changing graph must let at least one peer merge."""
@@ -68,18 +73,23 @@ class Gossip(Loop):
         round = run_state.round
         stopwatch = Stopwatch()
 
-        # 1. Peers may be away because of churn. Those that come back pull a neighbour's model.
-        is_away = federation.network.find_absent(round)
-        state = pull_models(session.peer_storage, run_state.state, round)
-        broadcast = federation.method.broadcast(state, round)
-        is_setup = broadcast.reduce != "aggregate"  # in gossip, only exchanges before round 0 do without the rule
-        simulated_clock = PeerClock(session)
-        # With simulated time, peers that are offline or too slow are absent too.
-        is_absent = is_away if is_setup else simulated_clock.begin_round(is_away)
-        blocks = remove_absent_peers(federation.cohort(round, everyone=True), is_absent)
-        log_resampled_attackers(session, blocks)
-        if is_setup:
+        # 1. Some peers are away, and others miss this round's work. Those that come back pull a neighbour's model.
+        broadcast = federation.method.broadcast(run_state.state, round)
+        everyone = federation.cohort(round, everyone=True)
+        if broadcast.reduce != "aggregate":  # in gossip, only exchanges before round 0 do without the rule
+            blocks = remove_absent_peers(everyone, federation.participants.find_absent(round))
+            log_resampled_attackers(session, blocks)
             return run_setup_exchange(session, broadcast, blocks, evaluate, stopwatch)
+        simulated_clock = PeerClock(session)
+        is_away, is_absent = simulated_clock.begin_round()
+        blocks = remove_absent_peers(everyone, is_absent)
+        log_resampled_attackers(session, blocks)
+        presence = PeerPresence.of(session)
+        is_returning = presence.is_stale & ~is_absent
+        can_answer = presence.find_members(is_away)
+        state, pulls = pull_models(session.peer_storage, run_state.state, round, is_returning, can_answer)
+        if is_returning.any():
+            broadcast = broadcast_after_pulls(session, state, is_returning)
 
         # 2. The present peers train and send. Attacks change what Byzantine peers send.
         trained = train_and_send(session, broadcast, blocks)
@@ -87,12 +97,15 @@ class Gossip(Loop):
 
         # 3. The network delivers this round's messages, and the late ones of the previous round.
         deliveries = deliver_messages(session, trained, is_absent, simulated_clock)
+        simulated_clock.wait_for_pulls(pulls)
         messages = trained.sent
         received = deliveries.received
         stored_late_messages = run_state.loop_state
         if stored_late_messages:
-            earlier = LateMessages.from_tensors(stored_late_messages, broadcast.start.device)
-            messages, received = earlier.append_to(messages, received, federation.network.weights(round), is_absent)
+            earlier = LateMessages.from_tensors(
+                stored_late_messages, broadcast.start.device, federation.network, round - 1
+            )
+            messages, received = earlier.append_to(messages, received, is_absent)
         note_inboxes(session, received, messages.senders)
 
         # 4. Every peer merges its inbox and runs `server_update`.
@@ -107,15 +120,19 @@ class Gossip(Loop):
             public=trained.public_models(session),
         )
         present_count = sum(len(block) for block in blocks)
-        is_skipped = present_count > 1 and len(merged.alone) == present_count
+        links = deliveries.links
+        has_recipients = bool((~is_absent[links.receivers]).any())  # a round may be local by its graph, or by churn
+        is_skipped = has_recipients and len(merged.alone) == present_count
         if is_skipped:
             session.journal.event("skipped", round, reason="no peer received enough messages to merge")
         stopwatch.lap("aggregate")
 
         # 5. The new state is evaluated and committed.
-        late = LateMessages.select(messages, deliveries.late_receivers, deliveries.late_senders)
-        links = deliveries.links
-        counts = MessageCounts(sent=len(links.senders), arrived=received.nnz, merged=received.nnz, links=links)
+        late = LateMessages.select(
+            messages, deliveries.late_receivers, deliveries.late_senders, deliveries.late_weights
+        )
+        traffic = _count_traffic(session, messages, received.nnz, links, pulls)
+        counts = MessageCounts(merged=received.nnz, traffic=traffic, links=links)
         record = finish_gossip_round(
             session,
             broadcast,
@@ -124,6 +141,7 @@ class Gossip(Loop):
             message_counts=counts,
             in_flight=late.to_tensors(),
             is_away=is_away,
+            presence=presence.after(round, is_away, trained.senders),
             evaluate=evaluate,
             stopwatch=stopwatch,
         )
@@ -169,16 +187,33 @@ class Gossip(Loop):
     def adopt(self, federation: Federation, state: Tensors) -> Tensors:
         return shard_state(federation, state)
 
-    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
-        """Return the mean model of the peers that are honest in this round."""
-        return mean_of(state["model"], honest_participants(federation, round)).to(state["model"].dtype)
+    def final_model(self, federation: Components, run_state: RunState) -> Tensor:
+        """Return the mean model of the honest members."""
+        models = federation.for_evaluation(run_state.state)["model"]
+        return mean_of(models, counted_participants(federation, run_state)).to(models.dtype)
 
-    def current_model(self, session: Session, round: int) -> Tensor:
+    def current_model(self, session: Session) -> Tensor:
         models = session.federation.for_evaluation(session.run_state.state)["model"]
         if not isinstance(models, Sharded):
-            return super().current_model(session, round)
-        honest_models = session.peer_storage.to_rows(models, honest_participants(session.federation, round))
-        return honest_models.map(mean_row).collect()[0]
+            return super().current_model(session)
+        counted = counted_participants(session.federation, session.run_state)
+        return session.peer_storage.to_rows(models, counted).map(mean_row).collect()[0]
+
+
+def broadcast_after_pulls(session: Session, state: Tensors, is_returning: Array) -> Broadcast:
+    """Return the broadcast of a state in which the returning peers, bool[N], have refreshed their models."""
+    broadcast = session.federation.method.broadcast(state, session.run_state.round)
+    return replace(broadcast, returning=frozenset(np.flatnonzero(is_returning).tolist()))
+
+
+def _count_traffic(session: Session, messages: Messages, arrived: int, links: Links, pulls: Pulls) -> Traffic:
+    """Return the bytes of a synchronous round, in which so many messages have arrived."""
+    if session.federation.experiment.compresses:
+        arrived_bytes = int(links.sizes[links.arrive].sum())
+    else:
+        arrived_bytes = arrived * messages.models.shape[1] * messages.models.itemsize
+    pulled_bytes = int(pulls.sizes.sum())
+    return Traffic(up=int(links.sizes.sum()) + pulled_bytes, down=arrived_bytes + pulled_bytes)
 
 
 def shard_state(federation: Federation, state: Tensors) -> Tensors:
@@ -194,11 +229,10 @@ def remove_absent_peers(blocks: list[Tensor], is_absent: Array) -> list[Tensor]:
 
 @dataclass(frozen=True)
 class MessageCounts:
-    """The messages of a round: those sent, including lost ones, those that arrived, and those that were merged."""
+    """The messages of a round: the number that were merged, the bytes, and all that were sent, including lost ones."""
 
-    sent: int
-    arrived: int
     merged: int
+    traffic: Traffic
     links: Links
 
 
@@ -211,31 +245,37 @@ def finish_gossip_round(
     message_counts: MessageCounts,
     in_flight: Tensors,
     is_away: Array,
+    presence: PeerPresence,
     evaluate: bool,
     stopwatch: Stopwatch,
 ) -> RoundRecord:
     """Evaluate and commit a round, or a tick of asynchronous gossip.
 
     `in_flight` has the messages that arrive in later rounds, and `is_away`, bool[N], marks the peers that are away.
+    `presence` is that after the round.
     """
     state = merged.state
+    round = session.run_state.round
+    counted = presence.counted_peers(session.federation, round)
+    # Checkpoints up to version 0.4 lack this flag.
+    has_merged = message_counts.merged > 0 or bool(session.run_state.schedule.get(HAS_MERGED, round > 0))
     client_metrics = own_metrics(session, trained.reports, weighted=False)
     evaluated_models = state["model"] if evaluate else None
     # The rule's diagnostics, such as the factors of variance correction, and the variances of the models.
-    means = honest_means(session.peer_storage, session.run_state.round, evaluated_models, merged.diagnostics)
+    means = honest_means(session.peer_storage, counted, evaluated_models, merged.diagnostics)
     # With compression, the next round has to know which receivers have missed a message.
     link_state = message_counts.links.state(session, is_away)
 
     def measure() -> tuple[Metrics, Tensors]:
-        by_peer = evaluate_all_peers(session, state, trained.kept) | assess_peers(session, state, trained.kept)
-        return summarise_peers(session, state, by_peer, trained.kept), by_peer
+        by_peer = evaluate_all_peers(session, state, counted, trained.kept) | assess_peers(session, state, trained.kept)
+        return summarise_peers(session, state, by_peer, counted, trained.kept), by_peer
 
     def commit(run_state: RunState) -> None:
         trained.commit(run_state)
         run_state.rule_memory = merged.batched_memory
         run_state.memories = merged.memories
         run_state.loop_state = in_flight
-        run_state.schedule = link_state
+        run_state.schedule = link_state | presence.to_tensors() | {HAS_MERGED: torch.tensor(has_merged)}
 
     result = RoundResult(
         state=state,
@@ -247,17 +287,13 @@ def finish_gossip_round(
         metrics=client_metrics,
         commit=commit,
     )
-    if session.federation.experiment.compresses:
-        traffic = message_counts.links.traffic
-    else:
-        message_bytes = trained.sent.models.shape[1] * broadcast.reply_layout.dtype.itemsize
-        traffic = Traffic(up=message_bytes * message_counts.sent, down=message_bytes * message_counts.arrived)
-    return finish_round(
+    record = finish_round(
         session,
         result,
         measure if evaluate else None,
         stopwatch,
-        bytes=traffic,
+        bytes=message_counts.traffic,
+        members=presence.count_members(counted),
         messages=message_counts.merged,
         alone=len(merged.alone),
         aggregation=means.aggregation,
@@ -265,14 +301,24 @@ def finish_gossip_round(
         variance=means.variance,
         by_weight=means.by_weight,
     )
+    if not has_merged:
+        note_isolation(session, record)
+    return record
 
 
-def summarise_peers(session: Session, state: Tensors, by_peer: Tensors, kept: Sequence[PendingState]) -> Metrics:
-    """Return the metrics over the honest peers, given {metric: float64[N]} of every peer."""
-    metrics = summary(session, by_peer) | evaluate_clients(session, state, kept)
-    return metrics | {
-        "consensus_distance": consensus_distance(session.peer_storage, state["model"], session.run_state.round)
-    }
+def note_isolation(session: Session, record: RoundRecord) -> None:
+    """Degrade a run that ends with this record, although no peer has used a message of another."""
+    if session.federation.run_info.clients > 1 and session.is_last(record.round, record.metrics):
+        reason = "no peer has learned from another; check [faults] and [virtual_time], or raise federation.rounds"
+        session.journal.event("isolated", record.round, reason=reason)
+
+
+def summarise_peers(
+    session: Session, state: Tensors, by_peer: Tensors, counted: Tensor, kept: Sequence[PendingState]
+) -> Metrics:
+    """Return the metrics over the peers counted[k], given {metric: float64[N]} of every peer."""
+    metrics = summary(session, by_peer, counted) | evaluate_clients(session, state, kept, counted=counted)
+    return metrics | {"consensus_distance": consensus_distance(session.peer_storage, state["model"], counted)}
 
 
 def run_setup_exchange(
@@ -291,7 +337,8 @@ def run_setup_exchange(
     stopwatch.lap("aggregate")
 
     def measure() -> tuple[Metrics, Tensors]:
-        metrics = summary(session, evaluate_all_peers(session, state, outcome.kept))
+        honest = honest_participants(federation, run_state.round)
+        metrics = summary(session, evaluate_all_peers(session, state, honest, outcome.kept), honest)
         return metrics | evaluate_clients(session, state, outcome.kept), {}
 
     result = RoundResult(

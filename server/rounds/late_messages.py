@@ -11,6 +11,7 @@ from fedgen.clients.peers import Messages
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Tensors
 from fedgen.topology.graph import Matrix, by_row, entries
+from fedgen.topology.network import GossipNetwork
 
 
 @dataclass(frozen=True)
@@ -19,39 +20,48 @@ class LateMessages:
 
     Attributes:
         edges: int64[l, 2], the receiver of each late delivery and the index of its message.
+        mixing_weights: float64[l], the weights with which they were sent.
         messages: The messages, each of which may be late for several receivers.
     """
 
     edges: Array
+    mixing_weights: Array
     messages: Messages
 
     @classmethod
-    def select(cls, messages: Messages, receivers: Array, senders: Array) -> LateMessages:
+    def select(cls, messages: Messages, receivers: Array, senders: Array, mixing_weights: Array) -> LateMessages:
         """Keep those of a round's messages that are late on the edges from senders[l] to receivers[l]."""
         distinct_senders, message_indices = np.unique(senders.astype(np.int64), return_inverse=True)
         edges = np.stack([receivers.astype(np.int64), message_indices], axis=1)
-        return cls(edges, messages.select(distinct_senders))
+        return cls(edges, mixing_weights, messages.select(distinct_senders))
 
     def to_tensors(self) -> Tensors:
         if not len(self.edges):
             return {}
-        return {"edges": torch.from_numpy(self.edges), **self.messages.to_tensors()}
+        return {
+            "edges": torch.from_numpy(self.edges),
+            "mixing_weights": torch.from_numpy(self.mixing_weights),
+            **self.messages.to_tensors(),
+        }
 
     @classmethod
-    def from_tensors(cls, tensors: Tensors, device: torch.device) -> LateMessages:
-        """Rebuild late messages from the result of `to_tensors`, which must not be empty."""
-        return cls(tensors["edges"].numpy(), Messages.from_tensors(tensors, device))
+    def from_tensors(cls, tensors: Tensors, device: torch.device, network: GossipNetwork, round: int) -> LateMessages:
+        """Rebuild the late messages of this round from the result of `to_tensors`, which must not be empty."""
+        edges = tensors["edges"].numpy()
+        messages = Messages.from_tensors(tensors, device)
+        if "mixing_weights" in tensors:
+            return cls(edges, tensors["mixing_weights"].numpy(), messages)
+        # Checkpoints up to version 0.4 lack the weights.
+        return cls(edges, entries(network.weights(round), edges[:, 0], messages.senders[edges[:, 1]]), messages)
 
-    def append_to(self, current: Messages, received: Matrix, mixing: Matrix, absent: Array) -> tuple[Messages, Matrix]:
+    def append_to(self, current: Messages, received: Matrix, absent: Array) -> tuple[Messages, Matrix]:
         """Add the late messages to the next round's.
 
-        A late message counts if its receiver is present, is still a neighbour, and has no newer message from the
-        sender.
+        A late message counts if its receiver is present, and has no newer message from the sender.
 
         Args:
             current: That round's messages, one per peer.
             received: CSR [N, N], the mixing weights of those that have arrived.
-            mixing: CSR [N, N], the mixing weights of all neighbours.
             absent: bool[N], the absent peers.
 
         Returns:
@@ -60,13 +70,12 @@ class LateMessages:
         receivers = self.edges[:, 0]
         message_indices = self.edges[:, 1]
         senders = self.messages.senders[message_indices]
-        weights = entries(mixing, receivers, senders)
         has_newer = entries(received, receivers, senders) != 0
-        is_used = (weights > 0) & ~has_newer & ~absent[receivers]
+        is_used = ~has_newer & ~absent[receivers]
 
         peers = received.shape[0]
         current_count = len(current.senders)
-        all_weights = np.concatenate([received.data, weights[is_used]])
+        all_weights = np.concatenate([received.data, self.mixing_weights[is_used]])
         rows = np.concatenate([by_row(received, np.arange(peers)), receivers[is_used]])
         columns = np.concatenate([received.indices, current_count + message_indices[is_used]])
         shape = (peers, current_count + len(self.messages.senders))

@@ -10,7 +10,6 @@ import torch
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_training import PeersAfterTraining
-from fedgen.tracking.record import Traffic
 
 BEHIND = "behind"
 """The edges whose receiver lacks the sender's public model, as receiver * N + sender."""
@@ -46,10 +45,6 @@ class Links:
         compressed[list(trained_peers.sizes)] = list(trained_peers.sizes.values())
         whole = np.isin(receivers.astype(np.int64) * len(models) + senders, behind)
         return cls(receivers, senders, np.where(whole, sizes, compressed[senders]), arrive, behind)
-
-    @property
-    def traffic(self) -> Traffic:
-        return Traffic(int(self.sizes.sum()), int(self.sizes[self.arrive].sum()))
 
     def state(self, session: Session, gone: Array) -> Tensors:
         """Return what the next round needs. The edges of absent peers, gone bool[N], fall behind too."""

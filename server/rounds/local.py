@@ -15,7 +15,7 @@ from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.loop import PendingState, Session, state_after
-from fedgen.server.rounds.measures import Metrics, summary
+from fedgen.server.rounds.measures import Metrics, summary, without_absent
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.store.checkpoint import RunState
 
@@ -28,7 +28,7 @@ class LocalLoop(StarLoop):
     ) -> Metrics:
         """Evaluate the clients' models on the workers. `kept` is this round's client state, not yet committed."""
         federation = session.federation
-        scored_clients = federation.cross_evaluated
+        scored_clients = without_absent(federation, federation.cross_evaluated, session.run_state.round)
         all_blocks = federation.cohort(round=0, everyone=True)  # the same in every round
         blocks = [clients[torch.isin(clients, scored_clients)] for clients in all_blocks]
         blocks = [clients for clients in blocks if len(clients)]

@@ -230,17 +230,17 @@ class Loop(ABC):
         """Run the next round, or raise FedgenError. `session.run_state` changes atomically at its end, if at all."""
 
     @abstractmethod
-    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
-        """Return the model [d] that a run writes after that round."""
+    def final_model(self, federation: Components, run_state: RunState) -> Tensor:
+        """Return the model [d] that a run writes if it ends in this state."""
 
     def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
         if not self.end_to_end_encrypted:
-            row = self.final_model(federation, federation.for_evaluation(run_state.state), run_state.round - 1)
+            row = self.final_model(federation, run_state)
             write_model(path, federation, row, metadata)
 
-    def current_model(self, session: Session, round: int) -> Tensor:
+    def current_model(self, session: Session) -> Tensor:
         """Compute `final_model` for the round that has just ended, while the workers are still available."""
-        return self.final_model(session.federation, session.federation.for_evaluation(session.run_state.state), round)
+        return self.final_model(session.federation, session.run_state)
 
 
 @dataclass(frozen=True)

@@ -68,6 +68,12 @@ def honest_participants(federation: Components, round: int) -> Tensor:
     return everyone[honest(federation, everyone, round)]
 
 
+def without_absent(federation: Components, clients: Tensor, round: int) -> Tensor:
+    """Return those of a server's clients[n] that churn has not taken out and that have joined, or all if none is."""
+    is_present = ~torch.from_numpy(federation.participants.find_absent(round))[clients]
+    return clients[is_present] if is_present.any() else clients
+
+
 def own_metrics(session: Session, reports: Sequence[MetricsReport], weighted: bool, trusted: bool = True) -> Metrics:
     """Average the training metrics over the honest clients, and log values that are not finite.
 
@@ -152,19 +158,18 @@ def _join_blocks(blocks: Sequence[Tensors]) -> Tensors:
     return {name: torch.cat([block[name] for block in blocks]) for name in blocks[0]}
 
 
-def evaluate_all_peers(session: Session, state: Tensors, kept: Sequence[PendingState] = ()) -> Tensors:
-    """{metric: float64[N]} of every peer, with the client state to be committed; tallies are the honest peers'."""
+def evaluate_all_peers(session: Session, state: Tensors, counted: Tensor, kept: Sequence[PendingState] = ()) -> Tensors:
+    """{metric: float64[N]} of every peer, with the client state to be committed; tallies are of counted[k]."""
     federation = session.federation
     has_local_statistics = bool(federation.learner.model.local_statistics)
     peers = len(state["model"])
     everyone = torch.arange(peers)
-    honest = honest_participants(federation, session.run_state.round)
     state_of_peers = {name: value for name, value in state.items() if name not in federation.common_state}
     parts = [
         PeersPart(
             number,
             part,
-            _inside(honest, part) if number == 0 else honest[:0],
+            _inside(counted, part) if number == 0 else counted[:0],
             session.own_state(state_of_peers, everyone[part]),
             state_after(session, everyone[part], kept) if has_local_statistics else {},
         )
@@ -239,9 +244,8 @@ def _candidate(
     return EvaluationTarget(number, state)
 
 
-def summary(session: Session, values_of: Tensors, peers: Tensor | None = None) -> Metrics:
-    """Average every metric [N] over these peers, or the honest ones. Directed metrics also get their `spread`."""
-    peers = honest_participants(session.federation, session.run_state.round) if peers is None else peers
+def summary(session: Session, values_of: Tensors, peers: Tensor) -> Metrics:
+    """Average every metric [N] over these peers. Directed metrics also get their `spread`."""
     declared = directions(session.federation)
     metrics: dict[str, float] = {}
     for name, values in values_of.items():
@@ -255,9 +259,8 @@ def summary(session: Session, values_of: Tensors, peers: Tensor | None = None) -
     return {**with_domain_means(session.federation.evaluations, metrics)}
 
 
-def consensus_distance(storage: PeerStorage, models: Tensor, round: int) -> float:
-    """Root mean squared distance of the honest peers' models[N, d] from their mean, without statistics."""
-    peers = honest_participants(storage.components, round)
+def consensus_distance(storage: PeerStorage, models: Tensor, peers: Tensor) -> float:
+    """Root mean squared distance of these peers' rows of models[N, d] from their mean, without statistics."""
     deviations = Deviations(storage.components.method.layout.parameters)
     return float((on_host(storage.to_rows(models, peers).map(deviations).collect()).sum() / len(peers)) ** 0.5)
 
@@ -304,9 +307,8 @@ class HonestMeans:
     variance: Metrics
 
 
-def honest_means(storage: PeerStorage, round: int, models: Tensor | None, diagnostics: Diagnostics) -> HonestMeans:
-    """Average the diagnostics, and the variances of models[N, d] if given, over the honest peers."""
-    peers = honest_participants(storage.components, round)
+def honest_means(storage: PeerStorage, peers: Tensor, models: Tensor | None, diagnostics: Diagnostics) -> HonestMeans:
+    """Average the diagnostics, and the variances of models[N, d] if given, over these honest peers."""
     layout = storage.components.method.layout
     # NaN marks peers that did not merge; a mean over no peers is None.
     by_weight = {

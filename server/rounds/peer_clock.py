@@ -14,6 +14,7 @@ from fedgen.parameters import Array
 from fedgen.server.rounds.dispatch import NOW, clock_of, scalar, with_time
 from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.rejoin import Pulls
 from fedgen.tracking.record import RoundRecord
 
 MIN_ONLINE_PEERS = 2
@@ -25,7 +26,7 @@ class PeerClock:
 
     A loop creates a clock for each round, makes the following calls in this order, and then calls `commit`:
 
-    - synchronous gossip: `begin_round`, `wait_for_messages`.
+    - synchronous gossip: `begin_round`, `wait_for_messages`, `wait_for_pulls`.
     - SPSA without a server: `begin_round`, then `wait_for_hop` each time that messages are forwarded.
     - asynchronous gossip, whose rounds are *ticks* of a fixed length: `begin_tick`, `remove_dropouts`.
     - an exchange before round 0: `wait_for_setup`.
@@ -52,17 +53,18 @@ class PeerClock:
             seconds_per_byte = float(self._federation.devices.down_s.max())
             self._start_s += size_bytes * seconds_per_byte
 
-    def begin_round(self, is_away: Array) -> Array:
-        """Wait for the local training, and return bool[N], the peers that take no part in this round.
+    def begin_round(self) -> tuple[Array, Array]:
+        """Wait for the local training. Return the peers that are away, and those that take no part, each as bool[N].
 
-        These are the peers of is_away bool[N], and those that are offline, drop out or miss the deadline.
+        The latter also include the peers that drop out or miss the deadline.
         """
+        is_away = self._federation.participants.find_absent(self._round)
         if not self._is_simulated:
-            return is_away
+            return is_away, is_away
         devices = self._federation.devices
         self._start_s = devices.when_online(self._start_s, wanted=~is_away, count=MIN_ONLINE_PEERS)
-        is_online = devices.online_s(self._start_s) > 0
-        training_peers = np.flatnonzero(is_online & ~is_away)
+        is_away = is_away | (devices.online_s(self._start_s) == 0)
+        training_peers = np.flatnonzero(~is_away)
 
         # These arrays have one entry for each of the training peers. `interrupted_s` is infinite for most.
         training_s = devices.training_s[training_peers]
@@ -76,7 +78,7 @@ class PeerClock:
         self._duration_s = min(self._deadline_s, float(working_s.max(initial=0)))
         is_absent = np.ones(len(is_away), bool)
         is_absent[training_peers] = misses_deadline | drops_out
-        return is_absent
+        return is_away, is_absent
 
     def wait_for_messages(self, links: Links) -> Links:
         """Extend the round until its last message arrives. Return the links, without arrivals after the deadline."""
@@ -87,6 +89,12 @@ class PeerClock:
         last_arrival_s = float(arrival_s[links.arrive].max(initial=0))
         self._duration_s = min(self._deadline_s, max(self._duration_s, last_arrival_s))
         return replace(links, arrive=links.arrive & (arrival_s <= self._deadline_s))
+
+    def wait_for_pulls(self, pulls: Pulls) -> None:
+        """Extend the round by the time in which returning peers have pulled models. No deadline applies to that."""
+        if self._is_simulated:
+            transfer_s = self._federation.devices.transfer_s(pulls.receivers, pulls.senders, pulls.sizes)
+            self._duration_s += float(transfer_s.max(initial=0))
 
     def wait_for_hop(self, link_bytes: Array) -> None:
         """Extend the round by the slowest of simultaneous transfers, given as link_bytes[receiver, sender]."""
@@ -105,8 +113,9 @@ class PeerClock:
         transfer_s = devices.transfer_s(edges.row, edges.col, np.full(edges.nnz, size_bytes))
         self._duration_s = float(devices.step_s.max() + transfer_s.max(initial=0))
 
-    def begin_tick(self, is_away: Array) -> Array:
-        """Let one tick pass, and return bool[N]: the peers of is_away bool[N], and those that are offline."""
+    def begin_tick(self) -> Array:
+        """Let one tick pass, and return bool[N], the peers that are away in it."""
+        is_away = self._federation.participants.find_absent(self._round)
         if not self._is_simulated:
             return is_away
         self._duration_s = self._federation.experiment.virtual_time.tick_s or 1.0

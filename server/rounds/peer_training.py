@@ -69,8 +69,13 @@ class PeersAfterTraining:
 
     @property
     def peers(self) -> Tensor:
-        """The peers that have trained and sent a model."""
+        """The peers that have trained."""
         return torch.cat([NO_CLIENTS, *(report.clients for report in self.reports)])
+
+    @property
+    def senders(self) -> Tensor:
+        """Those of them whose message is readable."""
+        return torch.from_numpy(np.setdiff1d(self.peers.numpy(), self.silent))
 
     @property
     def kept(self) -> list[PendingState]:

@@ -339,10 +339,10 @@ def _gather_on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
     return None if values is None else on_host(values)
 
 
-def read_model(rank: Rank, round: int) -> Tensor:
-    """Return the model [d] that the run would save after `round`."""
+def read_model(rank: Rank) -> Tensor:
+    """Return the model [d] that the run would save now."""
     rank_state: RankState = rank.resident
-    return on_host(rank_state.loop.current_model(rank_state.session, round))
+    return on_host(rank_state.loop.current_model(rank_state.session))
 
 
 def read_whole_state(rank: Rank, round: int) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -19,47 +20,70 @@ from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.peer_storage import PeerStorage
 
 
-def returning(federation: Components, round: int) -> Array:
-    """int64[k]: peers that were absent in the last round and are present in this one."""
-    network = federation.network
-    return np.flatnonzero(network.find_absent(round - 1) & ~network.find_absent(round))
+@dataclass(frozen=True)
+class Pulls:
+    """The whole models of sizes[e] bytes that returning peers, receivers[e], have pulled from senders[e]."""
+
+    receivers: Array
+    senders: Array
+    sizes: Array
 
 
-def pull_models(storage: PeerStorage, state: Tensors, round: int) -> Tensors:
-    """The state after every returning peer has replaced its model by the answer of a neighbour.
+NO_PULLS = Pulls(*np.empty((3, 0), np.int64))
 
-    A peer without a present neighbour, or whose answer is rejected, keeps its old model. Under a robust rule, it asks
-    2 f + 1 neighbours and takes the coordinate-wise median, with its old model in place of every missing answer.
+
+def pull_models(
+    storage: PeerStorage, state: Tensors, round: int, is_returning: Array, can_answer: Array
+) -> tuple[Tensors, Pulls]:
+    """Replace the model of each returning peer by the answer of a neighbour. Both masks are bool[N].
+
+    A peer without a neighbour that can answer, or whose answer is rejected, keeps its old model. Under a robust rule,
+    it asks 2 f + 1 neighbours and takes the coordinate-wise median, with its old model in place of a missing answer.
     """
-    federation = storage.components
-    network = federation.network
-    back = returning(federation, round)
-    if not len(back):
-        return state
-    graph = network.graph(round)
-    there = ~network.find_absent(round) & ~network.find_absent(round - 1)
-    near = {peer: graph.inbox(peer)[there[graph.inbox(peer)]] for peer in back.tolist()}
-    asking = torch.tensor([peer for peer in near if len(near[peer])], dtype=torch.int64)
-    if not len(asking):
-        return state
-    words = federation.streams.words("pull", round, asking, 1)[:, 0]
-    count = _answers_needed(federation, int(graph.degrees.max()))
-    turns = [np.roll(near[peer], -word) for peer, word in zip(asking.tolist(), words.tolist(), strict=True)]
-    neighbours = torch.from_numpy(np.stack([np.resize(turn, count) for turn in turns])).long()
-    asked = torch.arange(count) < torch.tensor([len(turn) for turn in turns])[:, None]
-    models = state[MODEL]
-    answers = _answers(storage, models, torch.from_numpy(np.flatnonzero(there)), neighbours.flatten(), round)
-    by_turn = [select_rows(answers, places) for places in torch.arange(len(answers)).view(-1, count).T.contiguous()]
-    accepted = storage.transform(
-        partial(_median, round), asking, select_rows(models, asking), neighbours, asked, *by_turn
-    )
-    return {**state, MODEL: replace_rows(models, asking, accepted[MODEL])}
+    requests = _choose_neighbours(storage.components, round, is_returning, can_answer)
+    if not requests:
+        return state, NO_PULLS
+    old_models = models = state[MODEL]
+    answering = torch.from_numpy(np.flatnonzero(can_answer))
+    receivers: list[int] = []
+    senders: list[int] = []
+    for count, neighbours_of in requests.items():
+        asking = torch.tensor(list(neighbours_of))
+        neighbours = torch.from_numpy(np.stack([np.resize(each, count) for each in neighbours_of.values()])).long()
+        is_asked = torch.arange(count) < torch.tensor([len(each) for each in neighbours_of.values()])[:, None]
+        answers = _answers(storage, old_models, answering, neighbours.flatten(), round)
+        by_turn = [select_rows(answers, places) for places in torch.arange(len(answers)).view(-1, count).T.contiguous()]
+        own_models = select_rows(old_models, asking)
+        accepted = storage.transform(partial(_median, round), asking, own_models, neighbours, is_asked, *by_turn)
+        models = replace_rows(models, asking, accepted[MODEL])
+        receivers += asking.repeat_interleave(is_asked.sum(1)).tolist()
+        senders += neighbours[is_asked].tolist()
+    sizes = np.full(len(senders), models.shape[1] * models.itemsize)
+    return {**state, MODEL: models}, Pulls(np.array(receivers), np.array(senders), sizes)
 
 
-def _answers_needed(federation: Components, degree: int) -> int:
-    """Return how many neighbours a peer asks. With f = 0, a robust rule is assumed to face a quarter of them."""
-    f = federation.experiment.aggregation.f or max(1, (degree - 1) // 4)
-    return 2 * f + 1 if federation.run_info.robust else 1
+def _choose_neighbours(
+    federation: Components, round: int, is_returning: Array, can_answer: Array
+) -> dict[int, dict[int, Array]]:
+    """Return {number of answers in a median: {returning peer: the neighbours that it asks}}."""
+    requests: dict[int, dict[int, Array]] = {}
+    for peer in np.flatnonzero(is_returning).tolist():
+        neighbours = federation.network.graph(round).inbox(peer)
+        available = neighbours[can_answer[neighbours]]
+        f = _count_tolerated(federation, len(neighbours), len(available))
+        if len(available) > f:  # otherwise its old model would win the median
+            offset = int(federation.streams.words("pull", round, torch.tensor([peer]), 1)[0, 0])
+            count = 2 * f + 1
+            requests.setdefault(count, {})[peer] = np.roll(available, -offset)[:count]
+    return requests
+
+
+def _count_tolerated(federation: Components, degree: int, available: int) -> int:
+    """Return how many false answers a peer withstands. Without `aggregation.f`, a quarter of its degree, if it can."""
+    if not federation.run_info.robust or not available:
+        return 0
+    quarter = max(1, (degree - 1) // 4)
+    return federation.experiment.aggregation.f or min(quarter, available - 1)
 
 
 def _answers(storage: PeerStorage, models: Tensor, there: Tensor, neighbours: Tensor, round: int) -> Tensor:

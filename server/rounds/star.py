@@ -50,8 +50,8 @@ class StarLoop(Loop):
     def initial_state(self, federation: Federation) -> Tensors:
         return federation.method.initial_state(0)
 
-    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
-        return fetch_remote(state["model"])
+    def final_model(self, federation: Components, run_state: RunState) -> Tensor:
+        return fetch_remote(federation.for_evaluation(run_state.state)["model"])
 
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
         method = session.federation.method

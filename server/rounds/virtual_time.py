@@ -1,6 +1,9 @@
 """Asynchronous gossip in virtual time: training takes several ticks, and a peer merges when its inbox is full.
 
 A tick is a round of the run. `tick_state.py` holds what is in flight between two ticks.
+
+Messages queue on their links (`link_queues.py`). A peer trains while its messages are transferred, but sends the next
+ones only after that. A queue therefore holds at most one batch of messages from each peer.
 """
 
 from __future__ import annotations
@@ -20,30 +23,32 @@ from fedgen.parameters import Array
 from fedgen.server.rounds.gossip import (
     Gossip,
     MessageCounts,
+    broadcast_after_pulls,
     count_awaited_messages,
     finish_gossip_round,
     run_setup_exchange,
 )
+from fedgen.server.rounds.link_queues import LinkQueues
 from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Session, Stopwatch
 from fedgen.server.rounds.measures import note_inboxes
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import merge_inboxes
 from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
-from fedgen.server.rounds.rejoin import pull_models, returning
+from fedgen.server.rounds.presence import PeerPresence
+from fedgen.server.rounds.rejoin import Pulls, pull_models
 from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.rounds.tick_state import (
-    ARRIVAL,
     MESSAGE,
     NO_MESSAGE,
     RECEIVER,
-    SENDER,
     SENT,
     TickState,
     make_zero_table,
+    upgrade_tick_state,
 )
-from fedgen.topology.graph import Matrix, entries
-from fedgen.tracking.record import RoundRecord
+from fedgen.topology.graph import Matrix
+from fedgen.tracking.record import RoundRecord, Traffic
 
 
 class VirtualTime(Gossip):
@@ -55,32 +60,48 @@ class VirtualTime(Gossip):
         tick = run_state.round
         stopwatch = Stopwatch()
 
-        # 1. Peers that come back pull a neighbour's model. Absent ones take no part.
-        simulated_clock = PeerClock(session)
-        absent = simulated_clock.begin_tick(federation.network.find_absent(tick))
-        broadcast = federation.method.broadcast(pull_models(session.peer_storage, run_state.state, tick), tick)
+        broadcast = federation.method.broadcast(run_state.state, tick)
         if broadcast.reduce != "aggregate":
             return run_setup_exchange(session, broadcast, federation.cohort(tick, everyone=True), evaluate, stopwatch)
-        if run_state.loop_state:
-            state = TickState.from_tensors(run_state.loop_state, broadcast.start.device)
-        else:
-            state = _create_tick_state(federation, broadcast)
-        state = state.reset_changes(returning(federation, tick))
+        state = _load_tick_state(session, broadcast)
+        queues = LinkQueues.from_tensors(run_state.loop_state, federation.network.peers)
+        queues.advance(federation.experiment.virtual_time.tick_s or 1.0)
+
+        # 1. Peers that come back pull a neighbour's model, and stay absent until it has arrived.
+        simulated_clock = PeerClock(session)
+        is_away = simulated_clock.begin_tick()
+        presence = PeerPresence.of(session)
+        is_pulling = presence.is_stale & ~is_away & (queues.refresh_tick < tick)
+        can_answer = presence.find_members(is_away)
+        peer_state, pulls = pull_models(session.peer_storage, run_state.state, tick, is_pulling, can_answer)
+        _enqueue_pulls(federation, tick, queues, pulls)
+        absent = is_away | (queues.refresh_tick > tick)
+        is_returning = presence.is_stale & ~absent
+        if (is_pulling | is_returning).any():
+            broadcast = broadcast_after_pulls(session, peer_state, is_returning)
+        state = state.reset_changes(np.flatnonzero(is_returning))
         log_resampled_attackers(session, federation.cohort(tick, everyone=True))
 
         # 2. Peers whose training ends in this tick train and send.
         ready = np.flatnonzero((state.due <= tick) & ~absent)
-        blocks = _split_into_blocks(federation, simulated_clock.remove_dropouts(ready))
+        finishing = simulated_clock.remove_dropouts(ready)
+        blocks = _split_into_blocks(federation, finishing)
         trained = train_and_send(session, broadcast, blocks, state.changed, raise_if_all_fail=False)
-        state, links = _send_messages(session, state, trained, ready)
+        state = state.mark_silent(finishing, trained.silent)
+        state, links = _send_messages(session, state, queues, trained, ready, absent)
         stopwatch.lap("train")
 
         # 3. Messages arrive. Peers with a full inbox merge it and run `server_update`.
+        refreshed_bytes = int(queues.refresh_bytes[(queues.refresh_tick == tick) & ~absent].sum())
+        traffic = Traffic(
+            up=int(links.sizes.sum() + pulls.sizes.sum()),
+            down=state.count_arriving_bytes(tick, absent) + refreshed_bytes,
+        )
         state = state.deliver(tick, absent)
-        arrived = int((state.deliveries[:, ARRIVAL] == tick).sum())
-        weights = federation.network.weights(tick)
-        receivers, indices = state.find_full_inboxes(tick, _count_needed_messages(federation, weights, absent), weights)
+        needed = _count_needed_messages(federation, tick, is_sending=~absent & ~state.is_silent)
+        receivers, indices = state.find_full_inboxes(tick, needed)
         deliveries = state.deliveries[indices]
+        weights = state.mixing_weights[indices]
         received = _weigh_deliveries(federation, deliveries, weights, len(state.messages.senders), tick)
         note_inboxes(session, received, state.messages.senders)
         public = trained.public_models(session) if len(receivers) else None
@@ -89,8 +110,8 @@ class VirtualTime(Gossip):
         stopwatch.lap("aggregate")
 
         # 4. The new state is evaluated and committed.
-        counts = MessageCounts(sent=len(links.senders), arrived=arrived, merged=len(deliveries), links=links)
-        loop_state = state.remove_deliveries(indices).reset_changes(receivers).to_tensors()
+        counts = MessageCounts(merged=len(deliveries), traffic=traffic, links=links)
+        loop_state = state.remove_deliveries(indices).reset_changes(receivers).to_tensors() | queues.to_tensors()
         record = finish_gossip_round(
             session,
             broadcast,
@@ -99,6 +120,7 @@ class VirtualTime(Gossip):
             message_counts=counts,
             in_flight=loop_state,
             is_away=absent,
+            presence=presence.after(tick, absent, trained.senders, is_returning),
             evaluate=evaluate,
             stopwatch=stopwatch,
         )
@@ -106,7 +128,11 @@ class VirtualTime(Gossip):
         return simulated_clock.commit(replace(record, staleness=staleness, merged=len(receivers) - len(merged.alone)))
 
 
-def _create_tick_state(federation: Federation, broadcast: Broadcast) -> TickState:
+def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
+    """Return the state after the previous tick, or create that before the first."""
+    federation = session.federation
+    if stored := session.run_state.loop_state:
+        return TickState.from_tensors(upgrade_tick_state(stored, federation), broadcast.start.device)
     peers, model_size = broadcast.start.shape
     layout = federation.sent_layout(broadcast.reply_layout)
     no_models = broadcast.start.new_empty(0, layout.size, dtype=layout.dtype)
@@ -115,7 +141,9 @@ def _create_tick_state(federation: Federation, broadcast: Broadcast) -> TickStat
         due=_draw_durations(federation, np.arange(peers), trainings),
         trained=trainings,
         latest=np.full(peers, NO_MESSAGE),
-        deliveries=np.empty((0, 5), np.int64),
+        is_silent=np.zeros(peers, bool),
+        deliveries=np.empty((0, 6), np.int64),
+        mixing_weights=np.empty(0),
         messages=Messages(models=no_models, senders=np.empty(0, np.int64), weights=np.empty(0), seen={}),
         changed=make_zero_table(broadcast.start, peers, layout.size - model_size),
     )
@@ -149,8 +177,16 @@ def _draw_delays(federation: Federation, tick: int, edge_numbers: Array, leg: in
     return shortest + words[:, 0].astype(np.int64) % (longest - shortest + 1)
 
 
+def _enqueue_pulls(federation: Federation, tick: int, queues: LinkQueues, pulls: Pulls) -> None:
+    """Put the models that returning peers pull on the links, and note when each peer has all of its own."""
+    arrival_s, _ = queues.enqueue(federation.devices, pulls.receivers, pulls.senders, pulls.sizes)
+    np.maximum.at(queues.refresh_tick, pulls.receivers, tick + _convert_to_ticks(federation, arrival_s))
+    queues.refresh_bytes[pulls.receivers] = 0
+    np.add.at(queues.refresh_bytes, pulls.receivers, pulls.sizes)
+
+
 def _send_messages(
-    session: Session, state: TickState, trained: PeersAfterTraining, ready: Array
+    session: Session, state: TickState, queues: LinkQueues, trained: PeersAfterTraining, ready: Array, absent: Array
 ) -> tuple[TickState, Links]:
     """Let the `ready` peers push and pull models. Return the new state and all messages, including lost ones."""
     federation = session.federation
@@ -159,75 +195,76 @@ def _send_messages(
     protocol = federation.experiment.gossip.protocol
     active = np.setdiff1d(ready, trained.silent)
     new_messages = trained.sent.select(active)
-    newest = state.latest.copy()
+    latest = np.where(absent, NO_MESSAGE, state.latest)  # an absent peer answers no request, and its message goes stale
+    newest = latest.copy()
     newest[active] = len(state.messages.senders) + np.arange(len(active))
 
     # A push takes an active peer's new message to a neighbour. A pull fetches the neighbour's last message.
-    edges = network.graph(tick).in_weights.tocoo()  # rows are receivers, and columns senders
+    edges = network.weights(tick).tocoo()  # rows are receivers, and columns senders
     pushes = np.flatnonzero(np.isin(edges.col, active) & (protocol != "pull"))
-    pulls = np.flatnonzero(np.isin(edges.row, active) & (state.latest[edges.col] != NO_MESSAGE) & (protocol != "push"))
+    pulls = np.flatnonzero(np.isin(edges.row, active) & (latest[edges.col] != NO_MESSAGE) & (protocol != "push"))
     used_edges = np.concatenate([pushes, pulls])
     receivers = edges.row[used_edges].astype(np.int64)
     senders = edges.col[used_edges].astype(np.int64)
     links = Links.of(session, trained, receivers, senders, ~network.draw_lost(tick, receivers, senders))
     is_pull = np.arange(len(used_edges)) >= len(pushes)
-    pushed = _schedule_deliveries(federation, tick, links, ~is_pull, newest, legs=1)
-    pulled = _schedule_deliveries(federation, tick, links, is_pull, state.latest, legs=2)  # request and answer
+    arrival_s, busy_s = queues.enqueue(federation.devices, receivers, senders, links.sizes)
+    arrival = tick + _convert_to_ticks(federation, arrival_s) + _draw_total_delays(federation, tick, links, is_pull)
+    message_indices = np.where(is_pull, latest[senders], newest[senders])
+    deliveries = np.column_stack(
+        [arrival, receivers, senders, np.full_like(arrival, tick), message_indices, links.sizes]
+    )
 
-    # The ready peers begin their next training.
+    # The ready peers begin their next training, whose result waits for the transfers that they have just started.
     trainings = state.trained.copy()
     trainings[ready] += 1
     due = state.due.copy()
     due[ready] = tick + _draw_durations(federation, ready, trainings[ready])
+    np.maximum.at(due, np.where(is_pull, receivers, senders), tick + _convert_to_ticks(federation, busy_s))
     message_size = trained.own.shape[1]
     changed = columns(trained.own, message_size - state.changed.shape[1], message_size)
     new_state = TickState(
         due=due,
         trained=trainings,
         latest=np.full_like(newest, NO_MESSAGE) if protocol == "push" else newest,
-        deliveries=np.concatenate([state.deliveries, pushed, pulled]),
+        is_silent=state.is_silent,
+        deliveries=np.concatenate([state.deliveries, deliveries[links.arrive]]),
+        mixing_weights=np.concatenate([state.mixing_weights, edges.data[used_edges][links.arrive]]),
         messages=state.messages + new_messages,
         changed=changed if isinstance(changed, Sharded) else changed.clone(),
     )
     return new_state, links
 
 
-def _schedule_deliveries(
-    federation: Federation, tick: int, links: Links, selected: Array, message_of_peer: Array, legs: int
-) -> Array:
-    """Return the deliveries int64[l, 5] of the selected links, bool[e], without the lost messages."""
+def _draw_total_delays(federation: Federation, tick: int, links: Links, is_pull: Array) -> Array:
+    """Return the ticks int64[e] that each message takes besides its transfer. A pull has a request and an answer."""
     network = federation.network
-    is_delivered = selected & links.arrive
-    receivers = links.receivers[is_delivered]
-    senders = links.senders[is_delivered]
-    edge_numbers = receivers * network.peers + senders
-    arrival = tick + sum(_draw_delays(federation, tick, edge_numbers, leg) for leg in range(legs))
-    if federation.experiment.timed:
-        transfer_s = federation.devices.transfer_s(links.receivers, links.senders, links.sizes)
-        arrival += _convert_to_ticks(federation, transfer_s[is_delivered])
+    edge_numbers = links.receivers * network.peers + links.senders
+    delays = _draw_delays(federation, tick, edge_numbers, leg=0)
+    delays[is_pull] += _draw_delays(federation, tick, edge_numbers[is_pull], leg=1)
     # A late message is further delayed by the longest training, after which its receiver has merged.
     _, longest_training = federation.experiment.virtual_time.training_ticks
-    arrival += np.where(network.draw_late(tick, receivers, senders), longest_training, 0)
-    sent = np.full(len(receivers), tick)
-    return np.stack([arrival, receivers, senders, sent, message_of_peer[senders]], axis=1)
+    delays[network.draw_late(tick, links.receivers, links.senders)] += longest_training
+    return delays
 
 
-def _count_needed_messages(federation: Federation, weights: Matrix, absent: Array) -> Array:
-    """Return how many deliveries int64[N] fill each inbox: a share of the present neighbours."""
-    present_neighbours = np.asarray((weights > 0).astype(np.float64) @ (~absent).astype(np.float64))
-    needed = np.maximum(1, count_awaited_messages(federation, present_neighbours))
-    return np.where(absent, np.iinfo(np.int64).max, needed)  # an absent peer's inbox is never full
+def _count_needed_messages(federation: Federation, tick: int, is_sending: Array) -> Array:
+    """Return how many deliveries int64[N] fill each inbox: a share of the neighbours in is_sending bool[N]."""
+    network = federation.network
+    neighbours = np.asarray(network.graph(tick).in_weights @ is_sending.astype(np.float64))
+    # On a changing graph, a peer with too few neighbours for the rule waits for those of later ticks.
+    fewest = 1 if network.static else federation.quorum(rows=0).needed
+    return count_awaited_messages(federation, neighbours).clip(min=fewest)
 
 
-def _weigh_deliveries(federation: Federation, deliveries: Array, weights: Matrix, messages: int, tick: int) -> Matrix:
+def _weigh_deliveries(federation: Federation, deliveries: Array, weights: Array, messages: int, tick: int) -> Matrix:
     """Return the mixing weights CSR [N, m] of the deliveries, which are w (1 + t)^-age_decay after t ticks.
 
     Source: C. Xie, S. Koyejo, I. Gupta, Asynchronous federated optimization, arXiv 1903.03934 (2019), section 5.2.
     """
-    values = entries(weights, deliveries[:, RECEIVER], deliveries[:, SENDER])
-    values = values * (1.0 + tick - deliveries[:, SENT]) ** -federation.experiment.virtual_time.age_decay
+    values = weights * (1.0 + tick - deliveries[:, SENT]) ** -federation.experiment.virtual_time.age_decay
     coordinates = (deliveries[:, RECEIVER], deliveries[:, MESSAGE])
-    received = sparse.csr_array((values, coordinates), shape=(weights.shape[0], messages))
+    received = sparse.csr_array((values, coordinates), shape=(federation.network.peers, messages))
     received.sort_indices()
     return received
 

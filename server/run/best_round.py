@@ -18,7 +18,7 @@ from fedgen.federation import Federation
 from fedgen.server.early_stopping import Lead, Stopping, choosers
 from fedgen.server.metric_directions import directions, reported_metrics
 from fedgen.server.rounds.loop import Loop, Session
-from fedgen.server.rounds.measures import honest_participants
+from fedgen.server.rounds.presence import counted_participants
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import BEST
 from fedgen.server.store.model_file import needs_frozen_weights, write_model
@@ -38,11 +38,11 @@ def generators_of(federation: Federation, run_state: RunState, holders: Tensor |
 
 
 def _generators(federation: Federation, run_state: RunState, chosen: Tensor | None) -> Iterator[GeneratorState]:
-    """Yield the generators of the server or of every honest peer. Of local generators, only honest clients' count."""
+    """Yield the generators of the server or of each honest member. Of local generators, only honest clients' count."""
     evaluator = federation.method.state_evaluator()
     if evaluator is None:
         return
-    honest = honest_participants(federation, run_state.round - 1) if chosen is None else chosen
+    honest = counted_participants(federation, run_state) if chosen is None else chosen
     if federation.experiment.federation.mode == "star":
         candidates = [(run_state.state, honest)]
     else:
@@ -105,7 +105,7 @@ class BestModel:
             run_state = session.run_state
             generators = generators_of(self._federation, run_state)
             run_state.best = {
-                "model": self._loop.current_model(session, record.round),
+                "model": self._loop.current_model(session),
                 **({} if generators is None else {**generators.tensors(), "round": torch.tensor(record.round)}),
             }
         self._lead = lead

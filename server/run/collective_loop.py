@@ -82,11 +82,11 @@ class ResidentLoop(Loop):
     def adopt(self, federation: Federation, state: Tensors) -> Tensors:
         return self._inner.adopt(federation, state)
 
-    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
-        return self._inner.final_model(federation, state, round)
+    def final_model(self, federation: Components, run_state: RunState) -> Tensor:
+        return self._inner.final_model(federation, run_state)
 
-    def current_model(self, session: Session, round: int) -> Tensor:
-        model: Tensor = self._group.call(rank_commands.read_model, round)
+    def current_model(self, session: Session) -> Tensor:
+        model: Tensor = self._group.call(rank_commands.read_model)
         return model
 
     def wrap_pool(self, pool: Pool) -> Pool:

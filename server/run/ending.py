@@ -130,18 +130,12 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     for score, chance in scores:
         if not (verdict := beats_chance(y, score, chance, LITTLE * (1 - chance))).fails:
             return verdict
-    is_corrected = any(wrapper.name == "variance_correction" for wrapper in experiment.aggregation.wrappers)
-    if gossip and not experiment.gossip.seed_agreement and not is_corrected:
-        remedy = (
-            "peers that start from different initial models shrink each other's weights; set gossip.seed_agreement = "
-            'true, or aggregation.wrappers = ["variance_correction"]'
-        )
+    if gossip:
+        remedy = _advise_gossip(federation)
     elif untested:
         remedy = "its clients have personalised models; set data.client_test, such as 0.2, to evaluate them"
     elif not (record.metrics.get("loss") or 0) <= WORSE_THAN_CHANCE * log(len(federation.dataset.classes)):
         remedy = f"its loss is far above that of a guess; {LOWER_RATE}"
-    elif federation.declared.traits.gradients:
-        remedy = "it needs more steps; raise federation.rounds, or change training.optimizer.lr"
     else:
         remedy = (
             "it needs more steps; raise federation.rounds or training.method.samples, or change training.optimizer.lr"
@@ -161,6 +155,21 @@ def _gan_remedy(federation: Federation) -> str:
     if all(getattr(training, key) == getattr(defaults, key) for key in suggested):
         return "train longer"
     return "leave training.optimizer, keep_optimizer and steps to the method, or train longer"
+
+
+def _advise_gossip(federation: Federation) -> str:
+    """Name the likely reason why peers have hardly learned, and remedies that the run does not use yet."""
+    experiment = federation.experiment
+    is_corrected = any(wrapper.name == "variance_correction" for wrapper in experiment.aggregation.wrappers)
+    if not (experiment.gossip.seed_agreement or is_corrected):
+        return (
+            "peers that start from different initial models shrink each other's weights; set gossip.seed_agreement = "
+            'true, or aggregation.wrappers = ["variance_correction"]'
+        )
+    remedies = ["more federation.rounds" if experiment.training.steps == 1 else "training.steps = 1 with more rounds"]
+    if experiment.training.schedule.name == "constant":
+        remedies.append('training.schedule = "cosine"')
+    return f"peers may drift apart; try {', '.join(remedies)}, or another training.method or rate"
 
 
 def _learns_labels(federation: Federation, record: RoundRecord) -> Verdict | None:

@@ -57,7 +57,7 @@ def finish(
         recovery.best.write(run_state)
         if state in ("completed", "degraded") and is_scored(federation) and scorer is not None:
             if scores_rows(federation):
-                last = loop.final_model(federation, federation.for_evaluation(run_state.state), run_state.round - 1)
+                last = loop.final_model(federation, run_state)
                 best = on_host(run_state.best["model"]) if run_state.best else None
                 scorer = replace(scorer, rows=(on_host(last), best))
                 del last

@@ -42,6 +42,7 @@ DEGRADING = {
     "failed": ("{member} run", "failed"),
     "block_failed": ("block", "failed"),
     "not_finite": ("round", "had metrics that are not finite"),
+    "isolated": ("run", "merged no message"),
     "collapsed": ("generator", "collapsed"),
     "not_learned": ("generator", "learned no label"),
     "hardly_learned": ("model", "learned next to nothing"),
@@ -92,7 +93,7 @@ def verdict(events: Iterable[Mapping[str, Json]], members: str = "clients") -> t
             spent = str(event["reason"])
         if kind == "resumed":  # the notes on the end of the run, from before more rounds were run
             spent = ""
-            for outdated in ("collapsed", "not_learned", "hardly_learned"):
+            for outdated in ("isolated", "collapsed", "not_learned", "hardly_learned"):
                 reasons.pop(outdated, None)
         if kind in DEGRADING and DEGRADING[kind][0] == "round" and "round" in event:
             if (kind, str(event["round"])) in counted_rounds:  # a round may have an event for each of its metrics

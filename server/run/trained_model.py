@@ -93,8 +93,7 @@ class StoredModels:
         components = self.components
         if loop_of(components.experiment).end_to_end_encrypted:
             raise SettingError(f"{self.folder}: in gossip {WITH_THEM}")
-        state = components.for_evaluation(self.run_state.state)
-        return loop_of(components.experiment).final_model(components, state, self.run_state.round - 1)
+        return loop_of(components.experiment).final_model(components, self.run_state)
 
     def own_model(self, client: str | int) -> Tensors:
         """Return {name: tensor} of a client's own model, given its name or number."""

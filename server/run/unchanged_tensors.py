@@ -25,7 +25,7 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
     """Return a warning that names these tensors, or "" if there is none."""
     if run_state.round <= 0 or loop.end_to_end_encrypted or not _is_comparable(federation):
         return ""
-    names = _find_unchanged(federation, loop.final_model(federation, run_state.state, run_state.round - 1))
+    names = _find_unchanged(federation, loop.final_model(federation, run_state))
     is_whole_model = len(names) == len(federation.learner.model.parameters.shapes)
     if not names or (federation.method.personal and not is_whole_model):  # whose clients may keep some layers
         return ""

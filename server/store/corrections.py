@@ -13,6 +13,7 @@ from pathlib import Path
 from fedgen.basics.notes import WarningNote
 from fedgen.files.keys import get
 from fedgen.server.store.stored_run import StoredRun
+from fedgen.settings.conditions import is_gossip, lists_edges
 
 CORRECTED = "corrections"
 """In environment.json: the names of the corrections that the code had when the run began."""
@@ -47,6 +48,49 @@ def _has_personalised_attack(run: StoredRun) -> bool:
     return is_personalised and bool(get(run.config, "byzantine.clients"))
 
 
+def _has_any(run: StoredRun, section: str, *keys: str) -> bool:
+    """Return whether one of these settings is in use. A distribution that is not has the name "none"."""
+    values = [get(run.config, f"{section}.{key}") for key in keys]
+    return any(value and value != {"name": "none"} for value in values)
+
+
+def _has_absent_peers(run: StoredRun) -> bool:
+    has_devices = _has_any(run, "virtual_time", "availability", "trace", "deadline_s")
+    return is_gossip(run.config) and (has_devices or _has_any(run, "faults", "churn", "newcomers"))
+
+
+def _is_asynchronous(run: StoredRun) -> bool:
+    return bool(get(run.config, "gossip.clock") == "events")
+
+
+def _has_custom_graph(run: StoredRun) -> bool:
+    return ":" in get(run.config, "gossip.topology.name", "")
+
+
+def _may_delay_on_changing_graph(run: StoredRun) -> bool:
+    always_changes = get(run.config, "gossip.topology.name") in ("epidemic", "one_peer_exponential")
+    may_change = always_changes or _has_any(run, "gossip", "topology.redraw") or _has_custom_graph(run)
+    return may_change and (_is_asynchronous(run) or _has_any(run, "faults", "late"))
+
+
+def _has_silent_peers(run: StoredRun) -> bool:
+    if _is_asynchronous(run) and any(record.clients.failed or record.clients.rejected for record in run.records):
+        return True
+    return is_gossip(run.config) and run.honest_rejected > 0
+
+
+def _has_disturbed_diffusion(run: StoredRun) -> bool:
+    is_custom_schedule = ":" in get(run.config, "training.schedule.name", "")
+    may_rise = is_custom_schedule or _has_any(run, "training", "schedule.warmup")
+    may_miss_rounds = _has_any(run, "faults", "dropout") or _has_absent_peers(run)
+    return get(run.config, "training.method.name") == "exact_diffusion" and (may_rise or may_miss_rounds)
+
+
+def _may_name_nodes(run: StoredRun) -> bool:
+    reads_file = get(run.config, "gossip.topology.name") == "file" and not lists_edges(run.config)
+    return reads_file or _has_custom_graph(run)
+
+
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "local_statistics",
@@ -60,6 +104,41 @@ CORRECTIONS: tuple[Correction, ...] = (
         "an attack's success was measured on the global model instead of the personalised ones",
         _has_personalised_attack,
         release=(0, 4),
+    ),
+    Correction(
+        "absent_peers",
+        "absent peers counted in the metrics and the saved model, and returning ones could keep stale models",
+        _has_absent_peers,
+    ),
+    Correction(
+        "churn",
+        "absences could last longer than faults.away, and absent clients took places in a server's cohort",
+        lambda run: (
+            _has_any(run, "faults", "churn") or (_has_any(run, "faults", "newcomers") and not is_gossip(run.config))
+        ),
+    ),
+    Correction(
+        "link_capacity",
+        "asynchronous peers could send more than their bandwidth allows",
+        lambda run: _is_asynchronous(run) and _has_any(run, "virtual_time", "uplink_mbps", "downlink_mbps", "trace"),
+    ),
+    Correction(
+        "delayed_messages", "peers ignored a delayed message if the graph had changed", _may_delay_on_changing_graph
+    ),
+    Correction(
+        "silent_peers",
+        "a peer kept a step that was not finite, and asynchronous peers waited for neighbours that had failed",
+        _has_silent_peers,
+    ),
+    Correction(
+        "exact_diffusion",
+        "exact diffusion forgot the merge before a missed round, and a rising learning rate amplified its correction",
+        _has_disturbed_diffusion,
+    ),
+    Correction(
+        "node_order",
+        "if a graph's nodes had names such as client_2 and client_10, they were sorted as text",
+        _may_name_nodes,
     ),
 )
 """All corrections, oldest first."""

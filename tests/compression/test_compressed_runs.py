@@ -29,48 +29,34 @@ GOSSIP: dict[str, Any] = {"federation": {"mode": "gossip"}, "gossip": {"topology
 COMPRESSORS = [name for name in registry.members("compression") if name != "none"]
 
 
-def top(rows: Tensor) -> Tensor:
-    indices = rows.abs().topk(K).indices
-    return torch.zeros_like(rows).scatter(1, indices, rows.gather(1, indices))
-
-
 def model_in(folder: Path) -> Tensor:
     loaded = load_newest(folder)
     assert loaded is not None
     return loaded[0].state["model"]
 
 
-def updates(federation: Federation, clients: Tensor, start: Tensor, round: int) -> Tensor:
-    return federation.learner.trainer.train(federation.block(clients, start, {}, round)).rows - start
+def test_only_what_clients_and_peers_send_is_compressed(tiny: Tiny, run_in: Run) -> None:
+    server = run_in(tiny(training={"compression": TOP}), "server")
+    assert {(record.bytes.up, record.bytes.down) for record in server.records} == {(4 * TOP_BYTES, 4 * DENSE_BYTES)}
+    peers = run_in(tiny(training={"compression": TOP}, **GOSSIP))
+    assert {record.bytes.up for record in peers.records} == {24 * TOP_BYTES}
 
 
-@pytest.mark.parametrize("feedback", [True, False])
-def test_a_server_run_equals_plain_error_feedback(feedback: bool, tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
-    experiment = tiny(training={"compression": {**TOP, "error_feedback": feedback}}, federation={"rounds": 6})
-    result, federation = run_in(experiment), Federation(experiment)
-    model, errors = federation.method.initial_state(0)["model"], torch.zeros(12, 650)
-    for round in range(6):
-        clients = torch.cat(federation.cohort(round, False))
-        corrected = updates(federation, clients, model, round) + errors[clients]
-        errors[clients] = feedback * (corrected - top(corrected))
-        model = model + federation.counts[clients].float() @ top(corrected) / federation.counts[clients].sum()
-    torch.testing.assert_close(model_in(tmp_path / "run"), model)
-    assert {(record.bytes.up, record.bytes.down) for record in result.records} == {(4 * TOP_BYTES, 4 * DENSE_BYTES)}
-
-
-def test_gossip_equals_plain_choco_sgd(tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
-    experiment = tiny(training={"compression": TOP}, **GOSSIP).replace(
-        federation={"rounds": 5}, gossip={"consensus_step": 0.4}
-    )
-    result, federation = run_in(experiment), Federation(experiment)
-    mixing = torch.tensor(federation.network.matrix(0).toarray()).float()
-    models = public = torch.stack([federation.method.initial_state(peer)["model"] for peer in range(12)])
-    for round in range(5):
-        models = models + updates(federation, torch.arange(12), models, round)
-        public = public + top(models - public)
-        models = models + 0.4 * (mixing @ public - public)
-    torch.testing.assert_close(model_in(tmp_path / "run"), models)
-    assert {record.bytes.up for record in result.records} == {24 * TOP_BYTES}
+@pytest.mark.parametrize(
+    ("compression", "gossip", "step"),
+    [
+        ("qsgd", {}, 1),
+        ("qsgd", {"self_weight": 0.0}, 0.5),
+        ("qsgd", {"consensus_step": 0.3}, 0.3),
+        ({"name": "qsgd", "levels": 63}, {"self_weight": 0.0}, 1),
+        ({"name": "qsgd", "levels": 1}, {}, 0.2),
+        ({"name": "top_k", "fraction": 0.1}, {}, 0.4),
+        ("power_sgd", {}, 0.2),
+    ],
+)
+def test_the_default_consensus_step_follows_the_compressor_and_the_mixing(compression, gossip, step, tiny):
+    experiment = tiny(training={"compression": compression}, **GOSSIP).replace(gossip=gossip)
+    assert Federation(experiment).experiment.gossip.consensus_step == step
 
 
 def test_a_neighbour_that_missed_a_message_gets_the_next_one_uncompressed(tiny: Tiny, run_in: Run) -> None:

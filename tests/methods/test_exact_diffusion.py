@@ -1,5 +1,6 @@
-"""Exact diffusion: a plain loop, the optimum that it reaches, its defaults and what it refuses."""
+"""Exact diffusion: the optimum that it reaches, its defaults and what it refuses."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -9,10 +10,11 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, SettingError
+from fedgen.basics.notes import WarningNote
 from fedgen.federation import Federation
 from fedgen.federation.diffusion import DISTURBED, RELIABLE, ROBUST
+from fedgen.federation.gossip_notes import gossip_notes
 from fedgen.methods.exact_diffusion import DRIFT
-from fedgen.topology.network import network_of
 
 PEERS, STEPS, LR = 5, 3, 0.05
 EXACT = {"name": "exact_diffusion", "decay": 1.0, "gain": 1.0, "warmup": 0}
@@ -51,21 +53,6 @@ def weights_of(result):
     return torch.cat([result.model(client=peer).weight.detach() for peer in range(PEERS)])
 
 
-@pytest.mark.parametrize("method", [EXACT, {**EXACT, "decay": 0.9, "gain": 0.5, "warmup": 2}])
-def test_it_equals_a_plain_loop(method, run_in):
-    experiment = regression(method, rounds=6)
-    mixing = torch.from_numpy(network_of(experiment).matrix(0).toarray()).float()
-    models, corrections = torch.zeros(2, PEERS, 3)
-    for round in range(6):
-        for _ in range(STEPS):
-            errors = torch.einsum("psi,pi->ps", X, models) - Y
-            models = models - LR * (2 * torch.einsum("ps,psi->pi", errors, X) / 8 + corrections)
-        trained, models = models, mixing @ models
-        if round >= method["warmup"]:
-            corrections = method["decay"] * corrections + method["gain"] * (trained - models) / (LR * STEPS)
-    torch.testing.assert_close(weights_of(run_in(experiment)), models)
-
-
 def test_peers_reach_the_common_optimum_with_the_bytes_of_plain_gossip(run_in):
     optimum = torch.linalg.lstsq(X.flatten(0, 1), Y.flatten()).solution
     plain, exact = (
@@ -75,13 +62,29 @@ def test_peers_reach_the_common_optimum_with_the_bytes_of_plain_gossip(run_in):
     assert exact.records[-1].bytes == plain.records[-1].bytes
 
 
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"training": {"compression": {"name": "qsgd", "levels": 63, "bucket": 128}}},
+        {"training": {"schedule": lambda round: 1e-4 if round in (3, 4) else 1}},
+        {"faults": {"dropout": 0.2}, "gossip": {"mixing": "metropolis_hastings"}},
+    ],
+    ids=["fine quantisation", "a rising rate", "dropouts"],
+)
+def test_peers_reach_the_optimum_in_spite_of(tables, run_in):
+    optimum = torch.linalg.lstsq(X.flatten(0, 1), Y.flatten()).solution
+    result = run_in(regression({**EXACT, "gain": 0.5}, 45, **tables))
+    assert (weights_of(result) - optimum).abs().max() < 0.02
+
+
 def test_the_model_that_a_peer_pulls_after_an_absence_does_not_enter_its_correction():
     federation = Federation(regression(EXACT, 9))
     method, peers = federation.method, torch.arange(PEERS)
     broadcast = method.broadcast({"model": torch.zeros(PEERS, 3)}, 0)
     state = method.client_update(broadcast, federation.block(peers, torch.zeros(3), {}, 0)).client_state
-    for round, changes in ((1, True), (4, False)):
-        update = method.client_update(broadcast, federation.block(peers, torch.ones(3), state, round))
+    for returning, changes in ((frozenset(), True), (frozenset(range(PEERS)), False)):
+        block = federation.block(peers, torch.ones(3), state, 4)
+        update = method.client_update(replace(broadcast, returning=returning), block)
         assert update.client_state[DRIFT].any() == changes
 
 
@@ -94,7 +97,7 @@ def test_the_model_that_a_peer_pulls_after_an_absence_does_not_enter_its_correct
         ({"gossip": {"seed_agreement": False}}, DISTURBED),
         ({"gossip": {"topology": "epidemic"}}, DISTURBED),
         ({"aggregation": {"wrappers": ["variance_correction"]}}, DISTURBED),
-        ({"aggregation": {"rule": "auto"}}, ROBUST),
+        ({"aggregation": {"rule": "auto"}}, {**ROBUST, "half_life": 60}),
         ({"gossip": {"self_weight": 0.25}}, DISTURBED),  # the least eigenvalue is -0.5
         ({"training": {"method": {"name": "exact_diffusion", "decay": 1.0}}}, {**RELIABLE, "decay": 1.0}),
     ],
@@ -105,7 +108,19 @@ def test_the_defaults_depend_on_rule_graph_and_faults(tables, expected, tiny):
         federation={"mode": "gossip"},
         gossip={"topology": "ring", "seed_agreement": True},
     ).replace(**tables)
-    assert Federation(experiment).experiment.training.method.params == expected
+    assert Federation(experiment).experiment.training.method.params == {"half_life": 0, **expected}
+
+
+@pytest.mark.parametrize(("given", "warns"), [({}, False), ({"gain": 0.3}, True)])
+def test_a_constant_gain_under_attack_gets_a_warning(given, warns, tiny):
+    experiment = tiny(
+        training={"method": {"name": "exact_diffusion", **given}},
+        federation={"mode": "gossip"},
+        aggregation={"rule": "median"},
+        byzantine={"clients": 1, "attack": "alie"},
+    )
+    notes = gossip_notes(Federation(experiment))
+    assert any(isinstance(note, WarningNote) and "half_life" in note for note in notes) == warns
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ from paths import ROOT
             (
                 "ring",
                 "ring of 32",
-                "a CNN on CIFAR-10",
+                "exact diffusion, one step, QSGD",
                 "steady push",
                 "CS+",
                 "trimmed mean, auto",

@@ -150,7 +150,7 @@ ROOMS: dict[str, set[str]] = {
     "aggregation": {"machine", "native", "settings", "topology"},
     "attacks": {"machine", "settings", "data", "aggregation"},
     "judging": {"machine", "settings", "geometry", "data", "models", "training"},
-    "methods": {"machine", "models", "training"},
+    "methods": {"machine", "models", "settings", "training"},
     "federation": {
         *("files", "machine", "settings", "data", "evaluation", "models", "topology"),
         *("training", "engines", "privacy", "aggregation", "compression", "scheduling"),

@@ -18,7 +18,9 @@ from fedgen.native.library import library
 
 RELEASE = "0495259b6e94269ac30111ad3729c080980d69c9"
 
-DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
+DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {
+    ("gossip with faults", "metrics"): "peers that are away do not count",
+}
 """(experiment, "hashes" or "metrics") -> why it differs from the release. Empty it when `RELEASE` changes."""
 
 

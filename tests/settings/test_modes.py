@@ -35,10 +35,6 @@ VALUES: dict[str, Any] = {
     "gossip.protocol": "pull",
     "faults.loss": 0.1,
     "faults.late": 0.1,
-    "faults.churn": 0.1,
-    "faults.churn_rounds": [0, 3],
-    "faults.away": 5,
-    "faults.newcomers": [2],
     "gossip.seed_agreement": True,
     "byzantine.per_neighbour": True,
     "virtual_time.training_ticks": [1, 2],
@@ -88,7 +84,8 @@ def test_every_mode_specific_setting_is_mapped_to_its_mode() -> None:
         "federation.cohort": "a star",
         "byzantine.per_neighbour": "gossip",
     }
-    assert {path: mode for path, mode in expected.items() if path not in IN_SECONDS} == MODE_OF
+    of_all_modes = {*IN_SECONDS, "faults.churn", "faults.churn_rounds", "faults.away", "faults.newcomers"}
+    assert {path: mode for path, mode in expected.items() if path not in of_all_modes} == MODE_OF
     assert set(MODE_OF) == {*VALUES, "gossip.hops", "gossip.signatures"}  # these two also need the method spsa
 
 
@@ -106,9 +103,9 @@ def test_defaults_may_be_written_out_in_any_mode() -> None:
 
 def test_several_settings_are_named_at_once() -> None:
     with pytest.raises(SettingError) as caught:
-        Experiment(faults={"churn": 0.1, "loss": 0.2}, virtual_time={"delay": [1, 2]})
+        Experiment(faults={"late": 0.1, "loss": 0.2}, virtual_time={"delay": [1, 2]})
     first, second = str(caught.value).splitlines()
-    assert not missing(first, "faults.loss = 0.2, faults.churn = 0.1", "gossip")
+    assert not missing(first, "faults.loss = 0.2, faults.late = 0.1", "gossip")
     assert not missing(second, "virtual_time.delay = [1, 2]", "virtual time")
 
 

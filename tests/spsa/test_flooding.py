@@ -208,7 +208,7 @@ def test_settings_that_flooding_does_not_support_are_refused(tables, message, fl
 
 @pytest.mark.parametrize("byzantine", [{}, {"clients": 1, "attack": "alie"}])
 def test_rounds_in_which_every_peer_is_offline(byzantine, flooded, run_in):
-    result = run_in(flooded(faults={"churn": 0.9, "away": 2, "churn_rounds": [3, 11]}, byzantine=byzantine))
+    result = run_in(flooded(faults={"churn": 0.999, "away": 2, "churn_rounds": [4, 11]}, byzantine=byzantine))
     assert result.records[-1].clients.admitted == 0
     assert_agree(result, range(6))
 

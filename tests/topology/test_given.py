@@ -11,6 +11,9 @@ from torch.utils.data import TensorDataset
 from fedgen import Experiment, SettingError, resume, run
 from fedgen.federation import Federation
 from fedgen.federation.gossip_notes import gossip_notes
+from fedgen.topology.file import File
+from fedgen.topology.graph import Graph
+from fedgen.topology.network import network_of
 
 NAMES = ["zurich", "basel", "geneva", "bern"]
 MATRIX = np.array([[0.5, 0.3, 0.2, 0], [0.1, 0.9, 0, 0], [0, 0.25, 0.25, 0.5], [0.6, 0, 0, 0.4]])
@@ -172,3 +175,28 @@ def test_the_labels_of_a_data_frame_are_not_ignored():
     np.testing.assert_allclose(Federation(marked(pandas.DataFrame(MATRIX))).network.matrix(0).toarray(), MATRIX)
     with pytest.raises(SettingError, match="table with labels"):
         Federation(marked(pandas.DataFrame(MATRIX, sorted(NAMES), sorted(NAMES)))).network.matrix(0)
+
+
+def test_numbers_in_the_names_of_nodes_are_sorted_by_value(tiny):
+    graphs = nx.path_graph(12), nx.path_graph([f"client_{number}" for number in range(12)])
+    networks = [network_of(tiny(federation={"mode": "gossip"}, gossip={"topology": graph})) for graph in graphs]
+    assert networks[0].graph(0).sha256 == networks[1].graph(0).sha256
+
+
+@pytest.mark.parametrize("text", ["3\n0 1\n1 2\n", "3\n1 2\n2 3\n", "3\n0 1 0.5\n1 2 0.5\n"])
+def test_an_edge_list_may_begin_with_the_number_of_nodes(text, tmp_path):
+    (tmp_path / "path.edges").write_text(text)
+    assert sorted(File(path=str(tmp_path / "path.edges")).labelled(3).edges) == [(0, 1), (1, 2)]
+
+
+def test_a_dictionary_of_keys_is_a_matrix(tiny):
+    matrix = np.full((12, 12), 1 / 12)
+    experiment = tiny(federation={"mode": "gossip"}, gossip={"topology": sparse.dok_matrix(matrix)})
+    np.testing.assert_allclose(network_of(experiment).matrix(0).toarray(), matrix)
+
+
+def test_weights_that_sum_to_one_for_each_sender_get_the_advice_to_reverse_the_edges():
+    graph = nx.stochastic_graph(nx.star_graph(3).to_directed())
+    with pytest.raises(SettingError, match="reverse the edges"):
+        Graph.of_weighted(graph, 4)
+    assert Graph.of_weighted(graph.reverse(), 4).given.sum(1) == pytest.approx(1)

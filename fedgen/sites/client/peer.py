@@ -96,8 +96,8 @@ class Peer:
         broadcast = self.federation.method.broadcast(self.expand_to_all_peers(own.state), round)
         block_clients = BlockClients(torch.tensor([self.client]), own.client_state)
         result = train_peers(self.federation, ExchangeInputs(round, broadcast), block_clients)
-        if result.report.failed:
-            raise RuntimeError(result.report.failed[self.client])
+        if reasons := {**result.report.failed, **result.report.rejected}:
+            raise RuntimeError(reasons[self.client])
         return TrainedPeer(result.models.value.own[0], float(result.report.weights[0]), result.report)
 
     def layout(self, own: PeerState, round: int) -> Layout:

@@ -22,6 +22,7 @@ from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import PendingState, Session, Stopwatch, commit_clients
 from fedgen.server.rounds.measures import own_metrics
 from fedgen.server.rounds.peers import inbox_of_all
+from fedgen.server.store.checkpoint import RunState
 from fedgen.sites.client.peer import BODY
 from fedgen.sites.client.request import Answer
 from fedgen.sites.server.agreement import explaining_client_count
@@ -60,7 +61,7 @@ class EncryptedGossip(Gossip):
         digest_bytes = 32
         return {"model": torch.zeros(federation.experiment.data.clients, digest_bytes, dtype=torch.uint8)}
 
-    def final_model(self, federation: Components, state: Tensors, round: int) -> Tensor:
+    def final_model(self, federation: Components, run_state: RunState) -> Tensor:
         """Return an empty tensor, because only the peers have models."""
         return torch.empty(0)
 

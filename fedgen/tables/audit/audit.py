@@ -206,7 +206,7 @@ def membership_by_loss(federation: Federation, run_state: RunState, groups: Grou
     Source: S. Yeom et al., Privacy risk in machine learning, CSF 2018, adversary 1.
     """
     state = federation.for_evaluation(run_state.state)
-    row = loop_of(federation.experiment).final_model(federation, state, run_state.round - 1)
+    row = loop_of(federation.experiment).final_model(federation, run_state)
     scaling = federation.dataset.scaling
 
     def scores(people: People) -> Scores:

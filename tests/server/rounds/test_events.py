@@ -85,7 +85,7 @@ def test_stragglers_train_less_often(run_in: Callable[..., Result]) -> None:
 def test_stale_messages_get_lower_weights() -> None:
     """Of two neighbours, the message of one is three ticks older: (1 + 3)^-1 against 1."""
     federation = Federation(ticking(virtual_time={"age_decay": 1.0}))
-    weights = federation.network.mixing.weights(federation.network.graph(0))
+    weights = np.ones(2)
     near = federation.network.graph(0).inbox(2)[:2]
     deliveries = np.array([[9, 2, near[0], 9, 0], [9, 2, near[1], 6, 1]])
     heard = _weigh_deliveries(federation, deliveries, weights, 2, tick=9)
@@ -162,7 +162,14 @@ def _tick_state(generator: np.random.Generator, deliveries: int, ticks: int) -> 
     messages = Messages(torch.randn(20, 3), np.arange(20) % PEERS, np.ones(20), {"length": torch.randn(20)})
     latest = np.where(np.arange(PEERS) < 4, generator.integers(0, 20, PEERS), NO_MESSAGE)
     return TickState(
-        np.zeros(PEERS, np.int64), np.zeros(PEERS, np.int64), latest, held, messages, torch.empty(PEERS, 0)
+        np.zeros(PEERS, np.int64),
+        np.zeros(PEERS, np.int64),
+        latest,
+        np.zeros(PEERS, bool),
+        held,
+        np.ones(deliveries),
+        messages,
+        torch.empty(PEERS, 0),
     )
 
 

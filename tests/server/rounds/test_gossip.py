@@ -25,12 +25,13 @@ from fedgen.federation import Federation
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
+from fedgen.scheduling.churn import Churn
 from fedgen.server.rounds.measures import consensus_distance
 from fedgen.server.rounds.peer_storage import LocalPeerStorage
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
+from fedgen.settings.sections import FaultsSection
 from fedgen.streams import Streams
-from fedgen.topology.network import Churn
 
 PEERS = 12
 ROUNDS = 4
@@ -222,7 +223,9 @@ def test_metrics_are_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
     assert result.metrics["p10_accuracy"] == pytest.approx(float(accuracies.quantile(0.1)))
     spread = (models[honest] - models[honest].mean(0)).norm(dim=1).square().mean().sqrt()
     assert result.metrics["consensus_distance"] == pytest.approx(float(spread), rel=1e-5)
-    assert consensus_distance(LocalPeerStorage(federation), models, ROUNDS) == pytest.approx(float(spread), rel=1e-5)
+    assert consensus_distance(
+        LocalPeerStorage(federation), models, (~federation.byzantine).nonzero().flatten()
+    ) == pytest.approx(float(spread), rel=1e-5)
 
 
 def test_the_result_is_the_mean_of_the_honest_peers(run_in: Callable[..., Result]) -> None:
@@ -344,14 +347,14 @@ def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
 
 @given(seed=st.integers(0, 100), away=st.integers(1, 5), first=st.integers(0, 5))
 def test_a_peer_that_leaves_is_absent_for_the_configured_rounds(seed: int, away: int, first: int) -> None:
-    churn = Churn(0.2, away, first, first + 8)
-    streams = Streams(seed)
-    gone = np.array([churn.find_absent(streams, 40, round) for round in range(first + 8 + away)])
+    churn = Churn(FaultsSection(churn=0.2, away=away, churn_rounds=(first, first + 8)), 40, Streams(seed))
+    assert not churn.find_absent(first + 8 + away).any()
+    gone = np.array([churn.find_absent(round) for round in range(first + 9 + away)])
     assert not gone[:first].any()
-    assert not churn.find_absent(streams, 40, first + 8 + away).any()
     has_just_left = gone & ~np.vstack([np.zeros(40, bool), gone[:-1]])
     for round, peer in np.argwhere(has_just_left):
         assert gone[round : round + away, peer].all()
+        assert not gone[round + away, peer]
 
 
 @pytest.mark.extra
@@ -367,7 +370,7 @@ def test_an_absent_peer_keeps_its_model_and_a_returning_peer_pulls_one(tmp_path:
         states.append(load_peer_states(resume(tmp_path / "run", rounds=rounds))["model"])
     returned = 0
     for round in range(1, 11):
-        has_returned = network.find_absent(round - 1) & ~network.find_absent(round)
+        has_returned = federation.participants.find_absent(round - 1) & ~federation.participants.find_absent(round)
         for peer in range(PEERS):
             model = states[round][peer]
             neighbours_models = [states[round - 1][neighbour] for neighbour in network.graph(round).inbox(peer)]

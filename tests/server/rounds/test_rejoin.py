@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor
@@ -12,7 +13,7 @@ from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.peer_storage import LocalPeerStorage
-from fedgen.server.rounds.rejoin import pull_models, returning
+from fedgen.server.rounds.rejoin import pull_models
 
 PEERS = 12
 
@@ -28,6 +29,16 @@ def leaving(**byzantine: Any) -> Federation:
     return Federation(Experiment(**tables))
 
 
+def returning(federation, round):
+    find_absent = federation.participants.find_absent
+    return np.flatnonzero(find_absent(round - 1) & ~find_absent(round))
+
+
+def pulled(federation, state, round):
+    was_away, is_away = map(federation.participants.find_absent, (round - 1, round))
+    return pull_models(LocalPeerStorage(federation), state, round, was_away & ~is_away, ~was_away & ~is_away)[0]
+
+
 def some_return(federation: Federation) -> tuple[int, list[int]]:
     """(the first round in which peers come back, those peers)."""
     back = {round: returning(federation, round).tolist() for round in range(1, 20)}
@@ -41,7 +52,7 @@ def models(federation: Federation) -> Tensors:
 
 def honest_source(federation: Federation, state: Tensors, round: int, peer: int) -> int:
     """The neighbour whose model this peer takes without an attack."""
-    taken = pull_models(LocalPeerStorage(federation), state, round)["model"][peer]
+    taken = pulled(federation, state, round)["model"][peer]
     return int((state["model"] == taken).all(1).nonzero())
 
 
@@ -49,14 +60,14 @@ def test_only_returning_peers_pull_a_model() -> None:
     federation = leaving()
     round, back = some_return(federation)
     state = models(federation)
-    after = pull_models(LocalPeerStorage(federation), state, round)["model"]
+    after = pulled(federation, state, round)["model"]
     stayed = torch.tensor([peer for peer in range(PEERS) if peer not in back])
     assert torch.equal(after[stayed], state["model"][stayed])
     for peer in back:
         source = honest_source(federation, state, round, peer)
         assert source in federation.network.graph(round).inbox(peer)
-        assert not federation.network.find_absent(round)[source]
-    assert pull_models(LocalPeerStorage(federation), state, 0) is state
+        assert not federation.participants.find_absent(round)[source]
+    assert pulled(federation, state, 0) is state
 
 
 @pytest.mark.parametrize(
@@ -72,7 +83,7 @@ def test_an_attacker_answers_with_its_attacked_model(attack: Any, told: Any) -> 
     round, (peer, *_) = some_return(honest)
     state = models(honest)
     attacker = honest_source(honest, state, round, peer)
-    after = pull_models(LocalPeerStorage(leaving(attack=attack, clients=[attacker])), state, round)["model"][peer]
+    after = pulled(leaving(attack=attack, clients=[attacker]), state, round)["model"][peer]
     own: Tensor = state["model"][peer]
     torch.testing.assert_close(after, own if told is None else told(state["model"][attacker]))
 
@@ -83,7 +94,7 @@ def test_an_answer_that_cannot_be_read_changes_nothing() -> None:
     state = models(honest)
     attacker = honest_source(honest, state, round, peer)
     federation = leaving(attack="forged", clients=[attacker])
-    after = pull_models(LocalPeerStorage(federation), state, round)["model"][peer]
+    after = pulled(federation, state, round)["model"][peer]
     assert torch.equal(after, state["model"][peer])
 
 
@@ -93,7 +104,7 @@ def test_omniscient_attacks_send_a_finite_forged_model_to_a_returning_peer(attac
     round, (peer, *_) = some_return(honest)
     state = models(honest)
     attacker = honest_source(honest, state, round, peer)
-    after = pull_models(LocalPeerStorage(leaving(attack=attack, clients=[attacker])), state, round)["model"][peer]
+    after = pulled(leaving(attack=attack, clients=[attacker]), state, round)["model"][peer]
     assert after.isfinite().all()
     assert not (state["model"] == after).all(1).any()
 
@@ -103,7 +114,18 @@ def test_under_a_robust_rule_a_returning_peer_takes_the_median_of_several_neighb
     federation = Federation(experiment.replace(gossip={"topology": "complete"}, aggregation={"rule": "median", "f": 2}))
     for round in range(1, 12):
         back = returning(federation, round)
-        stayed = ~federation.network.find_absent(round) & ~federation.network.find_absent(round - 1)
+        stayed = ~federation.participants.find_absent(round) & ~federation.participants.find_absent(round - 1)
         state = torch.ones(PEERS, federation.method.layout.size).index_fill(0, torch.from_numpy(back), 0)
-        after = pull_models(LocalPeerStorage(federation), {"model": state}, round)["model"][back]
+        after = pulled(federation, {"model": state}, round)["model"][back]
         assert set(after.unique().tolist()) <= ({1.0} if stayed.sum() >= 5 else {0.0, 1.0})
+
+
+def test_each_peer_asks_as_many_neighbours_as_its_own_degree_needs():
+    edges = [[0, peer] for peer in range(1, 10)] + [[10, 1], [11, 1], [11, 2], [11, 3]]
+    tables = {"gossip": {"topology": {"name": "file", "edges": edges}}, "aggregation": {"rule": "median"}}
+    federation = Federation(leaving().experiment.replace(**tables))
+    is_returning = np.isin(np.arange(PEERS), [0, 10, 11])
+    before = torch.ones(PEERS, federation.method.layout.size) * torch.from_numpy(~is_returning)[:, None]
+    after, pulls = pull_models(LocalPeerStorage(federation), {"model": before}, 1, is_returning, ~is_returning)
+    assert (after["model"] == 1).all()
+    assert np.bincount(pulls.receivers)[is_returning].tolist() == [5, 1, 3]

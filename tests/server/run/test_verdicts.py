@@ -94,6 +94,13 @@ def test_the_verdicts_that_degrade_a_long_run(tested, tables, metrics, event, ou
     assert verdict([logged, {"event": "resumed", "reason": "more rounds"}]) == ("completed", "")
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_the_verdict_on_gossip_advises_a_shared_start_only_to_runs_without_one(is_shared, on_images):
+    experiment = on_images([30, 30], **GOSSIP).replace(gossip={"seed_agreement": is_shared})
+    reason = learning_verdicts(Federation(experiment), record(accuracy=0.55))["hardly_learned"].reason
+    assert ("seed_agreement" not in reason) == ("training.method" in reason) == is_shared
+
+
 @pytest.mark.parametrize(
     ("tested", "tables", "last", "remark"),
     [
