@@ -113,34 +113,33 @@ def test_equal_speeds_and_a_full_buffer_give_the_synchronous_result(tables: Any,
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_the_buffer_equals_plain_fedbuff(size: int, tiny: Tiny, run_in: Run, tmp_path: Path) -> None:
-    server = {"buffer": size, "concurrency": 5, "rounds": 12, "server_optimizer": {"lr": 0.8, "momentum": 0.5}}
+def test_the_buffer_takes_updates_in_the_order_of_their_arrival(
+    size: int, tiny: Tiny, run_in: Run, tmp_path: Path
+) -> None:
+    server = {"buffer": size, "concurrency": 5, "rounds": 12}
     experiment = tiny(federation=server, virtual_time={"step_s": "log_normal"}, aggregation={"weights": "equal"})
     result, federation = run_in(experiment), Federation(experiment)
-    model, momentum = federation.method.initial_state(0)["model"], torch.zeros(650)
     now, version, clock, staleness = 0.0, 0, [], []
-    working: dict[int, tuple[float, int, torch.Tensor]] = {}
-    buffer: dict[int, torch.Tensor] = {}
+    working: dict[int, tuple[float, int]] = {}
+    buffer: list[int] = []
     while version < 12:
         for client in [each for each in order_in(federation, version) if each not in {*working, *buffer}][
             : 5 - len(working)
         ]:
-            trained = federation.learner.trainer.train(federation.block(torch.tensor([client]), model, {}, version))
-            working[client] = now + federation.devices.step_s[client], version, trained.rows[0] - model
+            working[client] = now + federation.devices.step_s[client], version
         client = min(working, key=lambda each: working[each][0])
-        now, began, update = working.pop(client)
-        buffer[client] = update / (1 + version - began) ** 0.5
+        now, began = working.pop(client)
+        buffer.append(client)
         staleness.append(version - began)
         if len(buffer) == size:
-            momentum = 0.5 * momentum + sum(buffer.values()) / size
-            model, version, buffer = model + 0.8 * momentum, version + 1, {}
+            assert cohorts(tmp_path / "run")[version] == sorted(buffer)
+            version, buffer = version + 1, []
             clock.append(now)
     run_state = stored(tmp_path / "run")
-    torch.testing.assert_close(run_state.state["model"], model)
     assert times(result) == pytest.approx(clock)
     assert [record.staleness for record in result.records] == pytest.approx(np.reshape(staleness, (12, size)).mean(1))
     versions = {int(name.split(".")[1]) for name in run_state.schedule if name.startswith("version.")}
-    assert versions == {began for _, began, _ in working.values()}
+    assert versions == {began for _, began in working.values()}
 
 
 def test_max_staleness_aborts_slow_clients(tiny: Tiny, run_in: Run) -> None:

@@ -1,0 +1,139 @@
+"""Drawn runs agree with an independent simulator, respect their bandwidth, and account for every message."""
+
+from contextlib import closing
+from itertools import product
+
+import numpy as np
+import plain_rounds
+import pytest
+from drawn_rounds import BYTES_PER_SECOND, CLIENTS, draw_case, experiment_of
+
+from fedgen.federation import Federation
+from fedgen.server.pools.pool import Interrupt, SerialPool
+from fedgen.server.rounds import gossip, star, virtual_time
+from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.peer_clock import PeerClock
+from fedgen.server.rounds.tick_state import ARRIVAL, RECEIVER, SENDER, TickState
+from fedgen.server.run.loops import loop_of
+from fedgen.server.store import checkpoint
+from fedgen.server.store.journal import Journal
+
+EDGES = np.array(list(product(range(CLIENTS), repeat=2)))
+
+
+@pytest.fixture
+def watch(monkeypatch):
+    """watch(owner, name) -> a list that receives (arguments, result) of each call of that function."""
+
+    def start(owner, name):
+        calls, original = [], getattr(owner, name)
+
+        def watched(*arguments):
+            calls.append((arguments, original(*arguments)))
+            return calls[-1][1]
+
+        monkeypatch.setattr(owner, name, watched)
+        return calls
+
+    return start
+
+
+def run_rounds(case, folder):
+    """Return the last session and the records. Some cases continue from a checkpoint half-way."""
+    federation = Federation(experiment_of(case))
+    loop = loop_of(federation.experiment)
+    loop.check(federation)
+    pool = SerialPool(federation, Interrupt())
+    records = []
+    with closing(Journal(folder)) as journal:
+        session = Session(federation, pool, checkpoint.RunState(0, loop.initial_state(federation)), journal)
+        for round in range(case.rounds):
+            if case.resumes and round == case.rounds // 2:
+                checkpoint.save(folder, session.run_state, checkpoint.CheckpointInfo({}, "drawn", 0.0), keep=1)
+                session = Session(federation, pool, checkpoint.load_newest(folder)[0], journal)
+            records.append(loop.run_round(session, evaluate=False))
+    return session, records
+
+
+def assert_agrees(case, found, expected):
+    largest_change = max(abs(expected - case.initial[0]).max(), 0.01)
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-4 * largest_change, equal_nan=False)
+
+
+def assert_within_bandwidth(case, records):
+    """By the end of each round, no more bytes have arrived than the limited links can carry."""
+    if not case.link:
+        return
+    if case.has_peers:
+        arrived = [record.bytes.down for record in records]
+    elif case.link == "uplink_mbps":
+        arrived = [record.bytes.up for record in records]
+    else:  # a server counts a download when it begins, so only those of clients that answer are surely complete
+        arrived = [4 * plain_rounds.SIZE * record.clients.admitted for record in records]
+    capacity = CLIENTS * BYTES_PER_SECOND * np.array([record.simulated_s for record in records])
+    assert (np.cumsum(arrived) <= capacity * (1 + 1e-9)).all()
+
+
+def compare_server(case, folder, watch):
+    plans = watch(star, "_plan_round")
+    session, records = run_rounds(case, folder)
+    script = []
+    for round, (_, plan) in enumerate(plans):
+        if case.mode == "buffer":
+            script.append({flight.client: flight.version for flight in plan.buffer})
+        else:
+            script.append({int(client): round for block in plan.blocks for client in block})
+        assert not session.federation.participants.find_absent(round)[list(script[-1])].any()
+    assert_agrees(case, session.run_state.state["model"], plain_rounds.run_server(case, script))
+    return records
+
+
+def compare_gossip(case, folder, watch):
+    beginnings, refreshes = watch(PeerClock, "begin_round"), watch(gossip, "pull_models")
+    session, records = run_rounds(case, folder)
+    network = session.federation.network
+    senders, receivers = EDGES.T
+    script = []
+    for round in range(case.rounds):
+        _, (is_away, is_absent) = beginnings[round]
+        _, (_, pulls) = refreshes[round]
+        events = plain_rounds.GossipRound(
+            away=set(np.flatnonzero(is_away)),
+            working=set(np.flatnonzero(~is_absent)),
+            lost=set(map(tuple, EDGES[network.draw_lost(round, receivers, senders)])),
+            late=set(map(tuple, EDGES[network.draw_late(round, receivers, senders)])),
+            asked={peer: set(pulls.senders[pulls.receivers == peer]) for peer in pulls.receivers},
+        )
+        script.append(events)
+    models, members, message_counts = plain_rounds.run_gossip(case, script)
+    assert_agrees(case, session.run_state.state["model"], models)
+    assert_agrees(case, gossip.Gossip().current_model(session), models[members[-1]].mean(0))
+    assert [record.members for record in records] == [len(each) for each in members]
+    assert [record.messages for record in records] == message_counts
+    return records
+
+
+@pytest.mark.parametrize("seed", range(200))
+def test_a_drawn_run_agrees_with_the_plain_simulator(seed, tmp_path, watch):
+    case = draw_case(seed)
+    compare = compare_gossip if case.has_peers else compare_server
+    assert_within_bandwidth(case, compare(case, tmp_path, watch))
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_every_asynchronous_message_is_merged_lost_replaced_or_in_flight(seed, tmp_path, watch):
+    case = draw_case(seed, modes=["events"])
+    case.rounds = 30
+    sendings, arrivals = watch(virtual_time, "_send_messages"), watch(TickState, "deliver")
+    session, records = run_rounds(case, tmp_path)
+    sent = sum(len(links.senders) for _, (_, links) in sendings)
+    lost = sum((~links.arrive).sum() for _, (_, links) in sendings)
+    replaced = 0
+    for (state, tick, is_absent), _ in arrivals:
+        edges = state.deliveries[state.deliveries[:, ARRIVAL] <= tick][:, [RECEIVER, SENDER]]
+        waiting = [(receiver, sender) for receiver, sender in edges if not is_absent[receiver]]
+        lost += len(edges) - len(waiting)
+        replaced += len(waiting) - len(set(waiting))
+    merged = sum(record.messages for record in records)
+    assert sent == merged + lost + replaced + len(session.run_state.loop_state["deliveries"]) > 0
+    assert_within_bandwidth(case, records)
