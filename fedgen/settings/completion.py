@@ -175,6 +175,11 @@ def changed_defaults(tables: Tables) -> list[str]:
     ]
 
 
+def automatic_settings(tables: Tables) -> list[str]:
+    """Return the paths of the declared settings whose default a run derives from its other settings."""
+    return [each.path for each in declared_settings(tables) if each.history.changed_defaults and each.equals("auto")]
+
+
 def earlier_defaults(stored: Tables, recorded: Collection[str]) -> set[str]:
     """Name the defaults with which a run began, and that have changed since. `recorded` is its `changed_defaults`."""
     names = set()

@@ -97,6 +97,23 @@ def differing(configs: Sequence[Mapping[str, object]], also: Collection[str] = (
     return {key: values for key, values in known.items() if key not in DERIVED} or known
 
 
+def hide_automatic(
+    columns: Mapping[str, list[object]], automatic: Sequence[Collection[str]]
+) -> dict[str, list[object]]:
+    """Show each run's `automatic` settings as "auto", so that values which only follow others divide no group.
+
+    >>> hide_automatic({"samples": [1, 2], "lr": [0.01, 0.02]}, [["lr"], ["lr"]])
+    {'samples': [1, 2]}
+    """
+    shown = {}
+    for key, values in columns.items():
+        pairs = zip(values, automatic, strict=True)
+        as_written = ["auto" if key in keys and value is not UNSET else value for value, keys in pairs]
+        if as_written == values or any(value not in ("auto", UNSET) for value in as_written):
+            shown[key] = as_written
+    return shown if shown.keys() - {SEED} else dict(columns)
+
+
 def is_within(key: str, above: str) -> bool:
     """Return whether a key is the setting `above` or one of its parameters.
 

@@ -21,6 +21,7 @@ from fedgen.server.compare.differences import (
     complete_settings,
     decisive,
     differing,
+    hide_automatic,
     is_within,
     key_of,
     unset_other_modes,
@@ -94,6 +95,7 @@ class Run:
         auto_rule: What the rule "auto" stood for.
         warnings: The warnings of the run.
         initial_weights: A hash of the initial weights of a custom module.
+        automatic: The settings whose values are defaults that follow from others.
     """
 
     folder: Path
@@ -123,6 +125,7 @@ class Run:
     auto_rule: str = ""
     warnings: tuple[WarningNote, ...] = ()
     initial_weights: str = ""
+    automatic: frozenset[str] = frozenset()
 
     @property
     def unused(self) -> tuple[str, ...]:
@@ -272,6 +275,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         mostly_rejected=any(last.clients.rejected > last.clients.admitted for last in stored.records[-1:]),
         honest_rejected=stored.honest_rejected,
         auto_rule=stored.auto_rule,
+        automatic=stored.automatic_settings,
         warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
     )
@@ -299,7 +303,8 @@ def _with_config(run: Run, config: Mapping[str, object]) -> Run:
 def with_settings(runs: Sequence[Run], also: Collection[str] = ()) -> list[Run]:
     """Find the differing settings, add `also`, and sort the runs by them: numbers by value, others by appearance."""
     configs = [run.config for run in runs]
-    columns = merge_labels(differing(configs, also), configs, also)
+    columns = hide_automatic(differing(configs, also), [run.automatic - set(also) for run in runs])
+    columns = merge_labels(columns, configs, also)
     columns.pop(SEED, None)
     labels = {key: labels_of(values) for key, values in columns.items()}
     ranks = [_ranks(columns[key]) for key in sorted(columns, key=lambda key: key in also)]

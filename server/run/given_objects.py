@@ -59,7 +59,8 @@ def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[st
     first = parse_experiment(experiment_file.read_text(path), str(path)) if path.exists() else stored
     defaults = earlier_defaults(first.model_dump(), recorded.environment.get(CHANGED_DEFAULTS, ()))
     resolved, begun = _flat(stored), _flat(first)
-    now = _flat(given, defaults) | {key: resolved[key] for key in substituted}
+    as_written = parse_experiment(experiment_file.dump(given))  # which completes nested components as in the files
+    now = _flat(as_written, defaults) | {key: resolved[key] for key in substituted}
     changes = {
         key: now.get(key) for key in now | begun if not any(_is_same(key, now, other) for other in (begun, resolved))
     }

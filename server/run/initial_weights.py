@@ -34,6 +34,9 @@ OTHER_WEIGHTS = "other_initial_weights"
 
 TRAINED_KEYS = ("model", "model.generator", "model.discriminator")
 
+SINGULAR_VECTORS = ("weight_u", "._u")
+"""Buffers of spectral normalisation. For a layer with one output, this is a constant whose random sign cancels."""
+
 SEED_ADVICE = "call torch.manual_seed before you create the module"
 
 
@@ -64,7 +67,8 @@ def _hash_frozen(federation: Federation) -> str:
     model = federation.learner.model
     stored = {*model.layout.shapes, *model.kept}
     tensors: Iterable[tuple[str, Tensor]] = (*model.module.named_parameters(), *model.module.named_buffers())
-    return fingerprint({name: tensor for name, tensor in tensors if name not in stored})[0][:16]
+    frozen = {name: tensor for name, tensor in tensors if name not in stored and not name.endswith(SINGULAR_VECTORS)}
+    return fingerprint(frozen)[0][:16]
 
 
 def given_modules(experiment: Experiment) -> dict[str, Held]:

@@ -56,9 +56,9 @@ from fedgen.server.store.journal import remedy
 from fedgen.server.store.moved import FOLDER, code_at, search_path_of
 from fedgen.server.store.own_sources import Sources
 from fedgen.server.store.run_folder import needs_script, read_object
-from fedgen.server.store.stored_run import CHANGED_DEFAULTS
+from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS
 from fedgen.settings.choice import Choice, build_nested
-from fedgen.settings.completion import absent_settings, changed_defaults, complete
+from fedgen.settings.completion import absent_settings, automatic_settings, changed_defaults, complete
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment, experiment_of, tables_of
 from fedgen.settings.identity import stored_identities
@@ -376,6 +376,7 @@ def describe_environment(
         "format": old_formats.FORMAT,
         "fedgen": __version__,
         CORRECTED: [*correction_names()],
+        AUTOMATIC: [*automatic_settings(federation.unresolved.model_dump())],
         CHANGED_DEFAULTS: [*changed_defaults(federation.experiment.model_dump())],
         "python": platform.python_version(),
         "platform": platform.platform(),

@@ -43,6 +43,9 @@ Record: TypeAlias = Table
 CHANGED_DEFAULTS = "changed_defaults"
 """In environment.json: the changes of defaults that preceded the run (`fedgen.settings.completion`)."""
 
+AUTOMATIC = "automatic"
+"""In environment.json: the settings whose value in resolved.toml is a default that follows from other settings."""
+
 LARGEST = 1e30
 """Larger numbers have diverged; they are not drawn and count as missing."""
 
@@ -161,6 +164,12 @@ class StoredRun:
     def auto_rule(self) -> str:
         """What `aggregation.rule = "auto"` stood for; "" for another rule, or if the run did not record it."""
         return printable(self.environment.get("auto_rule", ""))
+
+    @property
+    def automatic_settings(self) -> frozenset[str]:
+        """The `AUTOMATIC` settings that no resume has changed."""
+        adjusted = {key for each in self.environment.get("adjustments", ()) for key in get(each, "settings", ())}
+        return frozenset(self.environment.get(AUTOMATIC, ())) - adjusted
 
     @property
     def members(self) -> str:

@@ -103,7 +103,11 @@ class StoredRuns:
             return experiment
         tables = experiment.model_dump()
         earlier = completion.with_earlier_defaults(tables, self._earlier_defaults, [*decisive(point)])
-        return experiment.replace(**{name: table for name, table in earlier.items() if table != tables[name]})
+        changed = {name: table for name, table in earlier.items() if table != tables[name]}
+        # `replace` would also complete the nested components of an unchanged model, and so change the identity.
+        return experiment.replace(**changed).model_copy(
+            update={} if "model" in changed else {"model": experiment.model}
+        )
 
     def match(self, runs: Sequence[Planned]) -> list[Planned]:
         """Give runs the study's defaults, and the names of their stored runs, which may have fewer rounds.

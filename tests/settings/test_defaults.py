@@ -94,3 +94,12 @@ def test_sweep_declares_every_key_of_its_table_and_explains_others():
     assert Sweep.model_fields.keys() <= inspect.signature(fedgen.sweep).parameters.keys()
     with pytest.raises(SettingError, match="seeds"):
         fedgen.sweep(Experiment(), seed=3)
+
+
+@pytest.mark.extra
+def test_runs_whose_default_rates_differ_compete_in_one_selection(tmp_path):
+    key = "training.method.samples"
+    experiment = spsa().replace(federation={"rounds": 1}, tracking={"report": False})
+    study = fedgen.sweep(experiment, out=tmp_path, grid={key: [1, 2]}, select={"over": [key]}, runs_at_once=1)
+    assert [[*run.settings] for run in study.runs] == [[key], [key]]
+    assert len(study.selected) == 1

@@ -107,3 +107,10 @@ def test_a_run_keeps_an_earlier_default_but_a_chosen_value_is_a_difference(tmp_p
     del environment[CHANGED_DEFAULTS]
     (tmp_path / "environment.json").write_text(json.dumps(environment))
     assert fedgen.run(with_defaults, tmp_path, resume=True).sha256 == stored.sha256
+
+
+def test_an_earlier_study_with_nested_components_keeps_its_run(tmp_path):
+    tables = {"data": {"clients": 5}, "model": {"name": "gan"}, "training": {"method": "fedsyn"}}
+    name = store_earlier_study(put(tables, "federation.cohort", 0.1), tmp_path)
+    (run,), _, _ = plan(tables, tmp_path)
+    assert run.name == name

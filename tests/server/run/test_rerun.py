@@ -128,3 +128,18 @@ def test_frozen_weights_and_the_structure_must_match(experiment, tmp_path):
     new_head = network(0)
     new_head[-1] = network(1)[-1]
     assert fedgen.run(experiment(new_head, "head"), tmp_path, resume=True).rounds == 4
+
+
+@pytest.mark.extra
+def test_an_unseeded_gan_with_spectral_normalisation_continues(tiny, tmp_path):
+    def gan():
+        generator = nn.Sequential(nn.Linear(4, 64), nn.Sigmoid(), nn.Unflatten(1, (1, 8, 8)))
+        discriminator = nn.Sequential(nn.Flatten(), nn.utils.spectral_norm(nn.Linear(64, 1)))
+        return tiny(
+            model={"name": "gan", "latent": 4, "generator": generator, "discriminator": discriminator},
+            training={"method": {"name": "fedsyn", "classifiers": []}},
+            federation={"rounds": 3, "evaluate_every": 3},
+        )
+
+    stop(gan(), tmp_path)
+    assert fedgen.run(gan(), tmp_path, resume=True).rounds == 3
