@@ -148,3 +148,10 @@ def test_the_optimisers_of_the_example_beat_plain_gossip(monkeypatch):
     example = __import__("gossip_optimisers")
     plain, *others = (example.accuracy(name, rounds=20) for name in example.OPTIMISERS)
     assert min(others) > plain + 0.03
+
+
+@pytest.mark.slow
+def test_the_balanced_softmax_of_the_example_beats_cross_entropy(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
+    example = __import__("balanced_softmax")
+    assert example.accuracy(smoothing=0.3, rounds=20) > example.accuracy(smoothing=1.0, rounds=20) + 0.03

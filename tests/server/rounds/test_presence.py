@@ -6,7 +6,8 @@ import torch
 
 from fedgen import resume
 from fedgen.federation import Federation
-from fedgen.server.store.checkpoint import load_newest
+from fedgen.server.rounds.link_queues import LinkQueues
+from fedgen.server.store.checkpoint import load_newest, save
 
 MODEL_BYTES = 4 * 650
 CLOCKS = {"rounds": {}, "events": {"gossip": {"clock": "events"}, "virtual_time": {"training_ticks": [1, 1]}}}
@@ -134,3 +135,22 @@ def test_a_server_fills_its_cohort_with_present_clients(server, tiny, run_in):
     faults = {"newcomers": [50] * 7, "churn": 0.9999, "churn_rounds": [2, 2], "away": 1}
     result = run_in(tiny(federation={"rounds": 4, **server}, faults=faults))
     assert [record.clients.admitted for record in result.records] == [4, 4, 0, 4]
+
+
+@on_both_clocks
+def test_a_checkpoint_without_presence_and_weights_resumes_alike(clock, ring, run_in):
+    experiment = ring.replace(**clock).replace(
+        gossip={"topology": {"name": "small_world", "redraw": 1}, "mixing": "metropolis_hastings"},
+        faults={"late": 0.5, "newcomers": [4]},
+    )
+    whole, part = run_in(experiment, "whole"), run_in(experiment.replace(federation={"rounds": 3}))
+    run_state, info, _ = load_newest(part.folder)
+    later_names = {"mixing_weights", "is_silent", *LinkQueues.__annotations__}
+    run_state.loop_state = {name: value for name, value in run_state.loop_state.items() if name not in later_names}
+    if clock:
+        run_state.loop_state["deliveries"] = run_state.loop_state["deliveries"][:, :5].contiguous()
+    run_state.schedule = {}
+    save(part.folder, run_state, info, keep=1)
+    resumed = resume(part.folder, rounds=6)
+    assert resumed.sha256 == whole.sha256
+    assert [record.bytes for record in resumed.records] == [record.bytes for record in whole.records]
