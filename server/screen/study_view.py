@@ -177,7 +177,6 @@ class LiveStudyView(StudyView):
         self._panel = ExitStack()
 
     def __exit__(self, *exception: object) -> None:
-        self.title = ""
         with suppress(OSError):  # the terminal may be gone
             self._panel.close()
 

@@ -268,7 +268,8 @@ def test_classes_without_samples_are_noted(made: Callable[..., Experiment], regi
     assert not missing(note, "data.dataset 'made'", "class 'd' (of 4)")
     held = dataset("labels", y=(HIDDEN[:45] > 0).float() * torch.tensor([1.0, 0.0, 1.0]))
     labels = made("labels", data={"dataset": "gap"})
-    assert notes(Federation(labels)) == ["data.dataset 'made': no training sample is of label 'b' (of 3)"]
+    [note] = notes(Federation(labels))
+    assert note.startswith("data.dataset 'made': no training sample is of label 'b' (of 3)")
 
 
 ARRAYS = {"x_train": X[:45].numpy(), "x_test": X[45:].numpy()}

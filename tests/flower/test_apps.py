@@ -325,9 +325,9 @@ def test_an_app_may_name_its_rounds_in_any_way(app, tmp_path, capsys):
     for start in (2, 3):
         options = ["--out", str(tmp_path / str(start)), "--set", f"byzantine.start={start}"]
         assert main(["run", str(app), *attack, *options]) == 0
-        printed = capsys.readouterr().out
+        printed, warned = capsys.readouterr()
         assert not missing(printed, "toy: ", "number of rounds")
-        assert ("no effect" in printed) == (start == 3)
+        assert ("no effect" in warned) == (start == 3)
 
 
 @pytest.mark.extra

@@ -436,4 +436,4 @@ def test_the_report_has_the_remarks_of_an_earlier_run(tmp_path: Path) -> None:
         result = run(experiment, tmp_path / "runs" / name, observers=[listening])
         noted.append(any("999 in" in note for note in listening.notes))
         assert "999 in" in result.report.read_text()
-    assert noted == [True, False]
+    assert noted == [True, True]

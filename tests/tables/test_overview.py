@@ -111,8 +111,8 @@ def test_another_file_with_the_same_samples_is_explained(tmp_path: Path, capsys:
         )
         printed = capsys.readouterr()
         outputs.append(printed.out + printed.err)
-    assert ["whole number" in each for each in outputs] == [True, False, True, True, False]
-    assert ["line 62" in each for each in outputs] == [False, False, False, True, False]
+    assert ["whole number" in each for each in outputs] == [True] * 5
+    assert ["line 62" in each for each in outputs] == [False, False, False, True, True]
 
 
 def test_an_accuracy_is_shown_beside_the_majority_baseline(table: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -697,9 +697,9 @@ def test_the_headline_is_the_final_test_value_and_what_validation_chose(tmp_path
     records = [{"round": k, "metrics": {"accuracy": test, "validation_accuracy": held}} for k, (test, held) in values]
     page = report_with_records(folder, *records)
     assert "test accuracy 70.00 % rounds" in page.text
-    assert not missing(page.text, "60.00 % in round 1", "by validation accuracy")
-    assert "test accuracy 70.00 % 60.00 % in round 1 validation" in page.text, "the table tells the same"
-    assert "validation accuracy 70.00 % 80.00 % in round 1" in page.text
+    assert not missing(page.text, "60.00 % after 2 rounds", "by validation accuracy")
+    assert "test accuracy 70.00 % 60.00 % after 2 rounds validation" in page.text, "the table tells the same"
+    assert "validation accuracy 70.00 % 80.00 % after 2 rounds" in page.text
     assert "90.00 %" not in page.text
 
 
@@ -709,7 +709,7 @@ def test_a_metric_without_a_declared_direction_has_no_best_value(tmp_path: Path)
     values = ((0.25, 0.5), (0.125, 0.0625))
     records = [{"round": k, "metrics": {"validation_x": a, "validation_loss": b}} for k, (a, b) in enumerate(values)]
     text = report_with_records(folder, *records).text
-    assert "validation x 0.125 0.25 in round 0" in text
+    assert "validation x 0.125 0.25 after 1 round" in text
     assert re.search(r"validation loss 0\.0625 (?!0)", text)
 
 
