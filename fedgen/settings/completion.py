@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache
-from inspect import isclass
 from typing import Any
 
 from pydantic import BaseModel
@@ -133,7 +132,8 @@ def _inherited_histories(kind: str, name: str) -> dict[str, SettingHistory]:
         component = registry.find(kind, name)
     except SettingError:  # which whoever needs the component reports
         return {}
-    return histories_of(registry.parameters(component).model_fields) if isclass(component) else {}
+    is_class = isinstance(component, type)
+    return histories_of(registry.parameters(component).model_fields) if is_class else {}
 
 
 def absent_settings(stored: Tables) -> frozenset[str]:

@@ -243,7 +243,7 @@ def _with_earlier_behaviour(config: Config) -> Config:
 
     `model.output_kind` is dropped if it is any kind of logits, so that these do not count as a difference.
     """
-    config = completion.complete(config, imports=False)
+    config = completion.with_equivalent_defaults(completion.complete(config, imports=False))
     is_plain = get(config, "model.output_kind") in LATER["model.output_kind"]
     return drop(config, "model.output_kind") if is_plain else config
 

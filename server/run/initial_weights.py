@@ -45,7 +45,7 @@ class _StructureHasher(VariableReader):
 
     def __init__(self, module: nn.Module) -> None:
         super().__init__({}, frozenset(), None, ())
-        tensors: list[object] = [*module.parameters(), *module.buffers()]
+        tensors: list[Any] = [*module.parameters(), *module.buffers()]
         for layer in module.modules():  # spectral and weight normalisation keep the weight that they have computed
             tensors += [getattr(layer, getattr(hook, "name", ""), None) for hook in layer._forward_pre_hooks.values()]
         self._skipped = {id(tensor) for tensor in tensors if not nn.parameter.is_lazy(tensor)}

@@ -156,7 +156,7 @@ class StoredRuns:
         """Warn of each setting in which the result of `match` keeps the behaviour of an earlier version."""
         counts = Counter[str]()
         for asked_run, run in zip(asked, matched, strict=True):
-            kept = {}
+            kept: Table = {}
             if run.id != asked_run.id:
                 kept |= changed_settings(_declared_values(asked_run.experiment), _declared_values(run.experiment))
             if (self._index.folder / file_names.RUNS / run.name).is_dir() and (stored := self._runs.get(run.name)):

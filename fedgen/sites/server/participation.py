@@ -21,7 +21,7 @@ from fedgen.files.progress import say
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.run_folder import read_object
-from fedgen.settings.completion import complete
+from fedgen.settings.completion import complete, with_equivalent_defaults
 from fedgen.settings.experiment import Experiment, experiment_of, parse_experiment
 from fedgen.sites.client.offer import Offer, RunManifest
 from fedgen.sites.client.policy import UNUSED
@@ -156,7 +156,9 @@ def participation_of(folder: Path, experiment: Experiment) -> Participation:
 def _means_the_same(offer: Offer, accepted: Offer) -> bool:
     """Compare offers by their settings. The text of an earlier version lacks keys that were added since."""
     offered_settings, accepted_settings = (
-        experiment_of(complete(old_formats.tables(tomllib.loads(text))), "the offer").model_dump(exclude={*UNUSED})
+        experiment_of(
+            with_equivalent_defaults(complete(old_formats.tables(tomllib.loads(text)))), "the offer"
+        ).model_dump(exclude={*UNUSED})
         for text in (offer.experiment, accepted.experiment)
     )
     # An earlier version did not resolve the output kind of built-in models.
