@@ -1,7 +1,8 @@
 """Balanced softmax against label skew, for gossip on links whose latency forbids a merge after every step.
 
 In training, the logarithms of the label shares are added to the logits, so that a peer's model need not learn them.
-Run `python examples/balanced_softmax.py` to compare it with plain cross-entropy, both with exact diffusion.
+Run `python examples/balanced_softmax.py` to compare it with plain cross-entropy, both with exact diffusion. It is
+meant for hard tasks, on which peers mostly predict their own classes. On these digits, cross-entropy is better.
 """
 
 import tempfile

@@ -150,8 +150,9 @@ def test_the_optimisers_of_the_example_beat_plain_gossip(monkeypatch):
     assert min(others) > plain + 0.03
 
 
-@pytest.mark.slow
-def test_the_balanced_softmax_of_the_example_beats_cross_entropy(monkeypatch):
+def test_the_balanced_softmax_of_the_example_adds_the_label_shares_only_in_training(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
-    example = __import__("balanced_softmax")
-    assert example.accuracy(smoothing=0.3, rounds=20) > example.accuracy(smoothing=1.0, rounds=20) + 0.03
+    compute_loss = __import__("balanced_softmax").balanced_softmax
+    batch = torch.zeros(4, 2), torch.zeros(4, dtype=torch.int64)
+    assert compute_loss(nn.Identity().train(), batch)["loss"].item() == pytest.approx(-np.log(0.85))
+    assert compute_loss(nn.Identity().eval(), batch)["loss"].item() == pytest.approx(-np.log(0.5))
