@@ -120,7 +120,9 @@ def test_every_command_opens_a_stored_study(commit: str, command: Command, tmp_p
     for word in ("compare", "runs"):
         assert command(word, folder)[0] == 0, word
     for word in ("report", "resume"):
-        assert command(word, Study.open(folder).runs[0].folder) == (0, ""), word
+        status, errors = command(word, Study.open(folder).runs[0].folder)
+        assert status == 0, word
+        assert all("majority class" in line for line in errors.splitlines()), "its rounds are too few to learn"
 
 
 @pytest.mark.all_cases
