@@ -20,9 +20,11 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.data.targets import Reading
 from fedgen.errors import SettingError
+from fedgen.federation import Federation
 from fedgen.server.cli import main
 from fedgen.server.compare.runs import read_runs
 from fedgen.server.experiment_file import load_experiment
+from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
 from fedgen.server.store.old_formats import FORMAT
 from fedgen.server.store.stored_run import Index
@@ -49,12 +51,18 @@ def test_a_stored_run_resumes_as_it_would_have_done(name: str, tmp_path: Path) -
         commit, own = name.split("/")
         expected = load_file(STORED / commit / "expected" / f"{own}.safetensors")
         model = load_file(folder / "model.safetensors")
+        if own in ("gossip", "ticks"):  # whose saved model then included the peers that are away or untrained
+            federation = Federation(load_experiment(folder / "resolved.toml"))
+            model = federation.to_state_dict(load_newest(folder)[0].state["model"][~federation.byzantine].mean(0))
         assert model.keys() == expected.keys()
         for key, value in model.items():
             torch.testing.assert_close(value, expected[key], rtol=1e-4, atol=1e-5)
     assert json.loads((folder / "environment.json").read_text())["format"] == FORMAT
     reasons = [str(event.get("reason")) for event in read_lines(folder / "events.jsonl")]
-    assert not [reason for reason in reasons if " is now " in reason], "nobody wrote old keys"
+    renamings = [reason for reason in reasons if " is now " in reason and " is now corrected" not in reason]
+    assert not renamings, "nobody wrote old keys"
+    if name.endswith("/gossip"):  # which has churn
+        assert any("absent peers counted" in reason for reason in reasons)
     assert resume(folder, rounds=rounds + 1).rounds == rounds + 1
 
 
