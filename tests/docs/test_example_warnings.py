@@ -5,14 +5,18 @@ from paths import ROOT
 
 from fedgen.server.cli import main
 
-NEED_DOWNLOADS = (
-    *("adult", "diloco", "fedsyn-cifar", "fedsyn-mnist", "ggeur-", "spsa-"),
-    *("study-methods", "study-personalised", "study-rules"),
-)
+NEED_DOWNLOADS = ("diloco", "fedsyn-cifar", "ggeur-", "spsa-")
+DATA_SETS = {
+    "adult": "adult",
+    "fedsyn-mnist": "mnist",
+    "study-methods": "mnist",
+    "study-personalised": "usps",
+    "study-rules": "mnist",
+}
 EXAMPLES = [
-    path.stem
-    for path in sorted(ROOT.glob("examples/*.toml"))
-    if not path.stem.startswith(NEED_DOWNLOADS) and not path.stem.endswith(".schema")
+    pytest.param(name, marks=[pytest.mark.data(DATA_SETS[name])] if name in DATA_SETS else [])
+    for name in sorted(path.stem for path in ROOT.glob("examples/*.toml"))
+    if not name.startswith(NEED_DOWNLOADS) and not name.endswith(".schema")
 ]
 
 WARNINGS = {"ifca": ["set aggregation.f = 2"], "tables": ["training rows are few for epsilon = 10"]}
@@ -21,7 +25,9 @@ WARNINGS = {"ifca": ["set aggregation.f = 2"], "tables": ["training rows are few
 
 @pytest.mark.extra
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_begins_with_the_listed_warnings(name, caplog):
+def test_an_example_begins_with_the_listed_warnings(name, caplog, request):
+    if name in DATA_SETS:
+        request.getfixturevalue("data_dir")
     if name.startswith("flower"):
         pytest.importorskip("flwr")
     assert main(["run", str(ROOT / "examples" / f"{name}.toml"), "--check"]) == 0

@@ -248,7 +248,7 @@ PACKAGES: dict[str, set[str]] = {
     "samples": {"store", "drawing", "rounds", "run", "exports"},
     "compare": {"store", "drawing", "report"},
     "study": {"store", "pools", "screen", "run", "compare", "report", "memory_plan"},
-    "doctor": {"store", "pools", "rounds", "run", "study"},
+    "doctor": {"store", "pools", "rounds", "screen", "run", "study"},
     "commands": {"store", "pools", "screen", "report", "run", "exports", "samples", "compare", "study", "doctor"},
 }
 """Package of the server -> packages it may import."""
