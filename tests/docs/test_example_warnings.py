@@ -5,13 +5,12 @@ from paths import ROOT
 
 from fedgen.server.cli import main
 
-NEED_DOWNLOADS = ("diloco", "fedsyn-cifar", "ggeur-", "spsa-")
+NEED_DOWNLOADS = ("adult", "diloco", "fedsyn-cifar", "ggeur-", "spsa-")
 DATA_SETS = {
-    "adult": "adult",
-    "fedsyn-mnist": "mnist",
-    "study-methods": "mnist",
+    "fedsyn-mnist": "mnist/mnist.npz",
+    "study-methods": "mnist/mnist.npz",
     "study-personalised": "usps",
-    "study-rules": "mnist",
+    "study-rules": "mnist/mnist.npz",
 }
 EXAMPLES = [
     pytest.param(name, marks=[pytest.mark.data(DATA_SETS[name])] if name in DATA_SETS else [])
