@@ -5,6 +5,7 @@ cluster_name: fedgen-gpu
 provider:
   type: aws
   region: eu-central-1
+  cache_stopped_nodes: false # terminate the machines: the disks of stopped ones are still billed
 auth:
   ssh_user: ubuntu
 max_workers: 4

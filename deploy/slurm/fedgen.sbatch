@@ -80,6 +80,18 @@ size_node() { # CPUS MEBIBYTES, which are 0 where the job names none
     fi
 }
 
+# The choice of the device and the memory plan go by the nodes that have joined.
+await_nodes() { # COUNT, with the head
+    local has_all='import ray, sys; ray.init(sys.argv[1]); sys.exit(len(ray.nodes()) < int(sys.argv[2]))'
+    local deadline=$((SECONDS + 300))
+    while sleep 2 && kill -0 "${steps[1]}" 2> /dev/null && ((SECONDS < deadline)); do
+        if python3 -c "$has_all" "$address:$port" "$1" > /dev/null 2>&1; then
+            return
+        fi
+    done
+    echo "fedgen.sbatch: not all $1 nodes have joined Ray; starting with the others" >&2
+}
+
 start_ray() { # on every node
     port=${RAY_PORT:-$((6379 + ${SLURM_ARRAY_TASK_ID:-0}))}
     head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
@@ -120,6 +132,7 @@ start_ray() { # on every node
         srun --overlap "${place[@]}" --nodes="$workers" --ntasks="$workers" \
             "${ray[@]}" "${resources[@]}" --address="$address:$port" &
         steps+=($!)
+        await_nodes $((workers + 1))
     fi
     launch+=(--address "$address:$port")
 }
