@@ -38,8 +38,9 @@ from fedgen.federation.triggered import triggered_samples
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import limiting_streams
 from fedgen.files.measurements import TAKEN
+from fedgen.files.reading_day import reading_on
 from fedgen.parameters import Tensors
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, reading_day_for
 
 
 @dataclass(frozen=True)
@@ -134,7 +135,7 @@ def _keys_of(experiment: Experiment, own: OwnModel | None) -> tuple[str, str]:
     scaling = data.standardise and (data.standardise, data.standardise_images, normalises_itself(experiment))
     task = experiment.training.compute_loss and (True, data.label)
     key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device, task])
-    key += str((data.seed_loading, data.encoder, _trains_gan(experiment)))
+    key += str((data.seed_loading, data.encoder, _trains_gan(experiment), reading_day_for(experiment)))
     key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
     key += own.settings if own else ""
     return key, key + (json.dumps([experiment.model.name, experiment.model.params]) if own else "")
@@ -167,7 +168,11 @@ def _read_dataset(experiment: Experiment, own: OwnModel | None) -> Dataset:
     label = function_of("data.label", experiment.data.label, "sample")
     try:
         limit_mb = experiment.runtime.stream_limit_mb
-        with encoding_for(experiment.training.device, experiment.training.precision), limiting_streams(limit_mb):
+        with (
+            encoding_for(experiment.training.device, experiment.training.precision),
+            limiting_streams(limit_mb),
+            reading_on(reading_day_for(experiment)),
+        ):
             if is_custom:
                 dataset = source.load_custom(folder, label)
             elif own:

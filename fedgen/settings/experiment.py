@@ -409,7 +409,7 @@ class Experiment(SettingsInUse, Section):
         merged |= {table: {**present.get(table, {}), **keys} for table, keys in tables.items()}
         changed = Experiment(**OldKeys(tuple({*self.old.keys, *old}), self.old.idle).restored(merged, tables))
         vars(changed)["_of_results"] += (*vars(self).get("_of_results", ()), *of_results)
-        return with_search_path(changed, self.search_path)
+        return with_reading_day(with_search_path(changed, self.search_path), reading_day_for(self))
 
 
 def _as_tables(arguments: Table) -> Table:
@@ -440,6 +440,17 @@ def with_search_path(experiment: Experiment, folders: tuple[str, ...]) -> Experi
     """Set `Experiment.search_path` of a new experiment, and return it."""
     vars(experiment)["_search_path"] = folders
     return experiment
+
+
+def with_reading_day(experiment: Experiment, day: str) -> Experiment:
+    """Let a new experiment read its tables as on a day such as "2026-12-31", and return it."""
+    vars(experiment)["_reading_day"] = day
+    return experiment
+
+
+def reading_day_for(experiment: Experiment) -> str:
+    """Return the day on which the experiment's run began, or "" if it is a new one. It does not affect equality."""
+    return str(vars(experiment).get("_reading_day", ""))
 
 
 def _receives_all(tables: Mapping[str, object]) -> bool:

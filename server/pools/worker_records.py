@@ -14,10 +14,11 @@ from fedgen.federation.probing import ProbeResult
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import TAKEN
+from fedgen.files.reading_day import reading_day
 from fedgen.server.pools.pool import BlockFailure, Placed
 from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.words import human_bytes
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, reading_day_for, with_reading_day
 
 SHIPPED_BYTES_MOST = 2_000_000_000
 """Largest data set that is sent: each node keeps it in shared memory, of which Ray takes 30 % of the memory."""
@@ -41,6 +42,8 @@ def setup_of(
     """
     project = snapshot_for(experiment, search_path, is_remote=not local, known=known)
     data = None if local else _data_to_ship(experiment)
+    # A node may have another date, and a worker may start on a later day.
+    experiment = with_reading_day(experiment.model_copy(), reading_day_for(experiment) or reading_day().isoformat())
     return WorkerSetup(experiment, project, data, probe=probe, measurements=dict(TAKEN), synthetic=synthetic)
 
 

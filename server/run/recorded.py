@@ -30,6 +30,7 @@ from fedgen.federation.pretrained import named_in, pretrained_record
 from fedgen.files.atomic import write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
+from fedgen.files.reading_day import reading_day
 from fedgen.machine.device import gpu_model
 from fedgen.machine.linux import processor_name
 from fedgen.privacy.ledger import Ledger
@@ -60,7 +61,7 @@ from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS
 from fedgen.settings.choice import Choice, build_nested
 from fedgen.settings.completion import absent_settings, automatic_settings, changed_defaults, complete
 from fedgen.settings.conflicts import check_situation
-from fedgen.settings.experiment import Experiment, experiment_of, tables_of
+from fedgen.settings.experiment import Experiment, experiment_of, reading_day_for, tables_of, with_reading_day
 from fedgen.settings.identity import stored_identities
 from fedgen.settings.old_keys import new_path
 from fedgen.training.server_optimizers import ScheduledOptimizer
@@ -139,7 +140,7 @@ class Recorded:
                 f"--rounds {experiment.federation.rounds}: this run is planned for {planned.federation.rounds} rounds; "
                 "give a larger number, or start a new run"
             )
-        return self._as_begun(experiment)
+        return with_reading_day(self._as_begun(experiment), old_formats.reading_day_of(self.environment))
 
     def _check_changes(self, planned: Experiment, experiment: Experiment, changes: Mapping[str, object]) -> None:
         """Raise SettingError if the changes affect the result, other than by the settings that may be adjusted."""
@@ -392,6 +393,7 @@ def describe_environment(
         "command": _command(sys.argv),
         "run_id": uuid4().hex,
         "started": datetime.now(UTC).isoformat(timespec="seconds"),
+        "reading_day": reading_day_for(federation.experiment) or reading_day().isoformat(),
         "data": {
             "dataset": dataset.name,
             "sha256": dataset.sha256,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from datetime import date
 from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
@@ -35,6 +36,18 @@ def check_format(number: object, path: Path) -> None:
             f"{path} has format {number}, from a later version of fedgen; this one reads formats up to {FORMAT}: "
             "install that version"
         )
+
+
+def reading_day_of(environment: Contents) -> str:
+    """Return the day as of which a run reads its tables, or "" if its record has no valid one.
+
+    A run without "reading_day" took two-digit years for any day up to the end of the year in which it started.
+    """
+    day = str(environment.get("reading_day") or f"{str(environment.get('started'))[:4]}-12-31")
+    try:
+        return date.fromisoformat(day).isoformat()
+    except ValueError:
+        return ""
 
 
 def format_of(environment: Contents) -> int:

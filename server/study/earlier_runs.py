@@ -23,11 +23,12 @@ from fedgen.server.experiment_file import read_text
 from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
 from fedgen.server.store import file_names, own_sources
 from fedgen.server.store.moved import code_at
+from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.matching import LEGACY
 from fedgen.server.study.plan import Planned, id_of
-from fedgen.settings.experiment import Experiment, parse_experiment
+from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day
 
 
 def is_done(folder: Path, run: Planned) -> bool:
@@ -138,6 +139,7 @@ def _check_files_and_data(index: Index, runs: Sequence[Planned], accept_code: bo
             readings = {each.params.get("reading") for each in planned if each.name == chosen.name} - {None}
             if len(readings) == 1:  # further runs would read the samples with this version
                 experiment = experiment.replace(data={"dataset": {**chosen.model_dump(), "reading": readings.pop()}})
+            experiment = with_reading_day(experiment, reading_day_of(environment))
             dataset = load_dataset(experiment).dataset
             if (changes := changes | compare_samples(environment["data"], dataset)).changed:
                 recorded = environment["data"]["sha256"]
