@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
-from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.worker import WorkerSetup, WorkerStartup, introduction
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.server.doctor.machine import node_names
-from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.project.baseline import with_baseline
+from fedgen.server.pools.project.notes import describe_snapshot
 from fedgen.server.pools.ray_cluster import connect
 from fedgen.server.pools.ray_supervisor import WORKER_TIMEOUT_S
 from fedgen.server.pools.ray_workers import Machines, WorkerPlaces, in_short
 from fedgen.server.pools.worker_records import setup_of
 from fedgen.server.words import printable
-
-MOST_NAMES = 50
 
 
 @dataclass(frozen=True)
@@ -37,7 +30,6 @@ def check_nodes(federation: Federation, search_path: tuple[str, ...]) -> Cluster
     experiment = federation.experiment
     here = introduction(federation)  # the setup includes this hash of the data
     setup = setup_of(experiment, search_path, False, federation.probe, federation.synthetic)
-    setup = replace(setup, project=with_baseline(setup.project, Interrupt()))
     lines = [*describe_snapshot(setup.project)]
     try:
         connection = connect(experiment.runtime.address, 1)
@@ -95,30 +87,3 @@ def _greeting_of(ray: Any, call: object, timeout_s: float) -> WorkerStartup:
         )
     except ray.exceptions.RayError as error:
         return WorkerStartup(0, failure=f"the worker did not start ({in_short(error)})")
-
-
-def describe_snapshot(snapshot: ProjectSnapshot) -> Iterator[str]:
-    """Yield the names, and never the values, of what travels and of what stays."""
-    inputs = [file for files in snapshot.inputs.values() for file in files if file.contents is not None]
-    changed = [variable for variable in snapshot.variables if variable.is_changed]
-    values = (each for each in snapshot.variables if each.members is None and not each.path[-1].startswith("__"))
-    others = [each for each in values if not each.is_changed and each.pickled is not None]
-    groups: dict[str, Iterable[object]] = {
-        "files that travel": sorted([*snapshot.files, *(file.path for file in inputs)]),
-        "changed variables that travel": [each.name for each in changed if each.pickled is not None],
-        "other variables that travel": dict.fromkeys(f"{each.module}.{each.path[0]}" for each in others),
-        "environment variables that travel": snapshot.environment,
-    }
-    unsent = {**snapshot.left_out, **{each.name: each.why_unsent for each in changed if each.why_unsent}}
-    for reason in sorted(set(unsent.values())):
-        groups[f"left out, as {reason}"] = sorted(name for name in unsent if unsent[name] == reason)
-    for title, members in groups.items():
-        names = [_shortened(str(member)) for member in members]
-        more = f" and {len(names) - MOST_NAMES} more" if len(names) > MOST_NAMES else ""
-        yield f"{title}: {', '.join(names[:MOST_NAMES]) or 'none'}{more}"
-
-
-def _shortened(name: str) -> str:
-    with suppress(ValueError):
-        return str(Path(name).relative_to(Path.cwd()))
-    return name

@@ -6,8 +6,13 @@ import pickle
 from collections.abc import Sequence
 from typing import Any
 
+from torch import Tensor, nn
+
+from fedgen.basics.notes import WarningNote
 from fedgen.clients.project.files import relocate
-from fedgen.clients.project.variables import Variable, hash_value, is_user_definition, members_of, new_table, table_of
+from fedgen.clients.project.node_values import NodeValues
+from fedgen.clients.project.option_tables import ATTRIBUTE, delete_member, members_of_table, new_table, set_member
+from fedgen.clients.project.variables import MISSING, Variable, hash_value, is_user_definition, members_of, pair_devices
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 
@@ -21,35 +26,24 @@ def forget_variables() -> None:
     _ADOPTED.clear()
 
 
-def is_adopted(variable: Variable) -> bool:
-    return variable.address in _ADOPTED
-
-
-def differs(variable: Variable) -> bool:
+def _differs(variable: Variable) -> bool:
     """Return whether a variable has another value here than in the driver, and the code has not caused that."""
     if _ADOPTED.get(variable.address) == variable.digest:
         return False
     return not variable.digest or hash_value(variable.local_value()) != variable.digest
 
 
-def adopt_variables(variables: Sequence[Variable], keeps_own: bool) -> list[str]:
+def adopt_variables(variables: Sequence[Variable], node: NodeValues) -> list[str]:
     """Set the variables that differ, and return a note for each that stays different.
 
-    Tables come before their members. With `keeps_own`, a variable that the driver has not changed keeps the value
-    with which this machine has imported it.
+    Tables come before their members.
 
     Raises:
         FedgenError: A class or function is defined otherwise here, and cannot be made equal.
     """
-    unchanged = [each for each in variables if not each.is_changed and not is_adopted(each)]
-    own = {each.address for each in unchanged if keeps_own and differs(each)}
-    adoption = _Adoption()
+    adoption = _Adoption(node)
     for variable in variables:
-        if variable.address in own:
-            adoption.notes.append(
-                f"{variable.name} has another value on a worker as soon as its module is imported, and keeps it there"
-            )
-        elif len(variable.path) == 1 or members_of(variable.local_owner()) is not None:
+        if len(variable.path) == 1 or members_of(variable.local_owner()) is not None:
             adoption.adopt(variable)
     adoption.order_members()
     adoption.verify_definitions()
@@ -66,7 +60,8 @@ def _defined_otherwise(variable: Variable) -> FedgenError:
 class _Adoption:
     """Sets variables so that two of them are one object here if, and only if, they are one in the driver."""
 
-    def __init__(self) -> None:
+    def __init__(self, node: NodeValues) -> None:
+        self._node = node
         self.notes: list[str] = []
         self._objects: dict[int, Any] = {}  # by the driver's identity
         self._tables: set[int] = set()  # the ids of the tables among them
@@ -80,8 +75,8 @@ class _Adoption:
             value = self._objects[variable.identity]
         else:
             if is_table and id(old) in self._tables and not is_user_definition(old):
-                value = new_table(type(old), table_of(old))
-            if differs(variable):
+                value = new_table(type(old), members_of_table(old))
+            if _differs(variable):
                 if not self._receive(variable):
                     return
                 value = self._merge(variable, value)
@@ -109,14 +104,14 @@ class _Adoption:
                     raise _defined_otherwise(variable) from error
                 reason = f"it cannot be unpickled there ({type(error).__name__})"
         if variable.identity not in self._objects and reason:
-            self.notes.append(f"{variable.name} keeps its initial value in other processes, as {reason}")
+            self.notes.append(WarningNote(f"{variable.name} keeps its initial value in other processes, as {reason}"))
         return variable.identity in self._objects
 
     def _merge(self, variable: Variable, old: Any) -> Any:
         """Return the received value, or the old table without the members that the driver's lacks."""
         new = self._objects[variable.identity]
         if variable.members is None:
-            return relocate(new) if type(new) is str else new
+            return self._choose(variable, old, _relocated(new))
         for address in [each for each in _ADOPTED if each[: len(variable.address)] == variable.address]:
             del _ADOPTED[address]
         if variable.is_definition:
@@ -125,19 +120,46 @@ class _Adoption:
         self._reshaped[variable.address] = variable
         if type(old) is not type(new):
             return new
-        for name in table_of(old).keys() - set(variable.members):
-            del table_of(old)[name]
+        for name in members_of_table(old).keys() - set(variable.members):
+            delete_member(old, name)
         return old
+
+    def _choose(self, variable: Variable, own: Any, drivers: Any) -> Any:
+        """Return the driver's value, unless this process's own describes its node."""
+        if own is MISSING:
+            return drivers
+        if self._node.keeps(variable.path[-1].removeprefix(ATTRIBUTE), own, drivers):
+            note = f"{variable.name} keeps a worker's own value, as it depends on the devices or folders of the node"
+            is_option = type(own) in (int, float)  # such as a batch size
+            self.notes.append(WarningNote(f"{note}; assign a constant to use yours") if is_option else note)
+            return own
+        devices = [pair for pair in pair_devices(own, drivers) if pair[0] != pair[1]]
+        if devices and all(self._node.keeps("", *pair) for pair in devices):
+            return own
+        weights = next(own.parameters(), None) if isinstance(own, nn.Module) else own
+        if isinstance(weights, Tensor) and weights.device.type == self._node.device_type:
+            return drivers.to(weights.device) if isinstance(drivers, Tensor | nn.Module) else drivers
+        return drivers
 
     def verify_definitions(self) -> None:
         for variable in self._definitions:
-            if hash_value(variable.local_value()) != variable.digest:
+            if not is_user_definition(variable.local_value()):  # only the driver lacks an optional package
+                self.notes.append(WarningNote(f"{variable.name} is a library's on a worker; install the same packages"))
+            elif hash_value(variable.local_value()) != variable.digest:
                 del _ADOPTED[variable.address]
                 raise _defined_otherwise(variable)
 
     def order_members(self) -> None:
         for variable in self._reshaped.values():
-            table = table_of(variable.local_value())
-            for name in variable.members or ():
-                if name in table:
-                    table[name] = table.pop(name)
+            table = variable.local_value()
+            members = dict(members_of_table(table))
+            for name in filter(members.__contains__, variable.members or ()):
+                delete_member(table, name)
+                set_member(table, name, members[name])
+
+
+def _relocated(value: Any) -> Any:
+    """Let a text, or the texts of a list, name the unpacked files. A `Path` does so when it is unpickled."""
+    if type(value) is list:
+        value[:] = [relocate(item) if type(item) is str else item for item in value]
+    return relocate(value) if type(value) is str else value

@@ -6,11 +6,8 @@ files that did not travel.
 
 from __future__ import annotations
 
-import atexit
-import fcntl
 import os
 import shutil
-import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,22 +19,20 @@ from typing import TypeVar
 import numpy as np
 
 from fedgen.basics.arrays import Array
+from fedgen.clients.project.private_folder import has_private_folder, private_folder
 
-PREFIX, LOCK = "fedgen-project-", ".lock"
+CONFIGURATION = (".cfg", ".conf", ".gin", ".ini", ".json", ".json5", ".jsonnet", ".toml", ".yaml", ".yml")
+"""The suffixes of configuration files."""
 
 Name = TypeVar("Name", str, PurePath, Path)
 
 
 @dataclass(frozen=True)
 class ProjectFile:
-    """A file of the driver at the time `read_ns`.
-
-    It `is_needed` if it is code, or if the code or the command line mentions its name.
-    """
+    """A file of the driver at the time `read_ns`."""
 
     contents: bytes = field(repr=False)
     read_ns: int
-    is_needed: bool
 
 
 @dataclass(frozen=True)
@@ -66,25 +61,17 @@ def _hash_version(path: Path, *version: int) -> str:
 _unpacked: list[Path] = []
 """The driver's folders that this process reads from its copy."""
 
-
-@cache
-def _private_folder() -> Path:
-    """Create this process's temporary folder, and remove those of workers that were killed."""
-    for other in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
-        with suppress(OSError), (other / LOCK).open("rb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(other)
-    folder = Path(tempfile.mkdtemp(prefix=PREFIX)).resolve()
-    descriptor, scratch = tempfile.mkstemp(dir=folder)
-    fcntl.flock(descriptor, fcntl.LOCK_EX)  # until this process ends
-    os.rename(scratch, folder / LOCK)
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    return folder
+_written_ns: dict[Path, int] = {}
+"""The modification time of each file in the copy, when it was unpacked or last reported."""
 
 
 def copy_of(path: Path) -> Path:
     """Return the place of one of the driver's paths in the private copy."""
-    return _private_folder() / "files" / path.relative_to(path.anchor)
+    return private_folder() / "files" / path.relative_to(path.anchor)
+
+
+def is_in_copy(path: Path) -> bool:
+    return has_private_folder() and path.is_relative_to(private_folder())
 
 
 def relocate(name: Name) -> Name:
@@ -102,13 +89,38 @@ def driver_path(name: Name) -> Name:
 
 
 def remove_copy() -> None:
-    if _private_folder.cache_info().currsize:
+    if has_private_folder():
         shutil.rmtree(copy_of(Path("/")), ignore_errors=True)
     _unpacked.clear()
+    _written_ns.clear()
+
+
+def take_written_files() -> list[Path]:
+    """Return the driver's names of the files that were written in the copy since the last call."""
+    written = []
+    for folder, _, names in os.walk(copy_of(Path("/"))) if _unpacked else ():
+        for path in (Path(folder, name) for name in names):
+            with suppress(FileNotFoundError):
+                is_output = not path.is_symlink() and path.suffix != ".pyc" and path.stat().st_size > 0
+                if is_output and _written_ns.get(path) != path.stat().st_mtime_ns:
+                    _written_ns[path] = path.stat().st_mtime_ns
+                    written.append(driver_path(path))
+    return written
+
+
+def add_folders_and_links(folders: Iterable[Path], links: Mapping[Path, Path]) -> None:
+    """Create the driver's output folders, and its {link: target} for the targets that this machine has."""
+    for link, target in links.items():
+        with suppress(OSError):  # this machine has its own
+            if relocate(link) != link and relocate(target).exists():
+                relocate(link).symlink_to(relocate(target))
+    for folder in folders:
+        with suppress(OSError):
+            relocate(folder).mkdir(parents=True)
 
 
 def differing_files(files: Mapping[Path, ProjectFile], folder: Path) -> list[Path]:
-    """Return the files below a folder that this machine has otherwise, and the needed ones that it lacks."""
+    """Return the files below a folder that this machine lacks or has otherwise."""
     return [path for path, file in files.items() if path.is_relative_to(folder) and _differs(path, file)]
 
 
@@ -118,12 +130,12 @@ def _differs(path: Path, file: ProjectFile) -> bool:
         status = path.stat()
         if path.suffix == ".py":
             return False
-        if status.st_mtime_ns <= file.read_ns:
+        if status.st_mtime_ns <= file.read_ns or path.suffix in CONFIGURATION:
             return status.st_size != len(file.contents) or path.read_bytes() != file.contents
         with path.open("rb") as opened:
-            return file.is_needed and opened.read(len(file.contents)) != file.contents
+            return opened.read(len(file.contents)) != file.contents
     except OSError:
-        return file.is_needed
+        return True
 
 
 def unpack(files: Mapping[Path, ProjectFile], folders: Mapping[Path, Sequence[Path]]) -> None:
@@ -153,12 +165,13 @@ def _link_others(parent: Path, version: Path) -> None:
 def _write(path: Path, contents: bytes) -> None:
     copy_of(path).parent.mkdir(parents=True, exist_ok=True)
     copy_of(path).write_bytes(contents)
+    _written_ns[copy_of(path)] = copy_of(path).stat().st_mtime_ns
 
 
 def unpack_inputs(files: Iterable[InputFile]) -> Path:
     """Write the files of one setting into a folder of their own, and return the path of the first."""
     first, *others = files
-    folder = _private_folder() / "inputs" / first.sha256
+    folder = private_folder() / "inputs" / first.sha256
     folder.mkdir(parents=True, exist_ok=True)
     for file in (first, *others):
         assert file.contents is not None
@@ -167,5 +180,5 @@ def unpack_inputs(files: Iterable[InputFile]) -> Path:
 
 
 def remove_inputs() -> None:
-    if _private_folder.cache_info().currsize:
-        shutil.rmtree(_private_folder() / "inputs", ignore_errors=True)
+    if has_private_folder():
+        shutil.rmtree(private_folder() / "inputs", ignore_errors=True)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from importlib import invalidate_caches
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -12,9 +14,15 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
 from fedgen.custom.fingerprint import Hasher, code_within
+from fedgen.custom.origin import is_user_code
 
 SOURCES: dict[Path, bytes] = {}
 """The code of the installed snapshot, by its path in this process."""
+
+ImportContext = Callable[[str], AbstractContextManager[None]]
+"""Surrounds the import of the module with this name, unless another of the user's modules causes it."""
+
+_IS_IMPORTING = ContextVar("is_importing", default=False)
 
 
 class SnapshotLoader(SourceFileLoader):
@@ -22,7 +30,18 @@ class SnapshotLoader(SourceFileLoader):
 
     def __init__(self, name: str, path: Path) -> None:
         super().__init__(name, str(path))
-        self.source = SOURCES[path]
+        self.source = SOURCES[path] if path in SOURCES else path.read_bytes()
+
+    def exec_module(self, module: ModuleType) -> None:
+        if _IS_IMPORTING.get() or _MODULES.around_import is None:
+            super().exec_module(module)
+            return
+        with _MODULES.around_import(self.name):
+            token = _IS_IMPORTING.set(True)
+            try:
+                super().exec_module(module)
+            finally:
+                _IS_IMPORTING.reset(token)
 
     def get_data(self, path: str) -> bytes:
         return self.source if path == self.path else super().get_data(path)
@@ -36,17 +55,22 @@ class _ModuleFinder(MetaPathFinder):
 
     def __init__(self) -> None:
         self.imported: dict[str, Path] = {}
+        self.around_import: ImportContext | None = None
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         file = self.imported.get(name)
         if file is None and name not in sys.builtin_module_names:
             found = PathFinder.find_spec(name, path)
             file = Path(found.origin) if found and found.origin else None
-        if file is None or file not in SOURCES:
+        if file is None or not (file in SOURCES or self._is_guarded(file)):
             return None
         folders = [str(file.parent)] if file.name == "__init__.py" else None
         loader = SnapshotLoader(name, file)
         return spec_from_file_location(name, file, loader=loader, submodule_search_locations=folders)
+
+    def _is_guarded(self, file: Path) -> bool:
+        """Return whether this is a module of the user that did not travel, but that this machine has."""
+        return bool(SOURCES and self.around_import) and file.suffix == ".py" and is_user_code(str(file))
 
 
 class _PackageFinder(MetaPathFinder):
@@ -60,7 +84,9 @@ class _PackageFinder(MetaPathFinder):
 _MODULES, _PACKAGES = _ModuleFinder(), _PackageFinder()
 
 
-def serve_modules(imported: Mapping[str, Path], sources: Mapping[Path, bytes]) -> bool:
+def serve_modules(
+    imported: Mapping[str, Path], sources: Mapping[Path, bytes], around_import: ImportContext | None
+) -> bool:
     """Import from these sources from now on. Return whether modules of an earlier snapshot had to be unloaded."""
     loaders = {name: getattr(module, "__dict__", {}).get("__loader__") for name, module in [*sys.modules.items()]}
     served = {name: loader for name, loader in loaders.items() if isinstance(loader, SnapshotLoader)}
@@ -74,10 +100,17 @@ def serve_modules(imported: Mapping[str, Path], sources: Mapping[Path, bytes]) -
     SOURCES.clear()
     SOURCES.update(sources)
     _MODULES.imported = dict(imported)
+    _MODULES.around_import = around_import
     if sources and _MODULES not in sys.meta_path:
         sys.meta_path[:] = [_MODULES, *sys.meta_path, _PACKAGES]
     invalidate_caches()
     return is_outdated
+
+
+def import_folder_of(name: str, path: Path) -> Path:
+    """Return the folder in which a module was found: the parent of its outermost package."""
+    depth = name.count(".") + (path.name == "__init__.py")
+    return path.parents[min(depth, len(path.parents) - 1)]
 
 
 def has_plain_loader(module: ModuleType) -> bool:

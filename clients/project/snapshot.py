@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from importlib import import_module
 from importlib.machinery import PathFinder
 from pathlib import Path
 
 from fedgen import registry
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Note, Topic, WarningNote
 from fedgen.clients.project import files
-from fedgen.clients.project.adoption import adopt_variables, differs, forget_variables, is_adopted
+from fedgen.clients.project.adoption import adopt_variables, forget_variables
 from fedgen.clients.project.files import InputFile, ProjectFile, differing_files, relocate
-from fedgen.clients.project.imports import has_other_code, serve_modules
+from fedgen.clients.project.import_guard import ImportGuard
+from fedgen.clients.project.imports import has_other_code, import_folder_of, serve_modules
+from fedgen.clients.project.node_values import NodeValues, names_derived_from_gpus
+from fedgen.clients.project.private_folder import remove_abandoned_folders
 from fedgen.clients.project.variables import Variable
 from fedgen.custom import objects
 from fedgen.custom.bugs import raise_if_bug
@@ -25,9 +29,12 @@ from fedgen.custom.reach import find_reach
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.errors import FedgenError
 from fedgen.files.folders import RECEIVED
+from fedgen.machine.device import gpus
 
 NOTE_PREFIX = "snapshot of the project: "
 """The beginning of notes that hold for all runs of a study."""
+
+MAX_NAMES = 8
 
 
 @dataclass(frozen=True)
@@ -38,17 +45,23 @@ class ProjectSnapshot:
         id: Distinguishes the snapshot of one run or study from all others.
         import_path: The folders that go before this process's own `sys.path`.
         search_path: Those that go after it.
-        roots: The folders from which the user's modules are imported.
+        roots: The project's root, and the folders from which the user's modules are imported.
         modules: The file of each imported module, in the order of their imports.
-        used: Those of the modules whose code the experiment uses.
+        used: Those of the modules whose code the experiment uses. The receiver imports them at once.
+        unused: Those that the experiment seems not to need. Their variables do not travel.
         edited: Those whose files were edited after the driver had imported them.
-        files: The code, and for a cluster the small files beside it.
+        files: The code, the configuration files that it names, and for a cluster its other small files.
+        output_folders, links: The folders and {symbolic link: target} that a node gets without their contents.
+        missed: Those of the `left_out` that the code names.
         left_out: The reason for each file, folder or environment variable (without a slash) that does not travel.
         inputs: The files that settings name, by (key, value) of the setting.
         main: The definitions of the notebook or script that the experiment names, pickled by value.
         objects: The pickled Python objects of the experiment.
         is_remote: Whether the receiver may be on another machine.
-        has_baseline: Whether `Variable.is_changed` is known. Without that, the receiver adopts every variable.
+        is_for_forks: Whether it has no variables, as its receivers have inherited them.
+        is_for_study: Whether the receiver is the process of a study's run, whose imports must write nothing.
+        device_type, driver_paths: See `NodeValues`.
+        gpus: The number of GPUs that the driver sees.
     """
 
     id: str = ""
@@ -59,8 +72,12 @@ class ProjectSnapshot:
     roots: tuple[Path, ...] = ()
     modules: Mapping[str, Path] = field(default_factory=dict)
     used: tuple[str, ...] = ()
+    unused: tuple[str, ...] = ()
     edited: tuple[str, ...] = ()
     files: Mapping[Path, ProjectFile] = field(default_factory=dict)
+    output_folders: Sequence[Path] = ()
+    links: Mapping[Path, Path] = field(default_factory=dict)
+    missed: Sequence[str] = ()
     left_out: Mapping[str, str] = field(default_factory=dict)
     inputs: Mapping[tuple[str, str], Sequence[InputFile]] = field(default_factory=dict)
     variables: Sequence[Variable] = ()
@@ -68,49 +85,66 @@ class ProjectSnapshot:
     main: bytes = field(default=b"", repr=False)
     objects: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     is_remote: bool = False
-    has_baseline: bool = False
+    is_for_forks: bool = False
+    is_for_study: bool = False
+    device_type: str = ""
+    driver_paths: Sequence[str] = ()
+    gpus: int = 0
 
     def install(self) -> list[str]:
         """Install everything in this process, and return notes on what stays different.
 
         Raises:
-            FedgenError: This process has other code or another version of an input file, or a module exits.
+            FedgenError: This process has other code or another version of an input file, or a module exits or
+                would delete a file of the user.
         """
-        self.install_files()
-        failed = self.import_modules(self.used)
-        notes = self._adopt(keeps_own=self.has_baseline, without=failed)
-        if failed:
-            notes += self._retry_imports(set(failed))
+        self._install_files()
+        with _state.adopting():
+            errors = self._import_modules(self.used)
+            notes = self._adopt_variables()
+            if errors:  # they may have lacked a variable that the script had set
+                errors = self._import_modules(errors)
+                notes += self._adopt_variables()
+        _state.shown = set(notes)
         self._check_code()
         self._receive_inputs()
         self._receive_objects()
-        return [WarningNote(f"{NOTE_PREFIX}{note}", Topic.PROJECT) for note in (*_state.notes, *notes)]
+        failures = [f"the module {name!r} cannot be imported on a worker ({why})" for name, why in errors.items()]
+        notes = [*map(WarningNote, [*_state.notes, *failures]), *notes]
+        return [_as_project_note(note) for note in dict.fromkeys(notes)]
 
-    def _retry_imports(self, names: set[str]) -> list[str]:
-        """Import modules again that may have lacked a variable which the script had set. Return notes."""
-        errors = self.import_modules(name for name in self.used if name in names)
-        newly_imported = names - errors.keys()
-        notes = self._adopt(keeps_own=False, without=set(self.used) - newly_imported)
-        return notes + [f"the module {name!r} cannot be imported on a worker ({why})" for name, why in errors.items()]
+    @contextmanager
+    def _importing(self, name: str) -> Iterator[None]:
+        """Guard the import of one of the user's modules. If the running code makes it, set its variables afterwards."""
+        folders = [*self.roots, *filter(None, [self.working_directory])] if name in self.modules else []
+        with ImportGuard(folders, skips_writes=self.is_for_study).watching():
+            yield
+        if not _state.is_adopting:
+            self._check_code()
+            for note in sorted(set(self._adopt_variables()) - _state.shown):
+                _state.shown.add(note)
+                logging.getLogger("fedgen").warning(_as_project_note(note))
 
-    def install_files(self) -> None:
+    def _install_files(self) -> None:
         """Install the files, the import path, the working directory, the arguments and the environment variables."""
         if self.id and _state.id == self.id:
             return
         _state.begin(self.id)
         if self.is_remote:
+            remove_abandoned_folders()
             self._unpack()
+            files.add_folders_and_links(self.output_folders, self.links)
         if self.argv:
             sys.argv[:] = self.argv
         _state.replaced_environment = {name: os.environ.get(name) for name in self.environment}
-        os.environ.update(self.environment)
+        os.environ.update({name: relocate(value) for name, value in self.environment.items()})
         for name in sorted(name for name in self.left_out if os.sep not in name and name not in os.environ):
             _state.notes.append(f"a node lacks {name}, which was not sent, as {self.left_out[name]}; see runtime.send")
         sys.path[:] = dict.fromkeys([*map(relocate, self.import_path), *sys.path])
         registry.search_in(map(relocate, self.search_path))
         modules = {name: relocate(path) for name, path in self.modules.items()}
         sources = {relocate(path): file.contents for path, file in self.files.items() if path.suffix == ".py"}
-        if serve_modules(modules, sources):
+        if serve_modules(modules, sources, None if self.is_for_forks else self._importing):
             forget_variables()
         if self.working_directory and not self.is_remote:
             with suppress(OSError):  # it has been deleted
@@ -130,7 +164,7 @@ class ProjectSnapshot:
 
     def _versions_of(self, root: Path) -> list[Path]:
         """Return the folders from which this machine itself would import the modules of a root."""
-        tops = {name.partition(".")[0] for name in self.used if self.modules[name].is_relative_to(root)}
+        tops = {name.partition(".")[0] for name in self.used if import_folder_of(name, self.modules[name]) == root}
         specs = filter(None, (PathFinder.find_spec(top, _state.import_path) for top in sorted(tops)))
         places = (next(iter(spec.submodule_search_locations or [spec.origin or ""])) for spec in specs)
         return [*dict.fromkeys(Path(place).resolve().parent for place in places)]
@@ -147,12 +181,14 @@ class ProjectSnapshot:
         ]
         return True
 
-    def import_modules(self, names: Iterable[str]) -> dict[str, str]:
+    def _import_modules(self, names: Iterable[str]) -> dict[str, str]:
         """Import modules, and return the error of each that fails. Raises FedgenError if one exits."""
         errors: dict[str, str] = {}
         for name in names:
             try:
                 import_module(name)
+            except FedgenError:
+                raise
             except Exception as error:
                 raise_if_bug()
                 errors[name] = describe_exception(error)
@@ -163,18 +199,26 @@ class ProjectSnapshot:
                 ) from error
         return errors
 
-    def has_differing_variables(self) -> bool:
-        """Import the modules, and return whether any variable then differs from the driver's."""
-        self.install_files()
-        self.import_modules(self.used)
-        return any(differs(each) for each in self.variables if not is_adopted(each))
+    def _adopt_variables(self) -> list[str]:
+        """Set the variables of the modules that are imported, also by the unpickling of these values. Return notes."""
+        notes: list[str] = []
+        adopted: list[Variable] = []
+        with _state.adopting():
+            while len(variables := [each for each in self.variables if each.module in sys.modules]) > len(adopted):
+                notes += adopt_variables(variables, self._node_values())
+                adopted = variables
+        return notes
 
-    def _adopt(self, keeps_own: bool, without: Iterable[str]) -> list[str]:
-        skipped = set(without)
-        return adopt_variables([each for each in self.variables if each.module not in skipped], keeps_own)
+    def _node_values(self) -> NodeValues:
+        gpu_names: set[str] = set()
+        fits_run = self.device_type == ("cuda" if self.device_type and gpus() else "cpu")
+        if fits_run and gpus() != self.gpus:
+            modules = {variable.module for variable in self.variables}
+            gpu_names = names_derived_from_gpus(self.files[self.modules[name]].contents for name in modules)
+        return NodeValues(self.device_type, gpu_names, self.driver_paths if self.is_remote else None)
 
     def _check_code(self) -> None:
-        for name in filter(sys.modules.__contains__, self.used):
+        for name in filter(sys.modules.__contains__, {*self.used, *self.edited} & self.modules.keys()):
             path = self.modules[name]
             is_inherited = has_other_code(sys.modules[name], self.files[path].contents)
             if name in self.edited and not is_inherited:
@@ -208,8 +252,31 @@ class ProjectSnapshot:
         """Add to a worker's failure why the files or environment variables that it names did not travel."""
         names = {name: Path(name).name.removesuffix(".py") for name in self.left_out}
         named = [name for name, short in names.items() if any(f"{mark}{short}" in failure for mark in "'/")]
-        reasons = [f"{name} was not sent, as {self.left_out[name]}" for name in named[:3]]
-        return "; ".join([failure, *reasons, *["name it in runtime.send"] * bool(reasons)])
+        reasons = [*map(self._why_unsent, named[:3])]
+        return "; ".join([failure, *(reasons or self._unused_modules())])
+
+    def suspects(self) -> list[str]:
+        """List what does not travel and may make a worker compute otherwise, each with its remedy."""
+        unsent = [each for each in self.variables if each.pickled is None and each.why_unsent]
+        variables = [f"{each.name} keeps its initial value, as {each.why_unsent}" for each in unsent]
+        return [*variables[:MAX_NAMES], *map(self._why_unsent, self.missed[:MAX_NAMES]), *self._unused_modules()]
+
+    def _why_unsent(self, name: str) -> str:
+        return f"{name} was not sent, as {self.left_out[name]}; name it in runtime.send"
+
+    def _unused_modules(self) -> Iterator[str]:
+        if self.unused:
+            names = ", ".join(self.unused[:MAX_NAMES]) + (" and others" if len(self.unused) > MAX_NAMES else "")
+            yield (
+                f"workers do not import {names}, which the experiment seems not to use; if such a module patches or "
+                "registers something, name it in runtime.send"
+            )
+
+
+def _as_project_note(note: str) -> Note:
+    if isinstance(note, WarningNote):
+        return WarningNote(NOTE_PREFIX + note, Topic.PROJECT)
+    return Note(NOTE_PREFIX + note, Topic.COMMON)
 
 
 def _relocate_script(roots: Sequence[object]) -> None:
@@ -225,11 +292,22 @@ class _Installation:
     """The snapshot that this process has installed, and what the process had before the first."""
 
     id: str = ""
+    is_adopting: bool = False
+    shown: set[str] = field(default_factory=set)
     notes: list[str] = field(default_factory=list)
     inputs: Mapping[tuple[str, str], Sequence[str]] = field(default_factory=dict)
     replaced_environment: Mapping[str, str | None] = field(default_factory=dict)
     import_path: list[str] = field(default_factory=list)
     provided: list[Path] = field(default_factory=list)
+
+    @contextmanager
+    def adopting(self) -> Iterator[None]:
+        """Mark a block that sets the variables of the modules which it imports."""
+        before, self.is_adopting = self.is_adopting, True
+        try:
+            yield
+        finally:
+            self.is_adopting = before
 
     def begin(self, id: str) -> None:
         """Undo the last installation, as a worker may be kept for other runs."""

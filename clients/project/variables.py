@@ -1,26 +1,27 @@
 """The variables of the user's modules: their addresses, members and hashes.
 
 Tables of options, classes and functions are split into their members, each of which is a variable. A changed member
-is then set in place, so that every name for its table sees it, and the other members keep this machine's values.
+is then set in place, so that every name for its table sees it, and a member that cannot travel affects no other.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import reduce
 from inspect import isdatadescriptor, ismethoddescriptor, unwrap
 from pathlib import PurePath
-from types import CellType, FunctionType, SimpleNamespace
+from types import CellType, FunctionType
 from typing import Any
 
 from fedgen.clients.project.files import driver_path
 from fedgen.clients.project.imports import has_plain_loader
-from fedgen.custom.bugs import raise_if_bug
+from fedgen.clients.project.node_values import device_type_of
+from fedgen.clients.project.option_tables import is_table, members_of_table, set_member
+from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.fingerprint import Hasher
 from fedgen.custom.origin import is_user_code
 from fedgen.custom.variables import is_user_module
@@ -41,11 +42,10 @@ class Variable:
         path: The name of the global, followed by the keys and attributes that lead to the member.
         name: How the user's code would write it.
         pickled: The value, or for a table its type. None if it is not sent.
-        why_unsent: The reason for that; empty for a cache, about which there is nothing to report.
+        why_unsent: The reason for that; empty if there is nothing to report, as for a cache.
         members: The names of its members, if it is split into them.
         is_definition: Whether it is a class or function of the user's modules, which is pickled by its name.
         identity: Equal for the variables that are one object in the driver.
-        is_changed: False if a fresh import on the driver's machine gives the same value.
     """
 
     module: str
@@ -57,7 +57,6 @@ class Variable:
     members: tuple[str, ...] | None = None
     is_definition: bool = False
     identity: int = 0
-    is_changed: bool = True
 
     @property
     def address(self) -> tuple[str, ...]:
@@ -80,7 +79,7 @@ class Variable:
         elif isinstance(owner, type | FunctionType):
             setattr(owner, name, value)
         else:
-            table_of(owner)[name] = value  # also of a frozen dataclass
+            set_member(owner, name, value)
 
 
 def _member_of(owner: Any, name: str) -> Any:
@@ -90,8 +89,7 @@ def _member_of(owner: Any, name: str) -> Any:
         return _cells_of(owner)[name].cell_contents
     if isinstance(owner, type) and name == "__bases__":
         return owner.__bases__
-    table = owner if type(owner) is dict else getattr(owner, "__dict__", {})
-    return table.get(name, MISSING)
+    return members_of_table(owner).get(name, MISSING)
 
 
 def _cells_of(function: FunctionType) -> dict[str, CellType]:
@@ -102,17 +100,6 @@ def _cells_of(function: FunctionType) -> dict[str, CellType]:
     return {f"<{name}>": cell for name, cell in cells if cell != CellType() and not callable(cell.cell_contents)}
 
 
-def new_table(kind: type, members: Mapping[str, object]) -> Any:
-    """Create a table without running the user's code, whose `__new__` might return an existing one."""
-    table: Any = kind() if kind in (dict, SimpleNamespace) else object.__new__(kind)
-    table_of(table).update(members)
-    return table
-
-
-def table_of(owner: Any) -> dict[str, Any]:
-    return owner if type(owner) is dict else vars(owner)
-
-
 def is_user_definition(value: object) -> bool:
     """Return whether a value is a class or function that importing one of the user's modules defines."""
     if not isinstance(value, type | FunctionType) or value.__module__ == "__main__":
@@ -121,22 +108,14 @@ def is_user_definition(value: object) -> bool:
     return is_user_module(module) and reduce(_member_of, value.__qualname__.split("."), module) is value
 
 
-def members_of(value: Any) -> dict[str, Any] | None:
+def members_of(value: Any) -> Mapping[str, Any] | None:
     """Return the members into which a value is split, or None if it is one variable."""
     if is_user_definition(value):
         return _members_of_definition(value)
-    kind = type(value)
-    is_plain_object = is_user_definition(kind) and kind.__bases__ == (object,) and not _has_own_pickling(kind)
-    is_record = is_dataclass(kind) and not isinstance(value, dict | list)
-    has_attributes = kind in (Namespace, SimpleNamespace) or is_record or is_plain_object
-    if kind is not dict and not (has_attributes and hasattr(value, "__dict__")):
+    if not is_table(value) or len(value if isinstance(value, dict) else vars(value)) > MOST_MEMBERS:
         return None
-    table = table_of(value)
-    return table if len(table) <= MOST_MEMBERS and all(type(key) is str for key in table) else None
-
-
-def _has_own_pickling(kind: type) -> bool:
-    return not vars(kind).keys().isdisjoint({"__getstate__", "__reduce__", "__reduce_ex__", "__slots__", "__del__"})
+    members = members_of_table(value)
+    return members if all(type(key) is str for key in members) else None
 
 
 def _members_of_definition(definition: type | FunctionType) -> dict[str, Any]:
@@ -193,3 +172,26 @@ class _ValueHasher(Hasher):
 
     def _of_data_set(self, data: Any) -> Iterator[object]:
         return iter((type(data), getattr(data, "__dict__", None)))
+
+
+def pair_devices(first: object, second: object) -> list[tuple[object, object]]:
+    """Return the corresponding devices within two values that differ in nothing else, and otherwise no pairs."""
+    of_first, of_second = _DeviceCollector(), _DeviceCollector()
+    with suppress_unless_bug():
+        if of_first.digest(first) == of_second.digest(second):
+            return list(zip(of_first.devices, of_second.devices, strict=True))
+    return []
+
+
+class _DeviceCollector(_ValueHasher):
+    """Hashes all devices alike, and lists them."""
+
+    def __init__(self) -> None:
+        super().__init__(in_data=False)
+        self.devices: list[object] = []
+
+    def digest(self, value: object) -> bytes:
+        if not device_type_of(value):
+            return super().digest(value)
+        self.devices.append(value)
+        return b"device"

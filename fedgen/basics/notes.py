@@ -13,6 +13,7 @@ class Topic(StrEnum):
     """The notes that code must recognise, whatever their wording. Run folders store these values."""
 
     BOUND_BROKEN = "bound_broken"
+    COMMON = "common"  # information that a study shows once for all its runs
     DEGRADED = "degraded"
     DIVERGED = "diverged"
     EXCLUDED = "excluded"

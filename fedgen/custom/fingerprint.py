@@ -6,7 +6,7 @@ import dis
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import sha256
 from inspect import isroutine
 from itertools import pairwise
@@ -113,11 +113,18 @@ class Hasher:
         if isinstance(value, Dataset) or is_from_hub or (self._in_data and _is_indexed(value)):
             return self._of_data_set(value)
         try:
-            reduced = value.__reduce_ex__(4)
+            reduced = self._reduce(value)
         except Exception:
             raise_if_bug()
             return self._of_opaque(value)
         return [reduced] if isinstance(reduced, str) else [[*x] if isinstance(x, Iterator) else x for x in reduced]
+
+    def _reduce(self, value: Any) -> Any:
+        reduced = value.__reduce_ex__(4)
+        if type(value) is partial:  # its empty `__dict__` is None until something has read it
+            kind, arguments, (*state, attributes) = reduced
+            return kind, arguments, (*state, attributes or None)
+        return reduced
 
     def _of_opaque(self, value: object) -> Iterable[object]:
         """Describe an object whose contents are unknown, such as a lock or an open file."""

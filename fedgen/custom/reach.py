@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dis
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
-from pathlib import Path
-from types import FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from fedgen.custom.fingerprint import code_within, globals_in
@@ -24,22 +24,33 @@ class Reach:
 
     Attributes:
         modules: The user's modules whose code it uses, `__main__` included.
+        required: Those of them that it uses without importing them inside a function.
+        unimported: The modules that its functions may import, and that nothing has imported yet.
         variables: The (module, name) of each global that it reads.
         written: Those of the variables that it seems to assign or fill, such as caches and counters.
         functions: The user's functions.
+        strings: The texts in its code and values.
+        objects: All other objects that it can reach.
     """
 
     modules: set[str] = field(default_factory=set)
+    required: set[str] = field(default_factory=set)
+    unimported: set[str] = field(default_factory=set)
     variables: set[tuple[str, str]] = field(default_factory=set)
     written: set[tuple[str, str]] = field(default_factory=set)
     functions: list[FunctionType] = field(default_factory=list)
+    strings: set[str] = field(default_factory=set)
+    objects: list[object] = field(default_factory=list)
 
 
-def find_reach(roots: Iterable[object], user_modules: Iterable[str] = ()) -> Reach:
-    """Follow these objects into the user's code, which may import `user_modules` inside its functions."""
+def find_reach(roots: Iterable[object], user_modules: Iterable[str] = (), strings: Iterable[str] = ()) -> Reach:
+    """Follow these objects into the user's code.
+
+    That code may import `user_modules` inside its functions, also by names among its own or the given `strings`.
+    """
     walker = _Walker({str(index): root for index, root in enumerate(roots)}, frozenset(user_modules))
-    walker.read()
-    return walker.reach
+    walker.reach.strings.update(strings)
+    return walker.walk()
 
 
 class _Everything:
@@ -53,13 +64,44 @@ class _Walker(VariableReader):
     def __init__(self, roots: dict[str, object], user_modules: frozenset[str]) -> None:
         super().__init__(roots, user_modules, moved=None, whole=_Everything())
         self.reach = Reach()
+        self._unfollowed_code: list[tuple[CodeType, str]] = []
+        self._imports_by_name = False
+
+    def walk(self) -> Reach:
+        self.read()
+        self.reach.required = set(self.reach.modules)
+        known_values = -1
+        while self._unfollowed_code or len(self._values) > known_values:
+            known_values = len(self._values)
+            while self._unfollowed_code:
+                super()._follow_imports(*self._unfollowed_code.pop())
+            self._follow_named_modules()
+            self.read()
+        self.reach.unimported = self._late_imports - sys.modules.keys()
+        return self.reach
 
     def digest(self, value: object) -> bytes:
-        if not isinstance(value, int | float | str | bytes | None) and id(value) not in self._known:
+        if isinstance(value, str):
+            self.reach.strings.add(value)
+        elif not isinstance(value, int | float | bytes | None) and id(value) not in self._known:
             self._known[id(value)] = value, b""
+            self.reach.objects.append(value)
             for part in self._parts(value):
                 self.digest(part)
         return b""
+
+    def _parts(self, value: Any) -> Iterable[object]:
+        """Leave out the names of variables, attributes and modules, which are not among the code's strings."""
+        if isinstance(value, CodeType):
+            return value.co_consts
+        if isinstance(value, dict):
+            keys = [key for key in value if not (isinstance(key, str) and key.isidentifier())]
+            return type(value), *keys, *value.values()
+        parts = super()._parts(value)
+        return () if isinstance(value, ModuleType) else parts
+
+    def _follow_imports(self, code: CodeType, package: str) -> None:
+        self._unfollowed_code.append((code, package))
 
     def _of_array(self, value: Any) -> Iterator[object]:
         return iter(())
@@ -83,24 +125,33 @@ class _Walker(VariableReader):
             self.reach.functions.append(function)
             self.reach.variables.update((module, name) for name in self._globals_of(function))
             self.reach.written.update((module, name) for name in _written_globals(function))
-            self._follow_computed_names(function, module)
+            for code in code_within(function.__code__):
+                self._imports_by_name |= not DYNAMIC_IMPORTS.isdisjoint(code.co_names)
+                if module != "__main__" and "globals" in globals_in(code):
+                    self._add_members(module, vars(sys.modules[module]))
         # Functions that were sent by value have globals of their own, although their names are equal.
         return super()._variables_of(function), self._globals_of(function)
 
-    def _follow_computed_names(self, function: FunctionType, module: str) -> None:
-        """Reach all that `globals()` may give, and the imported modules below the caller's top folder."""
-        codes = [*code_within(function.__code__)]
-        names = [module] if any("globals" in globals_in(code) for code in codes) else []
-        file = function.__globals__.get("__file__")
-        if file and any(DYNAMIC_IMPORTS.intersection(code.co_names) for code in codes):
-            folder = Path(file).absolute().parent.joinpath(*[".."] * module.count(".")).resolve()
-            files = {name: vars(sys.modules[name]).get("__file__") for name in self._importable & sys.modules.keys()}
-            names += [name for name, other in files.items() if other and folder in Path(other).resolve().parents]
-        for name in {*names} - {"__main__"}:
-            self.reach.modules.add(name)
-            members = {key: value for key, value in vars(sys.modules[name]).items() if not key.startswith("__")}
-            self.reach.variables.update((name, key) for key in members)
-            self._values |= {f"{name}.{key}": value for key, value in members.items()}
+    def _follow_named_modules(self) -> None:
+        """Reach what a string names as in "lab.nets.Dense", and the modules whose names the code may compute."""
+        imported = (self._importable - {"__main__"}) & sys.modules.keys()
+        for string in self.reach.strings:
+            module, _, name = string.replace(":", ".").rpartition(".")
+            if module in imported and name in vars(sys.modules[module]):
+                self._add_members(module, [name])
+        if self._imports_by_name:
+            words = _words_in(" ".join(self.reach.strings))
+            prefixes = tuple(string for string in self.reach.strings if string.endswith((".", "_")))
+            for module in imported:
+                if module.startswith(prefixes) or _words_in(module.rpartition(".")[2]) <= words:
+                    self._add_members(module, vars(sys.modules[module]))
+
+    def _add_members(self, module: str, names: Iterable[str]) -> None:
+        self.reach.modules.add(module)
+        for name in names:
+            if not name.startswith("__"):
+                self.reach.variables.add((module, name))
+                self._values[f"{module}.{name}"] = vars(sys.modules[module])[name]
 
     def _add_attributes(self) -> None:
         super()._add_attributes()
@@ -108,6 +159,10 @@ class _Walker(VariableReader):
         for name, module in self._user_modules.items():
             self.reach.modules.add(name)
             self.reach.variables.update((name, each) for each in vars(module) if reads_all or each in self._words)
+
+
+def _words_in(text: str) -> set[str]:
+    return set(re.findall(r"[^\W_]+", text.lower()))
 
 
 def _written_globals(function: FunctionType) -> Iterator[str]:

@@ -8,12 +8,11 @@ import sys
 from argparse import Namespace
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, is_dataclass
-from importlib import import_module
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
-from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
+from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.fingerprint import Hasher, code_within, globals_in
 from fedgen.custom.origin import is_user_code
 
@@ -29,10 +28,14 @@ READS_FILES = {
 
 @dataclass(frozen=True)
 class Variables:
-    """{name: hash} of the variables that some code reads, and descriptions of what else it may read."""
+    """{name: hash} of the variables that some code reads, and descriptions of what else it may read.
+
+    `imports_late` says that a function imports one of the user's modules, whose variables count only once it has.
+    """
 
     hashes: dict[str, str]
     unknown: list[str]
+    imports_late: bool
 
 
 def variables_read_by(
@@ -73,6 +76,7 @@ class VariableReader(Hasher):
         self._user_modules: dict[str, ModuleType] = {}
         self._words = set[str]()  # the names and strings in the code, any of which may be an attribute
         self._unknown = set[str]()
+        self._late_imports = set[str]()
         self._variable = ""
 
     def read(self) -> Variables:
@@ -80,7 +84,7 @@ class VariableReader(Hasher):
         while waiting := sorted(self._values.keys() - hashes.keys()):
             hashes |= {name: self._hash_variable(name) for name in waiting}
             self._add_attributes()
-        return Variables(hashes, sorted(self._unknown))
+        return Variables(hashes, sorted(self._unknown), bool(self._late_imports))
 
     def digest(self, value: object) -> bytes:
         if self._moved and isinstance(value, str | PurePath) and f"{value}/".startswith(f"{self._moved[0]}/"):
@@ -127,17 +131,23 @@ class VariableReader(Hasher):
                 self._words.update(code.co_names, _strings_in(code.co_consts))
                 calls = READS_FILES.intersection(code.co_names) | DYNAMIC_BUILTINS.intersection(globals_in(code))
                 self._unknown.update(f"{function.__qualname__} calls {name}" for name in calls)
-                self._import_modules_of(code, function.__globals__.get("__package__") or "")
+                self._follow_imports(code, function.__globals__.get("__package__") or "")
         return vars(function)
 
-    def _import_modules_of(self, code: CodeType, package: str) -> None:
-        """Add the user's modules that a function imports, absolutely or relatively, with their submodules."""
+    def _follow_imports(self, code: CodeType, package: str) -> None:
+        """Add the user's modules that a function imports, with their submodules, if they are imported already."""
         for name in (each.argval for each in dis.get_instructions(code) if each.opname == "IMPORT_NAME"):
             homes = name, name.partition(".")[0], f"{package}.{name}".strip(".")
             wanted = {*homes, *(f"{home}.{member}" for home in homes for member in code.co_names)}
             for module in sorted(wanted & self._importable):
-                with suppress_unless_bug():  # the run reports it
-                    self._user_modules[module] = import_module(module)
+                self._late_imports.add(module)
+                if module in sys.modules:
+                    self._user_modules[module] = sys.modules[module]
+                else:
+                    self._unknown.add(f"{code.co_qualname} imports {module}")
+
+    def _reduce(self, value: Any) -> Any:
+        return value.__reduce_ex__(4)  # `_parts` has always read the `__dict__` of a partial
 
     def _of_opaque(self, value: object) -> Iterable[object]:
         self._unknown.add(f"{self._variable} holds a {type(value).__name__}")

@@ -13,6 +13,7 @@ import shutil
 import signal
 import socket
 import stat
+import struct
 import subprocess
 import sys
 from collections.abc import Collection, Iterator, Mapping
@@ -162,6 +163,26 @@ def reopen_files(positions: Mapping[int, int]) -> None:
                 os.dup2(own, descriptor, os.get_inheritable(descriptor))
             finally:
                 os.close(own)
+
+
+def forbid_writing(except_in: Collection[Path]) -> None:
+    """Let Landlock keep this process from writing, creating or deleting files. Before Linux 5.13, nothing happens."""
+    create_ruleset, add_rule, restrict_self = 444, 445, 446  # the system calls, on all architectures
+    write_file, remove_file, make_file = 1 << 1, 1 << 5, 1 << 8
+    path_beneath, set_no_new_privileges = 1, 38
+    rights = write_file | remove_file | make_file
+    library = _c_library()
+    ruleset = library.syscall(create_ruleset, struct.pack("Q", rights), ctypes.c_size_t(8), 0)
+    if ruleset < 0:
+        return
+    for folder in (*except_in, PROC, Path("/dev")):  # a GPU's driver writes to the last two
+        with suppress(OSError):
+            descriptor = os.open(folder, os.O_RDONLY)
+            library.syscall(add_rule, ruleset, path_beneath, struct.pack("=Qi", rights, descriptor), 0)
+            os.close(descriptor)
+    library.prctl(set_no_new_privileges, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+    library.syscall(restrict_self, ruleset, 0)
+    os.close(ruleset)
 
 
 def end_with_parent() -> None:

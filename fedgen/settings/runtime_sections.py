@@ -21,13 +21,13 @@ class RuntimeSection(Section):
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         NoEffect(
-            ("workers", "workers_per_gpu", "address", "data", "send", "transport"),
+            ("workers", "workers_per_gpu", "address", "data", "transport"),
             ", as {backend}: no worker is used",
             "leave runtime.backend out",
             lambda values: values["backend"] == "serial" and not _has_sites(values),
         ),
         NoEffect(
-            ("workers_per_gpu", "address", "data", "send", "transport"),
+            ("workers_per_gpu", "address", "data", "transport"),
             ", as {backend}: workers are processes of this machine",
             "leave runtime.backend out",
             lambda values: values["backend"] == "processes" and not _has_sites(values),
@@ -102,8 +102,11 @@ class RuntimeSection(Section):
     )
     send: list[str] = Field(
         [],
-        description="further files, environment variables and module variables to send to a cluster, such as "
+        description="further files, environment variables, modules and their variables to send to a cluster, such as "
         "credentials",
+    )
+    verify: bool = Field(
+        True, description="compare a few batches of custom code with a worker that is no fork, before training"
     )
     checkpoint_every: Literal["auto"] | Count = Field(
         10,

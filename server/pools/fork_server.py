@@ -26,7 +26,7 @@ from fedgen.custom.objects import Held
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.linux import message_sockets
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, sees_gpu
-from fedgen.server.pools.project.files import user_module_files
+from fedgen.server.pools.project.sources import user_module_files
 
 
 @dataclass(frozen=True)
@@ -56,10 +56,14 @@ class _ServedProcess:
 
 
 class ForkServer:
-    """An idle fork of this process. It has the Python objects that `references` name, so that they need no pickling."""
+    """An idle fork of this process. It has the Python objects that `references` name, so that they need no pickling.
+
+    It `is_fresh` during the run or study for which it was forked.
+    """
 
     def __init__(self, references: Collection[str]) -> None:
         self.references = references
+        self.is_fresh = True
         self._owner = os.getpid()
         self._modules = _changed_at(path for _, path in user_module_files())
         self._link, theirs = message_sockets()
@@ -125,6 +129,7 @@ def keep_fork_server(objects: Iterable[Held] = ()) -> None:
     with _LOCK:
         if server := fork_server(1):
             server.references = ()  # they may have changed since
+            server.is_fresh = False
         elif sees_gpu() and can_fork(1):
             _server = ForkServer({held.reference for held in objects})
 
@@ -134,6 +139,12 @@ def fork_server(threads: int) -> ForkServer | None:
     if BROKEN_FORKS.symptom:
         return None
     return _server if threads == 1 and _server is not None and _server.is_usable else None
+
+
+def has_fresh_server(threads: int) -> bool:
+    """Return whether a process of the fork server has the state with which this run or study began."""
+    server = fork_server(threads)
+    return server is not None and server.is_fresh
 
 
 def spawn(

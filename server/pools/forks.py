@@ -38,8 +38,11 @@ def can_fork(threads: int) -> bool:
     return not why_no_fork(threads)
 
 
-def why_no_fork(threads: int) -> str:
-    """Return why a fork could not compute with this many torch threads, or "" if it can."""
+def why_no_fork(threads: int, may_hang: bool = False) -> str:
+    """Return why a fork could not compute with this many torch threads, or "" if it can.
+
+    If the caller accepts that it `may_hang`, other Python threads are no reason.
+    """
     torch = sys.modules.get("torch")
     others = [_package(each) for each in threading.enumerate() if each is not threading.current_thread()]
     if not is_linux():
@@ -50,6 +53,8 @@ def why_no_fork(threads: int) -> str:
         return BROKEN_FORKS.symptom
     if torch is not None and torch.cuda.is_initialized():
         return "this process has used a GPU"
+    if may_hang:
+        others.clear()
     others += [package for package in NATIVE if package in sys.modules]
     unsafe = next((package for package in others if package not in QUIET), "")
     if unsafe:

@@ -29,7 +29,7 @@ from fedgen.federation import Federation
 from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
 from fedgen.machine.linux import cpu_time_s, message_sockets
 from fedgen.parameters import canonical
-from fedgen.server.pools.fork_server import ForkServer, fork_server, spawn
+from fedgen.server.pools.fork_server import ForkServer, fork_server, has_fresh_server, spawn
 from fedgen.server.pools.fork_watch import ForkWatch, fails_only_in_fork
 from fedgen.server.pools.forks import Process, can_fork, fork, how_ended, why_no_fork
 from fedgen.server.pools.limits import limit_reached
@@ -47,6 +47,7 @@ from fedgen.server.pools.pool import (
 from fedgen.server.pools.process_worker import Done, MapCall, serve, tensor_bytes
 from fedgen.server.pools.shared_memory import Window, is_in_shared_memory
 from fedgen.server.pools.shared_messages import SharedMessage, receive, send
+from fedgen.server.pools.verification.comparison import Verification, WorkerDiffers, code_to_verify, trial_on_worker
 from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, SHARED_DATA_BYTES, MapJob, setup_of
 from fedgen.server.words import format_count
 
@@ -150,6 +151,7 @@ class ProcessPool:
         self._apart: dict[int, tuple[Tensor, SharedMessage]] = {}
         self._slots: list[ProcessSlot] = []
         self._can_spawn = isinstance(federation, Federation)  # only a fork has the work of `spread`
+        self._needs_verification = self._can_spawn
         self._has_tried_fork = False
         self._has_replaced_forks = False
         self._started_quickly = process_time() < QUICK_START_S
@@ -226,6 +228,9 @@ class ProcessPool:
 
     def _start(self, workers: int) -> None:
         """Start workers until there are so many, or until the system allows no more."""
+        is_unverified = self._needs_verification and len(self._slots) < min(workers, self._allowed)
+        if is_unverified and not (can_fork(self._threads) or has_fresh_server(self._threads)):
+            self._verify_spawned_worker()
         try:
             while len(self._slots) < min(workers, self._allowed):
                 self._slots.append(self._start_worker())
@@ -235,25 +240,56 @@ class ProcessPool:
             self._allowed = len(self._slots)
             self._on_event("workers", f"the run continues with {format_count(self._allowed, 'worker')}: {reason}")
 
+    def _verify_spawned_worker(self) -> None:
+        """Compare a first worker with this process. Raises WorkerDiffers if the user has asked for such workers."""
+        self._needs_verification = False
+        if not code_to_verify(self._federation.experiment):
+            return
+        project = self._setup[0].project
+        self._end_all()  # so that no earlier fork takes the trial
+        verification = Verification(self._federation, self._interrupt)
+        try:
+            if note := verification.compare(trial_on_worker(self._map_on_workers), project):
+                self._on_event("note", note)
+        except WorkerDiffers as error:
+            if not self._are_workers_optional:
+                raise
+            self._use_no_workers(str(error))
+
+    @property
+    def _are_workers_optional(self) -> bool:
+        return self._costs is not None or self._has_replaced_forks
+
     def map(
         self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
     ) -> Iterator[Result | BlockFailure]:
         shared = with_leaves(portable(shared), Tensor, canonical)
-        outline, leaves = extract_leaves(shared, Tensor)
         first = 0
         workers = min(self._workers(), len(items))
         if self._costs is not None and (self._costs[task].times or not self._slots):
+            _, leaves = extract_leaves(shared, Tensor)
             new = sum(leaf.nbytes for leaf in leaves if id(leaf) not in self._apart and not is_in_shared_memory(leaf))
             first = yield from self._while_cheaper_here(task, items, shared, self._costs[task], workers, new)
-        if first == len(items):
-            return
+        if first < len(items):
+            yield from self._map_on_workers(task, items, shared, keep, first)
+
+    def _map_on_workers(
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        keep: int = 0,
+        first: int = 0,
+    ) -> Iterator[Result | BlockFailure]:
+        """Yield the results of the items from number `first` on."""
+        outline, leaves = extract_leaves(shared, Tensor)
         self._calls += 1
         cores = max(1, self._workers() // (len(items) - first))
         call = MapCall(self._calls, task, outline, tuple(self._share(leaves)), keep > 0, cores)
         job = MapJob(items, call, keep, deque(range(first, len(items))))
         while len(self._slots) > self._workers():
             self._end(self._slots.pop())
-        self._start(workers)
+        self._start(min(self._workers(), len(items)))
         for number in range(first, len(items)):
             while number not in job.results and self._allowed:
                 self._step(job)
@@ -360,10 +396,10 @@ class ProcessPool:
         if isinstance(answer, OSError):
             raise answer
         if isinstance(answer, WorkerStartup):
-            if answer.failure and self._has_replaced_forks:
+            if answer.failure and self._are_workers_optional:
                 self._use_no_workers(f"a spawned worker did not start: {answer.failure}")
             elif answer.failure:
-                raise FedgenError(f"a worker process did not start: {answer.failure}")
+                raise FedgenError(f"a worker process did not start: {self._setup[0].project.explain(answer.failure)}")
             for note in sorted(set(answer.notes) - self._notes):
                 self._notes.add(note)
                 self._on_event("note", note)

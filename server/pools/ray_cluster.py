@@ -86,6 +86,15 @@ def connect(
         _LOCK.release()
 
 
+def was_ever_connected() -> bool:
+    """Return whether this process has been connected to Ray, so that a fork of it cannot connect."""
+    ray = sys.modules.get("ray")
+    if ray is None:
+        return False
+    was_driver = hasattr(ray._private.worker.global_worker, "listener_thread")  # which outlasts ray.shutdown()
+    return ray.is_initialized() or was_driver or "ray.util.client.worker" in sys.modules
+
+
 def is_own_ray() -> bool:
     """Return whether this process has started Ray for its runs."""
     return _home is not None and _home.own

@@ -36,6 +36,7 @@ from fedgen.server.pools.ray_workers import (
     fitting_workers,
     lost,
 )
+from fedgen.server.pools.verification.comparison import Verification, code_to_verify, trial_on_worker
 from fedgen.server.pools.worker_output import show_output
 from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, MapJob
 
@@ -47,6 +48,9 @@ STEAL_S = 2.0
 
 Readers = list[tuple[RemoteRef[Any], str]]
 """The values that one item has left on its node, each with a node that will read it."""
+
+_VERIFIED: set[tuple[str, str]] = set()
+"""The (snapshot id, custom code) that this process has compared with a worker. The runs of a study share them."""
 
 
 class RayPool(RaySupervisor):
@@ -79,10 +83,16 @@ class RayPool(RaySupervisor):
         self._wave = list[Readers]()  # of the results since the last request to prefetch
         try:
             self._prepare(federation, search_path)
+            project, code = self._setup.project, code_to_verify(federation.experiment)
+            needs_verification = code and not is_trial and (project.id, code) not in _VERIFIED
+            verification = Verification(federation, interrupt) if needs_verification else None
             if self._per_gpu and federation.experiment.runtime.workers_per_gpu == "auto":
                 self._share_gpus()
             fills_the_room = self._grows or (self._per_gpu and workers == "auto")
             self._start(max(1, self._places()) if fills_the_room else self._local_workers)
+            if verification is not None:
+                self._note_once(verification.compare(trial_on_worker(self.map), project))
+                _VERIFIED.add((project.id, code))
         except BaseException:
             self.close()
             raise

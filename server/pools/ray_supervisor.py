@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import inf
+from pathlib import Path
 from time import monotonic
 from typing import Literal
 
@@ -28,8 +29,7 @@ from fedgen.server.pools.pool import (
     OnEvent,
     default_workers,
 )
-from fedgen.server.pools.project.baseline import with_baseline
-from fedgen.server.pools.project.snapshot import size_limit_note
+from fedgen.server.pools.project.notes import lost_files_warning, sending_notes
 from fedgen.server.pools.ray_broadcast import Ref, SharedInput, Token
 from fedgen.server.pools.ray_cluster import connect
 from fedgen.server.pools.ray_workers import (
@@ -40,6 +40,7 @@ from fedgen.server.pools.ray_workers import (
     disconnect,
     end_idle_workers,
     failed_node,
+    has_node,
     in_short,
     keep_worker,
     take_idle_worker,
@@ -150,6 +151,7 @@ class RaySupervisor:
         self._connection = connect(runtime.address, self._local_workers, interrupt, gpu)
         self._ray = self._connection.ray
         self._grows = workers == "auto" and not self._connection.own
+        self._can_release_workers = not runtime.is_collective
         self._slots = list[WorkerSlot]()
         self._data_of_nodes: dict[str, Ref] = {}
         self._reported_workers = 0  # the number of running workers that was last reported
@@ -176,7 +178,8 @@ class RaySupervisor:
             self._room = self._room.with_readers(readers, None if self._grows else self._local_workers)
         self._machines = Machines(introduction(federation), self._on_event)  # the setup includes this hash of the data
         self._setup = setup_of(experiment, search_path, is_local, federation.probe, federation.synthetic)
-        self._note_once(size_limit_note(self._setup.project))
+        for note in sending_notes(self._setup.project):
+            self._note_once(note)
         as_shipped = self._setup.data is not None and experiment.data.feature_skew.name == "none"
         is_large = federation.data.dataset_bytes >= SHARED_DATA_BYTES or reads_on_demand(federation.data.x)
         self._shares_data = is_large and not as_shipped
@@ -238,9 +241,9 @@ class RaySupervisor:
         return sum(slot.greeted for slot in self._slots)
 
     def _greet(self, slot: WorkerSlot) -> None:
-        """Handle a worker's answers while it starts: its node, whether its variables differ, and its startup."""
+        """Handle a worker's answers while it starts: its node, and its startup."""
         try:
-            startup: WorkerStartup | str | bool = self._ray.get(slot.startup)
+            startup: WorkerStartup | str = self._ray.get(slot.startup)
         except self._ray.exceptions.RayError as error:
             self._retry_start(slot, error)
             return
@@ -249,17 +252,8 @@ class RaySupervisor:
             slot.since = monotonic()
             if slot.node in self._room.avoided:
                 self._dismiss(slot)
-            elif self._setup.project.variables and not self._setup.project.has_baseline:
-                slot.startup = slot.actor.compare_variables.remote(self._sent_setup)
             else:
                 self._send_setup(slot)
-            return
-        if isinstance(startup, bool):
-            if startup and not self._setup.project.has_baseline:
-                self._setup = replace(self._setup, project=with_baseline(self._setup.project, self._interrupt))
-                self._sent_setup = self._ray.put(self._setup)
-                self._last_answer_at = monotonic()
-            self._send_setup(slot)
             return
         where = "this machine" if self._connection.own else f"node {startup.node}"
         if startup.out_of_memory and self._room.per_gpu > 1:
@@ -413,7 +407,7 @@ class RaySupervisor:
             return False
         for slot in self._slots:
             slot.since = now
-        if now > self._report_wait_at:
+        if now > self._report_wait_at and not any(has_node(self._ray, slot.actor) for slot in self._slots):
             self._report_wait_at = inf
             self._reported_workers = 0
             reason = f"{WAITING}, whose resources are in use: {self._room.describe_resources()}"
@@ -452,10 +446,12 @@ class RaySupervisor:
             flight.job.waiting.appendleft(flight.number)
 
     def _resize(self, room: int) -> None:
-        """Start workers for new nodes, and wait for none whose node has gone."""
+        """Start workers for new nodes, wait for none whose node has gone, and leave a study's new runs their share."""
         self._slots += [self._start_worker() for _ in range(room - len(self._slots))]
-        missing = sorted((slot for slot in self._slots if not slot.greeted), key=lambda slot: slot.node)
-        for slot in missing[: len(self._slots) - room]:
+        spare = sorted((slot for slot in self._slots if not slot.greeted), key=lambda slot: slot.node)
+        if SHARE.runs > 1 and self._can_release_workers:
+            spare += [slot for slot in reversed(self._slots) if slot.greeted and not slot.running]
+        for slot in spare[: len(self._slots) - room]:
             self._ray.kill(slot.actor)
             self._slots.remove(slot)
 
@@ -486,10 +482,21 @@ class RaySupervisor:
             if node["NodeID"] in workers and not self._connection.own
         ]
 
+    def _note_lost_files(self) -> None:
+        """Name the files that the user's code has written into the workers' copies of the project."""
+        asked = [slot.actor.list_written_files.remote() for slot in self._slots if slot.greeted]
+        written: set[Path] = set()
+        for answer in self._ray.wait(asked, num_returns=len(asked), timeout=OUTPUT_S)[0]:
+            with suppress(self._ray.exceptions.RayError):  # it has died
+                written.update(self._ray.get(answer))
+        self._note_once(lost_files_warning(written))
+
     def close(self) -> None:
         """End the workers, and the connection to Ray if it was made for runs."""
         self._data_of_nodes.clear()
         if self._ray.is_initialized():
+            if self._running() and self._setup.project.is_remote and self._setup.project.files:
+                self._note_lost_files()
             for slot in self._slots:
                 if not slot.greeted or slot.running or not keep_worker(self._room.taken, slot.actor):
                     self._ray.kill(slot.actor)

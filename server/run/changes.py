@@ -97,9 +97,11 @@ class CurrentVariables:
         changed = {name for name, value in now.hashes.items() if before.get(name) not in (None, "", value)}
         if only_model:  # its object is found by its hash, unless the user passes a module in its place
             changed -= {name for name in now.hashes if objects.is_reference(name.replace(".", ":"))}
-        elif not changed:
+        elif not changed and not now.imports_late:
             changed = (before.keys() - {PYTHON, PLACE}) ^ now.hashes.keys()
         unstable = {f"the run changes {name}" for name, value in now.hashes.items() if value and before.get(name) == ""}
+        if now.imports_late:
+            unstable |= {f"{name} was not yet imported" for name in now.hashes.keys() - before.keys()}
         return CodeChanges(frozenset(changed), frozenset({*now.unknown, *unstable}))
 
     def _read(self, names: tuple[str, ...], move: Move | None, whole: frozenset[str] = frozenset()) -> Variables:

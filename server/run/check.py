@@ -7,9 +7,12 @@ from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation.samples import load_dataset
 from fedgen.machine.process import process_kept
+from fedgen.server.pools.project.notes import describe_snapshot
+from fedgen.server.pools.project.snapshot import snapshot_for
+from fedgen.server.run.backend import uses_cluster
 from fedgen.server.run.given_objects import register_objects
 from fedgen.server.run.loops import check_federation, deployment_of
-from fedgen.server.screen.warning_log import log_warning
+from fedgen.server.screen.warning_log import log_warning, print_notes
 from fedgen.settings.experiment import Experiment
 
 
@@ -34,7 +37,7 @@ def load_data(experiment: Experiment) -> Dataset:
 def check(experiment: Experiment) -> None:
     """Build the data, model and components of an experiment as a run does, without training or writing a run folder.
 
-    It shows the warnings with which the run would begin.
+    It shows the warnings with which the run would begin, and lists what it would send to a cluster.
 
     Args:
         experiment: The experiment.
@@ -44,6 +47,8 @@ def check(experiment: Experiment) -> None:
     """
     registry.search_in(experiment.search_path)
     register_objects(experiment)
+    if uses_cluster(experiment):
+        print_notes(describe_snapshot(snapshot_for(experiment, experiment.search_path, is_remote=True)))
     federation = check_federation(experiment, begins=True)
     for note in deployment_of(experiment, begins=True).notes(federation):
         if isinstance(note, WarningNote):

@@ -60,7 +60,8 @@ def by_value(names: Collection[str]) -> bytes:
         paths = " or ".join(repr(f"__main__:{name}") for name in sorted(names))
         raise SettingError(
             f"{paths} cannot be sent to other processes with the variables that it uses ({format_exception(error)}); "
-            'move it to a module, or make a single run with runtime={"backend": "serial"}'
+            "copy the options that it reads into plain variables, or move it to a module that creates the object, or "
+            'make a single run with runtime={"backend": "serial"}'
         ) from error
 
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Collection, Iterable
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 from fedgen.custom import objects
 from fedgen.custom.origin import is_function, is_importable
@@ -49,6 +49,19 @@ def _path_here(name: str) -> Path:
     return Path(relocate(name))
 
 
+def _continue_log(name: str, encoding: str) -> TextIO:
+    """Append to a log that the sender has open, or discard what is written if this machine cannot."""
+    try:
+        return _path_here(name).open("a", buffering=1, encoding=encoding)
+    except OSError:
+        return open(os.devnull, "w", encoding=encoding)
+
+
+def _is_open_log(value: Any) -> bool:
+    is_written = type(value) is io.TextIOWrapper and getattr(value, "mode", "") in ("w", "a", "wt", "at")
+    return is_written and isinstance(value.name, str) and os.path.isfile(value.name)
+
+
 class TooLarge(Exception):
     """A pickle would exceed its limit."""
 
@@ -68,6 +81,8 @@ def dumps(value: object, most_bytes: int = sys.maxsize) -> bytes:
                 return getattr, (os, "environ")
             if type(each) is type(Path()):
                 return _path_here, (str(each),)
+            if _is_open_log(each):
+                return _continue_log, (os.path.abspath(each.name), each.encoding)
             is_cached = is_function(each) and hasattr(each, "cache_parameters")  # which would be sent by its name
             if is_cached and (each.__module__ == "__main__" or not is_importable(each)):
                 return _cached, (each.__wrapped__, each.cache_parameters())

@@ -1,11 +1,12 @@
-"""Determines how many runs of a study fit on a cluster at once."""
+"""Determines how many runs of a study fit on a cluster at once, and asks an autoscaler for room for more."""
 
 from __future__ import annotations
 
-from contextlib import suppress
+from dataclasses import dataclass
 from math import ceil
+from types import ModuleType
+from typing import Any
 
-from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
 from fedgen.federation.probing import ProbeResult
@@ -15,7 +16,7 @@ from fedgen.server.memory_plan.cluster_plan import needs_of
 from fedgen.server.memory_plan.round_memory import kept_rows
 from fedgen.server.pools.pool import Node
 from fedgen.server.pools.ray_cluster import connect
-from fedgen.server.pools.ray_workers import WorkerPlaces, disconnect
+from fedgen.server.pools.ray_workers import WorkerPlaces, disconnect, workers_per_gpu
 from fedgen.server.run.loops import loop_of
 from fedgen.settings.experiment import Experiment
 
@@ -29,34 +30,95 @@ USABLE = 0.8
 """The fraction of the free memory that the runs may fill."""
 
 
-def count_fitting_runs(experiment: Experiment) -> int:
-    """Return the number of runs for which there are workers, and memory on the head and the nodes; at least 1.
+@dataclass(frozen=True)
+class RunSize:
+    """What one run takes of the cluster at `address`.
+
+    Attributes:
+        workers, cpus, per_gpu: The number of its workers, the CPUs of each, and how many share a GPU (0 on CPUs).
+        node_bytes: Its memory on all nodes together.
+        max_runs: The number of runs for which the head has memory.
+    """
+
+    address: str | None
+    workers: int
+    cpus: int
+    per_gpu: int
+    node_bytes: int
+    max_runs: int
+
+
+def measure_run(experiment: Experiment) -> RunSize | None:
+    """Return the size of a run, or None if the runs must take turns.
 
     A run's process calls this, and keeps the connection and the data for its first run.
     """
-    with suppress(FedgenError):  # each run reports it
-        connection = connect(experiment.runtime.address, 1)
-        try:
-            ray = connection.ray
-            experiment = resolve_device(experiment, int(ray.cluster_resources().get("GPU", 0)))
-            workers = WorkerPlaces.of(ray, experiment).places(0)
-            nodes = [Node.of(entry, 1) for entry in ray.nodes() if entry["Alive"] and entry["Resources"].get("CPU")]
-        finally:
-            disconnect(connection)
-        runtime = experiment.runtime
-        if runtime.workers == "auto" and runtime.is_collective:  # its updates may need the memory of all GPUs
-            return 1
-        by_workers = workers // (1 if runtime.workers == "auto" else runtime.workers)
-        if by_workers > 1:
-            return max(1, min(by_workers, _count_by_memory(experiment, nodes)))
-    return 1
+    runtime = experiment.runtime
+    if runtime.workers == "auto" and runtime.is_collective:  # its updates may need the memory of all GPUs
+        return None
+    connection = connect(runtime.address, 1)
+    try:
+        experiment = resolve_device(experiment, int(connection.ray.cluster_resources().get("GPU", 0)))
+        nodes = _worker_nodes(connection.ray) or [Node.of(connection.ray.nodes()[0], 1)]
+    finally:
+        disconnect(connection)
+    head_bytes, node_bytes = _bytes_of_run(experiment, nodes[0])
+    free_bytes = available_bytes() or nodes[0].memory_bytes
+    return RunSize(
+        address=runtime.address,
+        workers=1 if runtime.workers == "auto" else runtime.workers,
+        cpus=experiment.training.threads,
+        per_gpu=workers_per_gpu(experiment),
+        node_bytes=node_bytes,
+        max_runs=max(1, int(USABLE * free_bytes / head_bytes)),
+    )
 
 
-def _count_by_memory(experiment: Experiment, nodes: list[Node]) -> int:
-    cluster_bytes = sum(node.memory_bytes + node.store_bytes for node in nodes)
-    on_head, on_nodes = _bytes_of_run(experiment, nodes[0])
-    free_bytes = available_bytes() or cluster_bytes
-    return int(USABLE * min(free_bytes / on_head, cluster_bytes / on_nodes))
+@dataclass(frozen=True)
+class Capacity:
+    """The number of runs that are `fitting` on the cluster, at least 1, and of those for which room was `requested`."""
+
+    fitting: int
+    requested: int
+
+
+_REQUESTS: list[Any] = []
+"""The pending placement groups of this process, one for each requested run."""
+
+
+def follow_cluster(size: RunSize, unfinished: int) -> Capacity:
+    """Count the runs for which the nodes have workers and memory now, and ask for room for the other unfinished ones.
+
+    Autoscalers add nodes for pending placement groups. Unlike `request_resources`, these end with this process.
+    """
+    connection = connect(size.address, 1)
+    try:
+        ray = connection.ray
+        by_workers = max(1, WorkerPlaces(ray, size.cpus, size.per_gpu).places(0) // size.workers)
+        cluster_bytes = sum(node.memory_bytes + node.store_bytes for node in _worker_nodes(ray))
+        by_memory = max(1, int(USABLE * cluster_bytes / size.node_bytes))
+        wanted = min(unfinished, size.max_runs)
+        requested = max(0, wanted - by_workers) if by_memory >= by_workers else 0  # else workers are idle already
+        _request_room(ray, size, requested)
+        return Capacity(min(wanted, by_workers, by_memory), requested)
+    finally:
+        disconnect(connection)
+
+
+def _request_room(ray: ModuleType, size: RunSize, runs: int) -> None:
+    """Keep one placement group pending for each run. One that has got resources gives them back to the runs."""
+    granted = [group for group in _REQUESTS if ray.util.placement_group_table(group).get("state") == "CREATED"]
+    # Pending groups would take the freed resources, so all pause until the next call.
+    count = 0 if granted else runs
+    while len(_REQUESTS) > count:
+        ray.util.remove_placement_group(_REQUESTS.pop())
+    bundle = {"CPU": size.cpus, "GPU": 1 / size.per_gpu} if size.per_gpu else {"CPU": size.cpus}
+    while len(_REQUESTS) < count:
+        _REQUESTS.append(ray.util.placement_group([bundle] * size.workers))
+
+
+def _worker_nodes(ray: ModuleType) -> list[Node]:
+    return [Node.of(entry, 1) for entry in ray.nodes() if entry["Alive"] and entry["Resources"].get("CPU")]
 
 
 def _bytes_of_run(experiment: Experiment, node: Node) -> tuple[int, int]:

@@ -9,15 +9,14 @@ import socket
 import sys
 import time
 import traceback
-from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.notes import Topic, WarningNote, topic_of
 from fedgen.clients.project.snapshot import ProjectSnapshot
@@ -27,12 +26,11 @@ from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation.samples import reusing_data
 from fedgen.files.progress import reporting_to
-from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.device import showing_only
-from fedgen.server.pools.fork_server import fork_server, spawn
+from fedgen.server.pools.fork_server import fork_server, has_fresh_server, spawn
 from fedgen.server.pools.fork_watch import ForkWatch
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, how_ended
-from fedgen.server.pools.pool import SHARE, Interrupt, Share, cores
+from fedgen.server.pools.pool import SHARE, Share
 from fedgen.server.pools.project.snapshot import install_for_next_run
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.pools.ray_workers import workers_kept
@@ -40,12 +38,13 @@ from fedgen.server.pools.worker_output import copying_output
 from fedgen.server.screen.warning_log import sending_warnings_to
 from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import RESOLVED
-from fedgen.server.study.broken_forks import ForkExaminer
+from fedgen.server.study.preloading import await_preloading
 from fedgen.server.words import format_metric, leading_metric, measures
 from fedgen.tracking.observer import Observer, Plan
 from fedgen.tracking.record import RoundRecord
 
 if TYPE_CHECKING:
+    from fedgen.server.study.project import StudyProject
     from fedgen.settings.experiment import Experiment
 
 
@@ -60,7 +59,7 @@ class RunJob:
     `project` is the study's snapshot with this run's objects, and `cluster` the one that the study's program has
     joined. If `drawn` is set, the run's report is written when it ends. `hides_test` keeps test metrics out of the
     progress messages. `variables` and `sources` are the hashes for the run to record, and `gpus` is the number of this
-    machine's GPUs from which it may get one.
+    machine's GPUs from which it may get one. The pool replaces `study_project` by the `project` that a process needs.
     """
 
     name: str
@@ -75,13 +74,15 @@ class RunJob:
     sources: Mapping[Path, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
     gpus: int = 0
+    study_project: StudyProject | None = None
 
 
 @dataclass(frozen=True)
-class CapacityQuestion:
-    """Asks a process how many runs like this `job` fit on their cluster at once."""
+class Question:
+    """Asks a process for the result of a function, in the project of a `job`. The answer is None if that fails."""
 
-    job: RunJob
+    function: Callable[[], object]
+    job: RunJob | None = None
 
 
 @dataclass(frozen=True)
@@ -151,7 +152,7 @@ class Reporter(Observer):
         self._busy = True
 
     def note(self, message: str) -> None:
-        if topic_of(message) in (Topic.WAITING, Topic.PROJECT):
+        if topic_of(message) in (Topic.WAITING, Topic.PROJECT, Topic.COMMON):
             self.connection.send(TerminalMessage(self.name, message, is_note=True))
         elif self._busy and not isinstance(message, WarningNote):
             self.connection.send(Happened(self.name, message))
@@ -190,14 +191,12 @@ def _prepare(job: RunJob) -> None:
         install_for_next_run(job.project)
 
 
-def _count_fitting_runs(job: RunJob) -> int:
-    from fedgen.server.study.capacity import count_fitting_runs
-
-    try:
-        _prepare(job)
-    except FedgenError:  # each run reports it
-        return 1
-    return count_fitting_runs(job.experiment)
+def _answer(question: Question) -> object:
+    with suppress_unless_bug():  # each run reports it
+        if question.job is not None:
+            _prepare(question.job)
+        return question.function()
+    return None
 
 
 def run_job(job: RunJob, connection: Connection) -> Ended:
@@ -255,18 +254,18 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
 def main(descriptor: int) -> None:
     """Execute the runs that arrive over the connection, until None arrives."""
     connection = Connection(descriptor)
-    jobs: SimpleQueue[RunJob | CapacityQuestion | None] = SimpleQueue()
+    jobs: SimpleQueue[RunJob | Question | None] = SimpleQueue()
     Thread(target=_receive, args=(connection, jobs), daemon=True).start()
     with reusing_data(), workers_kept():
         while (job := jobs.get()) is not None:
-            connection.send(run_job(job, connection) if isinstance(job, RunJob) else _count_fitting_runs(job.job))
+            connection.send(run_job(job, connection) if isinstance(job, RunJob) else _answer(job))
 
 
-def _receive(connection: Connection, jobs: SimpleQueue[RunJob | CapacityQuestion | None]) -> None:
+def _receive(connection: Connection, jobs: SimpleQueue[RunJob | Question | None]) -> None:
     """Forward what arrives; end this process at once if the study has ended, as nobody waits for the run."""
     while True:
         try:
-            message: RunJob | CapacityQuestion | Share | None = connection.recv()
+            message: RunJob | Question | Share | None = connection.recv()
         except (EOFError, OSError):
             os.kill(os.getpid(), signal.SIGKILL)
         if isinstance(message, Share):
@@ -303,31 +302,11 @@ def _serve(connection: int, log: Path, variables: Mapping[str, str]) -> None:
     main(connection)
 
 
-MAX_ATTEMPTS = 2
-"""The number of attempts for a run whose process dies."""
-
-TICK_S = 0.5
-
-Listener = Callable[[Report], None]
-
-
-def _may_use_ray(job: RunJob) -> bool:
-    runtime = job.experiment.runtime
-    if runtime.backend != "auto":
-        return runtime.backend == "ray"
-    has_address = bool(runtime.address or os.environ.get("RAY_ADDRESS"))
-    return has_address or runtime.is_collective or job.experiment.training.device != "cpu"
-
-
-def _may_be_data_fault(report: Report | None) -> bool:
-    """Return whether a process has died, or its run has ended with an error that names the data set."""
-    return report is None or (isinstance(report, Ended) and "data.dataset" in report.message)
-
-
 class PoolProcess:
     """One process of the pool, with the run that it executes. It sees only the GPU number `gpu`, if given.
 
-    Only a fork has a `watch`. Its run `has_begun` once it has loaded its data.
+    Only a fork has a `watch`. It `is_direct_fork` of this process, or else `needs_verification` unless it comes from
+    this study's fork server. Its run `has_begun` once it has loaded its data.
     """
 
     def __init__(self, log: Path, threads: int, gpu: int | None, may_fork: bool = True) -> None:
@@ -337,12 +316,15 @@ class PoolProcess:
         self.job: RunJob | None = None
         self.share = Share()
         self.has_begun = False
-        is_fork = (may_fork and can_fork(threads)) or fork_server(threads) is not None
+        await_preloading()
+        self.is_direct_fork = may_fork and can_fork(threads)
+        self.needs_verification = not (self.is_direct_fork or has_fresh_server(threads))
+        is_fork = self.is_direct_fork or fork_server(threads) is not None
         with theirs:
             self.process = start_process(theirs, log, threads, None if gpu is None else showing_only(gpu), may_fork)
         self.watch = ForkWatch(self.process.pid, listeners=1) if is_fork else None  # the thread of `_receive`
 
-    def send(self, message: RunJob | CapacityQuestion | Share | None) -> None:
+    def send(self, message: RunJob | Question | Share | None) -> None:
         with suppress(OSError):  # the process has died, which `receive` notices
             self.connection.send(message)
 
@@ -357,11 +339,11 @@ class PoolProcess:
             self.watch.restart()
         return report
 
-    def receive_count(self) -> int:
-        """Return the answer to a `CapacityQuestion`, or 1 if there is none."""
+    def receive_answer(self) -> Any:
+        """Return the answer to a `Question`, or None if the process has died."""
         with suppress(EOFError, OSError):
-            return int(self.connection.recv())
-        return 1
+            return self.connection.recv()
+        return None
 
     def stop(self) -> None:
         """Ask the run to stop after a checkpoint."""
@@ -370,144 +352,3 @@ class PoolProcess:
     def end(self) -> str:
         self.connection.close()
         return how_ended(self.process)
-
-
-class RunPool:
-    """Executes runs, `at_once` at a time, in processes that end with the context. `listener` gets their reports.
-
-    Several processes take one each of the jobs' `gpus`, in turn.
-    """
-
-    def __init__(self, jobs: Sequence[RunJob], at_once: int, log: Path, listener: Listener) -> None:
-        gpus = max((job.gpus for job in jobs), default=0)
-        self.waiting = deque(jobs)
-        self.at_once = min(at_once, len(jobs))
-        self.log = log
-        self.listener = listener
-        self.tries: Counter[str] = Counter()
-        self._examiner = ForkExaminer()
-        self._has_noted_forks = False
-        self._project_notes: set[str] = set()
-        self.threads = max((job.experiment.training.threads for job in jobs), default=1)
-        divides_gpus = gpus and self.at_once > 1
-        # A fork of a process that has once been connected to Ray cannot connect again.
-        self._may_fork = "ray" not in sys.modules or not any(map(_may_use_ray, jobs))
-        self.members = [self._start(number % gpus if divides_gpus else None) for number in range(self.at_once)]
-
-    def _start(self, gpu: int | None) -> PoolProcess:
-        return PoolProcess(self.log, self.threads, gpu, self._may_fork)
-
-    def fill_cluster(self, largest: RunJob, interrupt: Interrupt) -> None:
-        """Add a process for each further run like the `largest` for which the cluster and this machine have room."""
-        member = self.members[0]
-        member.send(CapacityQuestion(largest))
-        while not member.connection.poll(TICK_S):
-            if interrupt.requested:
-                member.process.send_signal(signal.SIGKILL)
-            elif self._is_stuck(member, largest, interrupt):
-                member = self._replace_fork(member, largest)
-                member.send(CapacityQuestion(largest))
-        self.at_once = min(member.receive_count(), len(self.waiting))
-        self.members += [self._start(None) for _ in range(self.at_once - len(self.members))]
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        for member in self.members:
-            member.end()
-
-    def run(self, interrupt: Interrupt) -> None:
-        """Execute all runs. After a request to stop, wait only for those that are in progress."""
-        stopped = False
-        for member in self.members:  # assign all runs before the cores are divided
-            member.job = self.waiting.popleft()
-        self._share_cores()
-        for member in self.members:
-            member.send(member.job)
-        while busy := [member for member in self.members if member.job is not None]:
-            if interrupt.requested and not stopped:
-                stopped = True
-                self.waiting.clear()
-                for member in busy:
-                    member.stop()
-            ready = wait([member.connection for member in busy], TICK_S)
-            for member in busy:
-                job = member.job
-                assert job is not None
-                if member.connection in ready:
-                    self._handle_report(member, job, interrupt, stopped)
-                elif self._is_stuck(member, job, interrupt):
-                    self._restart(member, job, stopped)
-
-    def _is_stuck(self, member: PoolProcess, job: RunJob, interrupt: Interrupt) -> bool:
-        watch = member.watch
-        return watch is not None and self._examiner.is_stuck(watch, job.experiment, member.has_begun, interrupt)
-
-    def _replace_fork(self, member: PoolProcess, job: RunJob) -> PoolProcess:
-        """End a broken fork, and return the spawned process that takes its place."""
-        with suppress(ProcessLookupError):
-            member.process.send_signal(signal.SIGKILL)
-        member.end()
-        if not self._has_noted_forks:
-            self._has_noted_forks = True
-            note = f"{BROKEN_FORKS.symptom}; the study continues without forks, with the same results"
-            self.listener(TerminalMessage(job.name, note, is_note=True))
-        return self._replace(member)
-
-    def _restart(self, member: PoolProcess, job: RunJob, stopped: bool) -> None:
-        """Give the run of a broken fork to a spawned process."""
-        member = self._replace_fork(member, job)
-        if stopped:
-            self.listener(Ended(job.name, "stopped"))
-        else:
-            self._assign(member, job)
-
-    def _handle_report(self, member: PoolProcess, job: RunJob, interrupt: Interrupt, stopped: bool) -> None:
-        """Forward a process's messages; give it the next run, or its run to a new process if it has died."""
-        report = member.receive()
-        if isinstance(report, TerminalMessage) and topic_of(report.text) == Topic.PROJECT:
-            if report.text in self._project_notes:
-                return
-            self._project_notes.add(report.text)
-        may_blame_fork = member.watch is not None and not member.has_begun and not stopped
-        if may_blame_fork and _may_be_data_fault(report) and self._examiner.cannot_load(job.experiment, interrupt):
-            self._restart(member, job, stopped)
-            return
-        if report is None:
-            how = member.end()
-            member = self._replace(member)
-            self.tries[job.name] += 1
-            if self.tries[job.name] < MAX_ATTEMPTS and not stopped:
-                self._assign(member, job)
-                return
-            died = f"its process ended with {how}, {MAX_ATTEMPTS} times; {self.log} has what it printed"
-            report = Ended(job.name, "stopped") if stopped else Ended(job.name, "failed", died)
-        if isinstance(report, Ended):
-            member.job = None
-            if self.waiting:
-                self._assign(member, self.waiting.popleft())
-            else:
-                member.send(None)  # it ends, and leaves its Ray workers to the others
-                self._share_cores()
-        self.listener(report)
-
-    def _assign(self, member: PoolProcess, job: RunJob) -> None:
-        member.job = job
-        member.has_begun = False
-        self._share_cores()
-        member.send(job)
-
-    def _share_cores(self) -> None:
-        """Divide the cores among the runs in progress, so that the last ones have more workers each."""
-        busy = [member for member in self.members if member.job is not None]
-        for number, member in enumerate(busy):
-            share = Share(max(1, (cores() + number) // len(busy)), number, len(busy))
-            if member.share != share:
-                member.share = share
-                member.send(share)
-
-    def _replace(self, member: PoolProcess) -> PoolProcess:
-        new = self._start(member.gpu)
-        self.members[self.members.index(member)] = new
-        return new

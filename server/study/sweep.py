@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
-from importlib import import_module
 from pathlib import Path
-from threading import Thread
 from typing import Any, Literal, Never
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.notes import WarningNote, reworded
-from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom.naming import by_name
 from fedgen.custom.objects import Held, references_in
 from fedgen.errors import SettingError
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.files.atomic import write_json
 from fedgen.files.local_path import local_path
+from fedgen.files.reading_day import reading_day
 from fedgen.machine.device import chosen_gpu, device_name, gpus
 from fedgen.machine.ray_task import inherited_address, passing_on_task_resources
 from fedgen.server.compare.differences import decisive, is_within
@@ -31,8 +29,7 @@ from fedgen.server.compare.runs import changed_settings
 from fedgen.server.experiment_file import home_of, read_text
 from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.pools.pool import Interrupt, cores
-from fedgen.server.pools.project.baseline import with_baseline
-from fedgen.server.pools.project.snapshot import for_experiment, take_snapshot
+from fedgen.server.pools.project.notes import changed_file_warnings
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.run import guard as signals
 from fedgen.server.run.backend import local_workers_backend, uses_cluster
@@ -41,8 +38,7 @@ from fedgen.server.screen.study_view import StudyView
 from fedgen.server.screen.warning_log import log_warning, print_notes
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, search_among
-from fedgen.server.store.own_sources import by_value, hash_modules, named_in_main
-from fedgen.server.store.pickled_objects import pickle_objects
+from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import (
     check_unchanged,
@@ -57,36 +53,25 @@ from fedgen.server.study.matching import ROUNDS, StoredRuns, changed_common_sett
 from fedgen.server.study.measurements import MEASURES, measure_runs
 from fedgen.server.study.parts import select_part
 from fedgen.server.study.plan import Planned, plan_runs
+from fedgen.server.study.preloading import importing_in_background
 from fedgen.server.study.processes import (
     Ended,
     Happened,
     Progress,
     Report,
     RunJob,
-    RunPool,
     RunWarning,
     TerminalMessage,
 )
+from fedgen.server.study.project import StudyProject
+from fedgen.server.study.run_pool import RunPool
 from fedgen.server.study.study import Study, StudyStopped, study_view
 from fedgen.server.study.table import SelectSection, Sweep, parse_sweep, settings_of
 from fedgen.settings.choice import with_optimizer
-from fedgen.settings.experiment import Experiment, Keys, tables_of
+from fedgen.settings.experiment import Experiment, Keys, tables_of, with_reading_day
 from fedgen.settings.old_keys import OldKeys, old_keys
 from fedgen.settings.sections import TrainingSection
 from fedgen.tracking.record import strict
-
-
-@contextmanager
-def importing_in_background() -> Iterator[None]:
-    """Import the plotting libraries in the background while the block runs."""
-    libraries = ("matplotlib.figure", "matplotlib.backends.backend_pdf", "scipy.special")
-    thread = Thread(target=lambda: [import_module(name) for name in libraries], name="loading")
-    thread.start()
-    try:
-        yield
-    finally:
-        thread.join()
-
 
 AtOnce = int | Literal["auto"]
 CHECKPOINTS = 4
@@ -157,7 +142,7 @@ def sweep(
     varying = {key: value for key, value in locals().items() if key in Sweep.model_fields and value is not FROM_FILE}
     with study_view(progress) as view:
         tables, source, search_path = tables_from(experiment)
-        held: list[Held] = []
+        held: builtins.list[Held] = []
         for key, value in {**varying, **unknown}.items():
             named = _values_by_name(value, held) if key in ("grid", "zip", "random") else by_name(value, held)
             tables["sweep"] = {**tables.get("sweep", {}), key: named}
@@ -330,14 +315,15 @@ class StudyRunner:
         return LiveWarnings(len(self.experiments))
 
     @lazy_property
-    def _project(self) -> tuple[ProjectSnapshot, dict[Path, str]]:
-        """The snapshot for all runs, and the hashes of the modules' files, both from before the first run."""
-        experiments = list(self.experiments.values())
-        for_cluster = any(map(uses_cluster, experiments))
-        snapshot = take_snapshot(experiments, self.options.search_path, for_cluster)
-        if for_cluster:  # once, instead of in the process of each run
-            snapshot = with_baseline(snapshot, Interrupt())
-        return snapshot, hash_modules(experiments)
+    def _project(self) -> StudyProject:
+        return StudyProject(list(self.experiments.values()), self.options.search_path)
+
+    @lazy_property
+    def _reading_day(self) -> str:
+        """The day on which the study's first run began, so that all runs read a table alike."""
+        begun = (folder for folder in self.index.folders if (folder / file_names.RESOLVED).is_file())
+        days = (reading_day_of(run_folder.read_object(folder / file_names.ENVIRONMENT)) for folder in begun)
+        return min(days, default=reading_day().isoformat())
 
     def run_study(self, name: str, runs: Sequence[Planned], continued: SelectSection | None) -> None:
         """Execute the runs that are not done, then extend those that `continued` selects, and update the index."""
@@ -367,8 +353,8 @@ class StudyRunner:
         on_gpus = (run.experiment for run in runs if device_name(run.experiment.training.device) != "cpu")
         typical = next(on_gpus, runs[0].experiment)
         at_once = _count_concurrent_runs(self.options.runs_at_once, typical, len(pending))
-        pickled = pickle_objects(run.experiment for run in pending)
-        jobs = [self._job(run, pickled) for run in pending]
+        self._project.pickle_objects([run.experiment for run in pending])
+        jobs = [self._job(run) for run in pending]
         with RunPool(jobs, at_once, self.index.folder / file_names.PRINTED, self._receive) as pool:
             if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(typical):
                 pool.fill_cluster(max(jobs, key=_size_of_job), self.interrupt)
@@ -386,27 +372,26 @@ class StudyRunner:
         self._warnings.log_if_due()
 
     def log_warnings(self, study: Study) -> None:
+        known = {warning for run in study.asked for warning in run.warnings}  # a run checks the files when it begins
+        print_notes(warning for warning in changed_file_warnings(self._project.first) if warning not in known)
         self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked])
 
-    def _job(self, run: Planned, pickled: Mapping[str, bytes]) -> RunJob:
+    def _job(self, run: Planned) -> RunJob:
         experiment = self.pin(run.experiment)
         gpu = chosen_gpu(device_name(experiment.training.device))
         if gpu is not None and not _names_cluster(experiment):  # other processes do not inherit the current GPU
             experiment = experiment.replace(training={"device": f"cuda:{gpu}"})
-        snapshot, sources = self._project
-        main = by_value(named_in_main(experiment))
-        objects = {held.reference: pickled[held.reference] for held in experiment.objects}
         return RunJob(
             run.name,
             self.index.folder / file_names.RUNS / run.name,
-            experiment,
+            with_reading_day(experiment, self._reading_day),
             search_path=tuple(self.options.search_path),
-            project=replace(for_experiment(snapshot, experiment), main=main, objects=objects),
+            study_project=self._project,
             cluster=JoinedCluster.of_this_process() if uses_cluster(experiment) else None,
             accept_code=self.options.accept_code,
             drawn=self.drawn,
             hides_test=self.options.hides_test,
-            sources=sources,
+            sources=self._project.sources,
             variables=self.index.variables.get(run.name, {}),
             gpus=_gpus_to_divide(experiment),
         )

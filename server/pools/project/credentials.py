@@ -1,4 +1,4 @@
-"""Recognises the names of credentials, which travel to a cluster only if `runtime.send` names them."""
+"""Recognises credentials, which travel to a cluster only if `runtime.send` names them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from types import ModuleType
 
-WHY = "it is named like a credential"
+WHY = "it looks like a credential"
 
 SHORTEST_SECRET, SHORTEST_KEY = 8, 16
 """The lengths from which a text is searched for in other values, and from which any KEY is taken for a credential."""
@@ -25,6 +25,17 @@ ENDS_IN_KEY = re.compile(r"(^|_)keys?$")
 KNOWN_FILES = {"kaggle.json", "tokens.json"}
 KEY_SUFFIXES = {".env", ".jks", ".kdbx", ".key", ".keytab", ".p12", ".pem", ".pfx", ".ppk"}
 URL_WITH_PASSWORD = re.compile(r"://[^/\s:@]*:[^/\s@]+@")
+KNOWN_KEY = re.compile(r"\b(sk-|hf_|gh[pous]_|xox[bp]-|AKIA|AIza)[A-Za-z0-9-]{16}|PRIVATE KEY-----")
+PRIVATE_KEY = re.compile(rb'PRIVATE KEY( BLOCK)?-----(\s|\\n)+[\w+/]|"private_key"\s*:\s*"[^"]|PuTTY-User-Key-File-\d')
+
+UNAMBIGUOUS = re.compile(
+    r"passw|passphrase|credential|(api|access|private|secret)_?key|_pass$"
+    r"|(^|_)(access|api|auth|bearer|bot|gh|github|hf|hub|refresh|session|slack|wandb)_token"
+)
+"""Names of credentials, whatever they hold. Others, such as `token_mixer` or `trigger_token`, may be options."""
+
+OPTION_VALUE = re.compile(r"\s*(\S{0,7}|[a-z]{1,15}(_[a-z]{1,15})*|[<\[].*[>\]])")
+"""A short text, plain words, or a special token of a tokenizer."""
 
 
 def _in_snake_case(name: str) -> str:
@@ -32,18 +43,26 @@ def _in_snake_case(name: str) -> str:
 
 
 def is_credential(name: str, value: object) -> bool:
-    """Return whether a variable holds text, and is named like a credential or has a URL with a password.
+    """Return whether a variable is a credential, by its name and its value.
 
-    >>> [is_credential(name, "x") for name in ("HF_TOKEN", "apiKey", "PAD_TOKEN", "TOKENIZER", "MAX_TOKENS")]
+    >>> [is_credential(name, "x") for name in ("HF_TOKEN", "apiKey", "PAD_TOKEN", "token_mixer", "trigger_token")]
     [True, True, False, False, False]
     """
     if value is None or isinstance(value, int | float | ModuleType) or callable(value):
         return False
     name = _in_snake_case(name)
+    if UNAMBIGUOUS.search(name) or (AT_THE_END.search(name) and not name.endswith("token")):
+        return True
+    if isinstance(value, bytes):
+        value = value.decode("latin-1")
     if not isinstance(value, str):
-        return bool(ANYWHERE.search(name))
+        return False
     is_key = len(value) >= SHORTEST_KEY and ENDS_IN_KEY.search(name)
-    return bool(ANYWHERE.search(name) or is_key or name.endswith("_pass") or URL_WITH_PASSWORD.search(value))
+    is_long_with_digits = len(value) >= SHORTEST_KEY and re.search(r"\d", value)
+    is_suspect = is_key or AT_THE_END.search(name) or (ANYWHERE.search(name) and is_long_with_digits)
+    if is_suspect and not OPTION_VALUE.fullmatch(value):
+        return True
+    return bool(URL_WITH_PASSWORD.search(value) or KNOWN_KEY.search(value))
 
 
 def values_in_environment(send: Sequence[str]) -> Iterator[bytes]:
@@ -69,6 +88,9 @@ def is_credential_file(path: Path) -> bool:
 
 def is_requested(name: str, patterns: Iterable[str]) -> bool:
     """Return whether `runtime.send` names a variable, or the table of which it is a member."""
-    return any(
-        name.startswith((f"{each}.", f"{each}[")) or name == each or fnmatchcase(name, each) for each in patterns
-    )
+    name = _with_dots(name)
+    return any(name.startswith(f"{each}.") or fnmatchcase(name, each) for each in map(_with_dots, patterns))
+
+
+def _with_dots(name: str) -> str:
+    return re.sub(r"""\[["'](.*?)["']\]""", r".\1", name)

@@ -10,6 +10,7 @@ from fedgen.server.pools.project import credentials
 
 READS_ENVIRONMENT = re.compile(r"environ|getenv|expandvars")
 NAME_IN_TEXT = re.compile(r"""["'$]\{?([A-Za-z_]\w*)""")
+INTERPOLATED = re.compile(r"(?:env:\s*|\$\{?)([A-Za-z_]\w*)")
 
 OF_MACHINE = re.compile(
     r"_|HOME|HOST|HOSTNAME|USER|LOGNAME|SHELL|SHLVL|PWD|OLDPWD|PATH|TERM|DISPLAY|LANG|TZ|TMPDIR|VIRTUAL_ENV"
@@ -28,15 +29,20 @@ def _describes_machine(name: str, value: str) -> bool:
     return bool(OF_MACHINE.fullmatch(name))
 
 
-def read_variables(sources: Iterable[str], send: Sequence[str]) -> tuple[dict[str, str], dict[str, str]]:
+def read_variables(
+    sources: Iterable[str], strings: Iterable[str], send: Sequence[str]
+) -> tuple[dict[str, str], dict[str, str]]:
     """Return {name: value} of the variables that travel, and {name: reason} of those that the code reads in vain.
 
-    The code reads the variables whose names, or prefixes such as "LAB_", are among its strings.
+    The code reads the variables whose names, or prefixes such as "LAB_", are among the strings of its `sources`.
+    The `strings` of its values and configuration files may name others, also as in "${oc.env:STEP}".
     """
     text = "\n".join(sources)
     words = set(NAME_IN_TEXT.findall(text)) if READS_ENVIRONMENT.search(text) else set[str]()
     words |= {word.upper() for word in words if ".upper()" in text}
     prefixes = tuple(word for word in words if word.endswith("_") and word.isupper())
+    for string in strings:
+        words.update([string], INTERPOLATED.findall(string))
     sent, left_out = {}, {}
     for name, value in sorted(os.environ.items()):
         is_read = name in words or name.startswith(prefixes)

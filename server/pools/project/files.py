@@ -1,22 +1,22 @@
-"""Selects the files of a project that travel: the user's modules, and the small files beside them."""
+"""Selects the files of a project that travel: its code, and the small files that the code names."""
 
 from __future__ import annotations
 
 import os
 import re
-import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import islice
 from pathlib import Path
-from types import ModuleType
 
 from pathspec import GitIgnoreSpec
 
-from fedgen.clients.project.imports import SnapshotLoader
-from fedgen.custom.origin import is_user_code
+from fedgen.clients.project.files import CONFIGURATION
 from fedgen.server.pools.project import credentials
+from fedgen.server.pools.project.layout import ProjectLayout, is_general_folder
+from fedgen.server.pools.project.mentions import Mentions
 from fedgen.server.store.file_names import RESOLVED, STUDY
 
 SIZE_LIMIT_BYTES = 16 << 20
@@ -26,6 +26,17 @@ SMALL_BYTES, FEW_FILES = 4 << 20, 1000
 """The limits for one file, and for one folder without imported modules."""
 
 TOO_LARGE = "it exceeds a size limit"
+UNNAMED = "your code does not name it"
+
+MAX_VISITED = 20_000
+"""The number of entries after which a search for code ends, as a project may hold millions of samples."""
+
+LISTS = (*CONFIGURATION, ".csv", ".txt")
+MAX_LIST_BYTES = 256 << 10
+"""Files with these suffixes, and up to this size, may name further files."""
+
+OUTPUT = re.compile(r"checkpoint|ckpt|^(fig|log|out|plot|result|run|save)", re.IGNORECASE)
+"""The names of output folders, which a node needs even if their files stay behind."""
 
 NO_PROJECT = (RESOLVED, STUDY, "pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 """Files that mark the folder of a run, a study, a Python environment or a cache."""
@@ -34,72 +45,113 @@ IMPORTED = re.compile(r"""(?:\bfrom +(?=[\w.]+ +import)|^\s*import +|import_modu
 """Finds the top-level names of the modules that a source file imports."""
 
 
-def user_module_files() -> Iterator[tuple[str, Path]]:
-    """Yield the imported modules that are neither installed nor part of fedgen, dependencies first."""
-    for name, module in list(sys.modules.items()):
-        file = getattr(module, "__dict__", {}).get("__file__")
-        if not isinstance(file, str) or name in ("__main__", "__mp_main__") or name.partition(".")[0] == "fedgen":
-            continue
-        if file.endswith(".py") and is_user_code(file) and os.path.isfile(file):
-            yield name, Path(os.path.abspath(file))
-
-
-_FIRST_READ: dict[str, tuple[object, bytes]] = {}
-"""The spec of each module, which a reload replaces, and its source when a run first saw it."""
-
-
-def source_of(name: str, path: Path) -> bytes:
-    """Return the source of an imported module as it was first read, as the file may have been edited since."""
-    module: ModuleType = sys.modules[name]
-    spec = vars(module).get("__spec__") or module
-    if isinstance(loader := vars(module).get("__loader__"), SnapshotLoader):
-        return loader.source
-    if name not in _FIRST_READ or _FIRST_READ[name][0] is not spec:
-        _FIRST_READ[name] = spec, path.read_bytes()
-    return _FIRST_READ[name][1]
-
-
-def root_of(name: str, path: Path) -> Path:
-    """Return the folder in which a module was found: the parent of its outermost package."""
-    depth = name.count(".") + (path.name == "__init__.py")
-    return path.parents[min(depth, len(path.parents) - 1)]
-
-
 @dataclass
 class FileSelection:
-    """The `files` that travel with their contents, and the reason for each file or folder that is `left_out`."""
+    """The `files` that travel with their contents, and the reason for each file or folder that is `left_out`.
+
+    The `output_folders` travel without their files, and of the symbolic `links` only their targets' names do.
+    """
 
     send: Sequence[str]
     files: dict[Path, bytes] = field(default_factory=dict)
     left_out: dict[Path, str] = field(default_factory=dict)
+    output_folders: list[Path] = field(default_factory=list)
+    links: dict[Path, Path] = field(default_factory=dict)
     _bytes: int = 0
 
     def __post_init__(self) -> None:
         self._ignoring = cache(_rules_for)
 
-    def add_code(self, root: Path, packages: Iterable[str], script: str) -> None:
-        """Add the modules of a root, and those of the packages there that they or the script import, even lazily."""
+    def add_imported_code(self, folder: Path, packages: Iterable[str], script: str) -> None:
+        """Add these modules and packages of a folder, and those there that they or the script import, even lazily."""
         waiting = {*packages, *IMPORTED.findall(script)}
         seen = set[str]()
         while waiting := waiting - seen:
             seen.add(package := waiting.pop())
-            paths = [*root.glob(f"{package}.py"), *(root / package).rglob("*.py")]
-            self._add([path for path in paths if not _is_hidden(path, root)], is_imported=True)
+            paths = [folder / f"{package}.py"]
+            if not os.path.isfile(paths[0]) or os.path.isfile(folder / package / "__init__.py"):
+                paths = list(_code_below(folder / package, lambda path: path.name.startswith(".")))
+            self._add(paths, has_limit=True)
             for path in filter(self.files.__contains__, paths):
                 waiting.update(IMPORTED.findall(self.files[path].decode("utf-8", "replace")))
-        self._add([path for path in sorted(root.glob("*.py")) if not self._is_excluded(path)], is_imported=True)
 
-    def add_neighbours(self, folders: Collection[Path], others: Iterable[Path]) -> None:
-        """Add the entries of these folders and the `others`: files first, then small folders, each as a whole."""
-        groups = []
-        for entry in sorted({*others, *(entry for folder in folders for entry in entries_of(folder))}):
-            if entry not in folders and not self._is_excluded(entry):
-                groups.append((entry, self._small_tree(entry)))
-        for entry, paths in sorted(groups, key=lambda group: (group[0].is_dir(), _size(group[1] or ()))):
+    def add_configuration(self, layout: ProjectLayout, mentions: Mentions) -> Mentions:
+        """Add the configuration files that are named themselves, and return their words."""
+        words = Mentions()
+        for folder in layout.code_folders:
+            named = named_files_below(folder, mentions, self._is_excluded)
+            for path in (path for path in named if path.suffix in CONFIGURATION):
+                if os.path.isfile(path) and _size([path]) <= MAX_LIST_BYTES:
+                    self._add([path], has_limit=True)
+                    words.add_text(self.files.get(path, b""))
+        return words
+
+    def add_project(self, layout: ProjectLayout, mentions: Mentions) -> None:
+        """Add the code of the root, and the files that are named. These, and modules that are named, may name more."""
+        tops = [top for top in dict.fromkeys([*layout.import_folders, layout.root]) if not is_general_folder(top)]
+        code = [path for top in tops for path in top.glob("*.py") if not self._is_excluded(path)]
+        if layout.root in tops:
+            code += _code_below(layout.root, self._is_excluded)
+        folders = set(layout.code_folders)
+        read: set[Path] = set()
+        while True:
+            names = mentions.module_names()
+            modules = [path for path in code if path.stem in names]
+            self._add(modules, has_limit=True)
+            folders.update(path.parent for path in modules)
+            self._add_named(folders, layout.folders_up_to_root - folders, mentions)
+            unread = {path for path in self.files if path.suffix in LISTS or path in modules} - read
+            if not unread:
+                break
+            read |= unread
+            for path in unread:
+                if path.suffix == ".py":
+                    mentions.add_code(self.files[path])
+                elif len(self.files[path]) <= MAX_LIST_BYTES:
+                    mentions.add_text(self.files[path], only_paths=path.suffix not in CONFIGURATION)
+        self._add(code, has_limit=True)
+        self._record_others(folders | layout.folders_up_to_root, mentions)
+
+    def _add_named(self, code_folders: Collection[Path], outer_folders: Collection[Path], mentions: Mentions) -> None:
+        """Add the named entries of the folders: files first, then small folders, each as a whole.
+
+        Outer folders give only configuration files, and a home folder only the files that are named themselves.
+        """
+        folders = {*code_folders, *outer_folders}
+        entries: list[Path] = []
+        for folder in sorted(folders):
+            if is_general_folder(folder):
+                entries += named_files_below(folder, mentions, self._is_excluded)
+            else:
+                named = filter(mentions.names, entries_of(folder))
+                entries += [entry for entry in named if entry not in folders and not self._is_excluded(entry)]
+        groups = {entry: self._small_tree(entry) for entry in entries}
+        for entry in sorted(groups, key=lambda entry: (entry.is_dir(), _size(groups[entry] or ()))):
+            paths = groups[entry]
+            if entry.parent in outer_folders:
+                paths = [path for path in paths or () if path.suffix in CONFIGURATION]
             if paths is None or self._bytes + _size(paths) > SIZE_LIMIT_BYTES:
                 self.left_out[entry] = TOO_LARGE
             else:
                 self._add(paths)
+
+    def _record_others(self, folders: Collection[Path], mentions: Mentions) -> None:
+        """Record the output folders and the links in these folders, and why their other entries stay behind."""
+        sent = {place for path in self.files for place in (path, *path.parents)}
+        for entry in sorted(entry for folder in folders for entry in entries_of(folder)):
+            is_named = mentions.names(entry, exactly=True)
+            if entry in folders or entry.name == "__pycache__" or (not is_named and is_general_folder(entry.parent)):
+                continue
+            if entry.name == ".project-root":  # by which rootutils finds the root
+                self.files[entry] = b""
+                self.left_out.pop(entry, None)
+                continue
+            if is_named and entry.is_symlink():
+                self.links[entry] = entry.resolve()
+            if os.path.isdir(entry) and (is_named or not entry.name.startswith(".")):
+                self.output_folders += _output_folders_in(entry, mentions)
+            if entry not in sent and not self._is_excluded(entry):
+                self.left_out[entry] = "it is neither code nor configuration" if is_named else UNNAMED
 
     def add_requested(self, roots: Iterable[Path]) -> None:
         """Add the files and folders that `runtime.send` names, relative to any of these folders."""
@@ -110,11 +162,11 @@ class FileSelection:
                     self.left_out.pop(path, None)
                 self.left_out.pop(match, None)
 
-    def _add(self, paths: Iterable[Path], is_imported: bool = False) -> None:
+    def _add(self, paths: Iterable[Path], has_limit: bool = False) -> None:
         for path in paths:
-            if path in self.files or not path.is_file():
+            if path in self.files or not os.path.isfile(path):
                 continue
-            if is_imported and self._bytes + _size([path]) > SIZE_LIMIT_BYTES:
+            if has_limit and self._bytes + _size([path]) > SIZE_LIMIT_BYTES:
                 self.left_out[path] = TOO_LARGE
                 continue
             with suppress(OSError):  # the driver cannot read it either
@@ -146,7 +198,9 @@ class FileSelection:
             self.left_out[path] = credentials.WHY
         elif _is_ignored(path, self._ignoring(path.parent)):
             self.left_out[path] = ".gitignore names it"
-        return path in self.left_out
+        else:
+            return self.left_out.get(path) == TOO_LARGE
+        return True
 
 
 def entries_of(folder: Path) -> list[Path]:
@@ -160,8 +214,47 @@ def _size(paths: Iterable[Path]) -> int:
     return sum(path.stat().st_size for path in paths)
 
 
-def _is_hidden(path: Path, root: Path) -> bool:
-    return any(part.startswith(".") for part in path.relative_to(root).parts)
+def named_files_below(folder: Path, mentions: Mentions, is_excluded: Callable[[Path], bool]) -> Iterator[Path]:
+    """Yield the files whose own names are mentioned, as are those of the folders that lead to them."""
+    for entry in entries_of(folder):
+        if mentions.names(entry, exactly=True) and not is_excluded(entry):
+            yield from named_files_below(entry, mentions, is_excluded) if os.path.isdir(entry) else [entry]
+
+
+def _code_below(top: Path, is_excluded: Callable[[Path], bool]) -> Iterator[Path]:
+    """Yield the Python files below a folder, the nearest first. A crowded folder is taken for one of samples."""
+    visited = 0
+    folders = [top]
+    for folder in folders:  # which grows in the loop
+        entries = []
+        with suppress(OSError), os.scandir(folder) as listing:
+            entries = sorted(islice(listing, FEW_FILES + 1), key=lambda entry: entry.name)
+        visited += len(entries)
+        for entry in entries:
+            may_be_package = len(entries) <= FEW_FILES and entry.is_dir(follow_symlinks=False)
+            if may_be_package and not is_excluded(Path(entry.path)):
+                folders.append(Path(entry.path))
+            elif entry.name.endswith(".py") and not is_excluded(Path(entry.path)):
+                yield Path(entry.path)
+        if visited > MAX_VISITED:
+            return
+
+
+def _output_folders_in(top: Path, mentions: Mentions) -> list[Path]:
+    """Return the empty folders in a named one, and all of them if it is named like an output folder."""
+    if not mentions.names(top):
+        return [] if entries_of(top) else [top]
+    is_output = OUTPUT.search(top.name)
+    found, visited = [], 0
+    for folder, subfolders, names in os.walk(top):
+        if is_output or not (subfolders or names):
+            found.append(Path(folder))
+        if not set(names).isdisjoint(NO_PROJECT):
+            subfolders.clear()
+        visited += 1 + len(names)
+        if visited > MAX_VISITED:
+            break
+    return found
 
 
 def _matches(root: Path, pattern: str) -> list[Path]:

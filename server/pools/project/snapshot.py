@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 import sysconfig
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
@@ -18,39 +17,31 @@ from uuid import uuid4
 import numpy as np
 
 from fedgen import registry
-from fedgen.basics.notes import Topic, WarningNote
 from fedgen.clients.project.files import InputFile, ProjectFile, hash_file
-from fedgen.clients.project.imports import has_other_code
-from fedgen.clients.project.snapshot import NOTE_PREFIX, ProjectSnapshot
-from fedgen.custom import objects
-from fedgen.custom.origin import is_user_code
-from fedgen.custom.reach import Reach, find_reach
+from fedgen.clients.project.imports import has_other_code, import_folder_of
+from fedgen.clients.project.snapshot import ProjectSnapshot
+from fedgen.custom.reach import Reach
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.errors import SettingError
+from fedgen.machine.device import gpus
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.environment import read_variables
-from fedgen.server.pools.project.files import (
-    TOO_LARGE,
-    FileSelection,
-    entries_of,
-    root_of,
-    source_of,
-    user_module_files,
-)
+from fedgen.server.pools.project.files import FileSelection
+from fedgen.server.pools.project.layout import ProjectLayout
+from fedgen.server.pools.project.mentions import Mentions, strings_in_settings
+from fedgen.server.pools.project.notes import changed_file_warnings
+from fedgen.server.pools.project.sources import source_of, user_module_files
+from fedgen.server.pools.project.usage import custom_names, imported_with, named_module_files, reach_of, tables_of
 from fedgen.server.pools.project.variables import record_variables, without_credentials
 from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import CARD
 from fedgen.server.store.pickled_objects import pickle_objects
-from fedgen.server.words import clip_text, join_words
 from fedgen.settings.experiment import Experiment
 from fedgen.topology.file import KEY as GRAPH
 
 INPUT_BYTES_MOST = 2_000_000_000
 """The largest file of start weights that is sent. Nodes need their own copy of a larger one."""
-
-WORDS = re.compile(r"""(?:^|(?<=["'/=]))[^"'/=\n]+(?=["'/]|$)""", re.MULTILINE)
-"""Finds what may be the name of a file: a string, an argument, or a part of a path in one."""
 
 _OF_STUDY: ContextVar[tuple[ProjectSnapshot | None, Sequence[str]]] = ContextVar("of_study", default=(None, ()))
 _OF_RUN: ContextVar[Callable[[], ProjectSnapshot] | None] = ContextVar("project_of_run", default=None)
@@ -58,8 +49,8 @@ _OF_RUN: ContextVar[Callable[[], ProjectSnapshot] | None] = ContextVar("project_
 
 def install_for_next_run(snapshot: ProjectSnapshot) -> None:
     """Install the snapshot of a study in one of its processes, whose next run then uses it."""
-    notes = replace(snapshot, has_baseline=False).install()  # this is the driver's machine
-    _OF_STUDY.set((snapshot, notes))
+    notes = replace(snapshot, is_for_study=True).install()
+    _OF_STUDY.set((snapshot, [*notes, *changed_file_warnings(snapshot)]))
 
 
 @contextmanager
@@ -71,10 +62,17 @@ def project_of_run(experiment: Experiment, search_path: Sequence[str], for_clust
     """
     of_study, notes = _OF_STUDY.get()
     _OF_STUDY.set((None, ()))
-    take = cache(lambda: of_study or take_snapshot([experiment], search_path, for_cluster))
+
+    @cache
+    def take() -> ProjectSnapshot:
+        if of_study is not None and not of_study.is_for_forks:
+            return of_study
+        snapshot = take_snapshot([experiment], search_path, for_cluster)
+        return snapshot if of_study is None else replace(snapshot, files={**snapshot.files, **of_study.files})
+
     if for_cluster:
         take()
-    elif _custom_parts([experiment]):
+    elif of_study is None and custom_names(tables_of([experiment])):
         _read_modules()  # before they can be edited for a later run
     token = _OF_RUN.set(take)
     try:
@@ -100,8 +98,10 @@ def for_experiment(snapshot: ProjectSnapshot, experiment: Experiment) -> Project
     return replace(snapshot, inputs=inputs)
 
 
-def take_snapshot(experiments: Sequence[Experiment], search_path: Sequence[str], for_cluster: bool) -> ProjectSnapshot:
-    """Record the project of these experiments. Only for a cluster does it have other files than code."""
+def take_snapshot(
+    experiments: Sequence[Experiment], search_path: Sequence[str], for_cluster: bool, for_forks: bool = False
+) -> ProjectSnapshot:
+    """Record the project of these experiments. `for_forks`, no variable is read, as that takes long for large ones."""
     snapshot = ProjectSnapshot(
         id=uuid4().hex,
         argv=tuple(sys.argv),
@@ -109,45 +109,39 @@ def take_snapshot(experiments: Sequence[Experiment], search_path: Sequence[str],
         import_path=tuple(map(os.path.abspath, sys.path)),
         search_path=tuple(search_path),
         inputs=_input_files(experiments),
+        is_for_forks=for_forks,
     )
     send = [*dict.fromkeys(name for experiment in experiments for name in experiment.runtime.send)]
-    if not (send or _custom_parts(experiments)):
+    if not (send or custom_names(tables_of(experiments))):
         return snapshot
-    named = own_sources.modules_of(name for each in experiments for name in own_sources.named_modules(each))
-    reach = _reach_of(experiments, named)
+    reach = Reach(modules={"__main__"}) if for_forks else reach_of(experiments)
     modules, sources = _read_modules()
-    wanted = {*named, *own_sources.modules_of(reach.modules - {"__main__"}), *reach.modules}
-    used = tuple(name for name in modules if name in reach.modules)
-    edited = tuple(name for name in used if has_other_code(sys.modules[name], sources[modules[name]]))
-    variables = record_variables(reach, used, send)
-    snapshot = replace(snapshot, modules=modules, used=used, edited=edited, variables=variables)
-    code = {**named, **{name: path for name, path in modules.items() if name in wanted}}
-    return _with_files(snapshot, code, FileSelection(send, sources), "__main__" in reach.modules, for_cluster)
+    requested = {name for name in modules if credentials.is_requested(name, send)}
+    wanted = (reach.modules | requested) - {"__main__"}
+    code = named_module_files(experiments) | own_sources.modules_of(wanted)
+    code = {name: Path(os.path.abspath(path)) for name, path in code.items()}
+    code |= {name: path for name, path in modules.items() if name in wanted}
 
-
-def _custom_parts(experiments: Sequence[Experiment]) -> list[str]:
-    """Return the import paths of custom code, and the references of Python objects."""
-    tables = [experiment.model_dump(exclude={"runtime", "tracking", "experiment"}) for experiment in experiments]
-    paths = (f"{module}:{name}" for module, name in own_sources.named_parts(tables))
-    references = (reference for _, reference in objects.references_in(tables))
-    return sorted({*paths, *references})
-
-
-def _reach_of(experiments: Sequence[Experiment], named: Collection[str]) -> Reach:
-    def is_flower_app(experiment: Experiment) -> bool:  # which only the processes of its run may import
-        return bool(registry.declared_class("method", experiment.training.method.name).traits.own_data)
-
-    roots, attributes = [], set()
-    for part in _custom_parts([experiment for experiment in experiments if not is_flower_app(experiment)]):
-        module, _, name = part.partition(":")
-        if module in (*named, "__main__") or objects.is_reference(part):
-            with suppress(SettingError):  # the run reports it
-                roots.append(registry.import_object("", part))
-                attributes.add((module, name))
-    reach = find_reach(roots, {*named, *dict(user_module_files())})
-    reach.variables |= attributes
-    reach.modules |= {module for module, _ in attributes} & {*named, "__main__"}
-    return reach
+    mentions = Mentions()
+    data_folders = [experiment.runtime.data_dir for experiment in experiments]
+    mentions.add_strings([*reach.strings, *sys.argv[1:], *strings_in_settings([tables_of(experiments), data_folders])])
+    script = own_sources.main_texts() if "__main__" in reach.modules else []
+    layout = ProjectLayout.of(code, search_path, uses_script="__main__" in reach.modules)
+    selection = FileSelection(send, sources)
+    _select_code(selection, layout, code, script, mentions)
+    configuration = selection.add_configuration(layout, mentions)
+    roots = [*layout.import_folders, *(import_folder_of(name, path) for name, path in modules.items()), layout.root]
+    snapshot = replace(snapshot, modules=modules, roots=tuple(dict.fromkeys(roots)))
+    if for_cluster:
+        snapshot = _with_named_files(snapshot, selection, layout, mentions)
+    files = {path: ProjectFile(contents, time_ns()) for path, contents in selection.files.items()}
+    snapshot = replace(snapshot, files=files)
+    if for_forks:
+        return snapshot
+    if configuration.strings and modules.keys() - reach.modules:  # a configuration file may name further modules
+        reach = reach_of(experiments, configuration.strings)
+    reach.required |= requested
+    return _with_variables(snapshot, reach, send)
 
 
 def _read_modules() -> tuple[dict[str, Path], dict[Path, bytes]]:
@@ -155,55 +149,59 @@ def _read_modules() -> tuple[dict[str, Path], dict[Path, bytes]]:
     return modules, {path: source_of(name, path) for name, path in modules.items()}
 
 
-def _with_files(
-    snapshot: ProjectSnapshot, code: dict[str, Path], selection: FileSelection, uses_script: bool, for_cluster: bool
+def _select_code(
+    selection: FileSelection, layout: ProjectLayout, code: Mapping[str, Path], script: Sequence[str], mentions: Mentions
+) -> None:
+    """Select the modules `code` with all that they may import, and add the strings of those and of the script."""
+    dotted = {string.partition(".")[0] for string in mentions.strings if string.count(".") > 1}
+    for folder in layout.import_folders:
+        packages = {name.partition(".")[0] for name, path in code.items() if import_folder_of(name, path) == folder}
+        selection.add_imported_code(folder, packages | set(filter(str.isidentifier, dotted)), "\n".join(script))
+    for source in (*map(str.encode, script), *(selection.files.get(path, b"") for path in code.values())):
+        mentions.add_code(source)
+
+
+def _with_named_files(
+    snapshot: ProjectSnapshot, selection: FileSelection, layout: ProjectLayout, mentions: Mentions
 ) -> ProjectSnapshot:
-    """Add the files around the modules `code`, and the environment variables that they read."""
-    code = {name: Path(os.path.abspath(path)) for name, path in code.items()}
-    script = "\n".join(own_sources.main_texts()) if uses_script else ""
-    homes = [*(root_of(name, path) for name, path in code.items()), *map(Path, snapshot.search_path)]
-    homes += _script_folders() if uses_script else []
-    homes = [*dict.fromkeys(Path(os.path.abspath(home)) for home in homes)]
-    for home in homes:
-        packages = {name.partition(".")[0] for name, path in code.items() if root_of(name, path) == home}
-        selection.add_code(home, packages, script)
-    texts = [script, *(selection.files.get(path, b"").decode("utf-8", "replace") for path in code.values())]
-    mentions = set(WORDS.findall("\n".join([*texts, *snapshot.argv])))
-    if for_cluster:
-        below = (
-            folder for name, path in code.items() for folder in path.parents if root_of(name, path) in folder.parents
-        )
-        named_here = [entry for entry in entries_of(Path.cwd()) if entry.name in mentions]
-        selection.add_neighbours({*homes, *below}, named_here)
-        selection.add_requested([Path.cwd(), *homes])
-    environment, unsent = read_variables(texts, selection.send) if for_cluster else ({}, {})
-    roots = [*dict.fromkeys([*homes, *(root_of(name, path) for name, path in snapshot.modules.items())])]
-    tops = [*roots, Path.cwd()]
-    files = {
-        path: ProjectFile(contents, time_ns(), path.suffix == ".py" or _is_mentioned(path, tops, mentions))
-        for path, contents in selection.files.items()
-    }
-    left_out = {str(path): reason for path, reason in selection.left_out.items()} | unsent
-    return replace(snapshot, roots=tuple(roots), files=files, left_out=left_out, environment=environment)
+    """Select the rest of what another machine needs, and add the environment variables that it names."""
+    of_code, _ = read_variables(mentions.sources, mentions.strings, selection.send)
+    mentions.add_strings(of_code.values())
+    selection.add_project(layout, mentions)
+    selection.add_requested([Path.cwd(), *layout.import_folders, layout.root])
+    environment, unsent = read_variables(mentions.sources, mentions.strings, selection.send)
+    return replace(
+        snapshot,
+        environment=environment,
+        output_folders=selection.output_folders,
+        links=selection.links,
+        left_out={str(path): reason for path, reason in selection.left_out.items()} | unsent,
+        missed=[*map(str, filter(mentions.names, selection.left_out)), *unsent],
+        driver_paths=[string for string in mentions.literals if os.path.isabs(string) and os.path.exists(string)],
+    )
 
 
-def _script_folders() -> list[Path]:
-    """Return the folder from which the script imports, or the working directory of a notebook."""
-    main = vars(sys.modules["__main__"])
-    if "__file__" not in main:
-        return [Path.cwd()]
-    name = getattr(main.get("__spec__"), "name", "__main__")
-    path = Path(os.path.abspath(main["__file__"]))
-    return [root_of(name, path)] if is_user_code(str(path)) else []
+def _with_variables(snapshot: ProjectSnapshot, reach: Reach, send: Sequence[str]) -> ProjectSnapshot:
+    """Add the modules that the experiments use, with their variables."""
+    sources = {name: snapshot.files[path].contents for name, path in snapshot.modules.items()}
+    reached = reach.modules | reach.required
+    with_requests = {name for name in sources if any(each.startswith(f"{name}.") for each in send)}
+    needed = imported_with(reached | with_requests, sources)
+    used = tuple(name for name in sources if name in reach.required)
+    others = [name for name in sources if name in needed - reach.required]
+    return replace(
+        snapshot,
+        used=used,
+        unused=tuple(name for name in sources if name not in needed),
+        edited=tuple(name for name in sources if name in reached and has_other_code(sys.modules[name], sources[name])),
+        variables=record_variables(reach, [*used, *others], send),
+        gpus=gpus(),
+    )
 
 
 def _below_roots(path: Path, roots: Sequence[Path]) -> list[Path]:
     """Return a file, and the folders between it and the roots."""
     return [path, *(folder for folder in path.parents if any(root in folder.parents for root in roots))]
-
-
-def _is_mentioned(path: Path, roots: Sequence[Path], mentions: Collection[str]) -> bool:
-    return path.stem in mentions or any(each.name in mentions for each in _below_roots(path, roots))
 
 
 def _input_files(experiments: Sequence[Experiment]) -> dict[tuple[str, str], list[InputFile]]:
@@ -230,6 +228,7 @@ def _for_nodes(snapshot: ProjectSnapshot, send: Sequence[str]) -> ProjectSnapsho
     requested.add_requested([*filter(None, [snapshot.working_directory]), *snapshot.roots])
     unrequested = snapshot.files.keys() - requested.files.keys()
     secret = {path for path in unrequested if _is_credential(path, snapshot.roots)}
+    secret |= {path for path in unrequested if credentials.PRIVATE_KEY.search(snapshot.files[path].contents)}
     modules = {name: path for name, path in snapshot.modules.items() if path not in secret}
     library = (
         snapshot.import_path.index(stdlib) if (stdlib := sysconfig.get_path("stdlib")) in snapshot.import_path else 0
@@ -246,6 +245,7 @@ def _for_nodes(snapshot: ProjectSnapshot, send: Sequence[str]) -> ProjectSnapsho
         used=tuple(name for name in snapshot.used if name in modules),
         files={path: file for path, file in snapshot.files.items() if path not in secret},
         left_out={**snapshot.left_out, **dict.fromkeys(map(str, secret), credentials.WHY)},
+        missed=[*snapshot.missed, *map(str, sorted(secret))],
         inputs={setting: [*map(_with_contents, files)] for setting, files in snapshot.inputs.items()},
         variables=without_credentials([each for each in snapshot.variables if each.module in modules]),
     )
@@ -261,15 +261,3 @@ def _with_contents(file: InputFile) -> InputFile:
         raise SettingError(f"{file.path} has changed since the run or study began; restore it, or start again")
     is_small = file.path.stat().st_size <= INPUT_BYTES_MOST
     return replace(file, contents=np.fromfile(file.path, np.uint8)) if is_small else file
-
-
-def size_limit_note(snapshot: ProjectSnapshot) -> str:
-    """Name the files and folders that a size limit has left out, if there are any."""
-    names = [name for name, reason in snapshot.left_out.items() if reason == TOO_LARGE]
-    if not names:
-        return ""
-    return WarningNote(
-        f"{NOTE_PREFIX}a size limit leaves out {clip_text(join_words(names))}; if workers read these, put them on "
-        "every node at the same path, or name them in runtime.send",
-        Topic.PROJECT,
-    )

@@ -26,7 +26,7 @@ from fedgen.server.pools.pool import Interrupt
 from fedgen.server.run.notebook import NotebookView
 from fedgen.server.store.own_sources import by_value, main_code
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.processes import RunPool
+from fedgen.server.study.run_pool import RunPool
 from fedgen.server.study.study import NotebookStudyView, StudyStopped
 from fedgen.tracking.observer import Plan
 

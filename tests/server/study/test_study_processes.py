@@ -12,9 +12,9 @@ STUDY = """
 import json, os, sys, torch
 from pathlib import Path
 from fedgen import Experiment, sweep
-from fedgen.server.study import processes
+from fedgen.server.study import run_pool
 
-class Counted(processes.RunPool):
+class Counted(run_pool.RunPool):
     def run(self, interrupt):
         kinds.extend(type(member.process).__name__ for member in self.members)
         super().run(interrupt)
@@ -97,7 +97,7 @@ import json, os, sys, time
 from pathlib import Path
 from fedgen import Experiment, sweep
 from fedgen.server.pools import pool
-from fedgen.server.study import processes
+from fedgen.server.study import processes, run_pool
 
 class Recording(processes.PoolProcess):
     def send(self, message):
@@ -106,8 +106,8 @@ class Recording(processes.PoolProcess):
         super().send(message)
 
 shares = []
-pool.cores = processes.cores = lambda: 5
-processes.PoolProcess = Recording
+pool.cores = run_pool.cores = lambda: 5
+run_pool.PoolProcess = Recording
 small = Experiment(
     data={"clients": 6, "partition": "iid"}, model={"name": "logistic"}, training={"steps": 1, "block": 1},
     federation={"rounds": 2, "cohort": 6},

@@ -1,76 +1,14 @@
 """A snapshot that one process takes and another installs, after the project's folder has been moved away."""
 
-import json
 import pickle
 from textwrap import dedent
 
-import forked
 import pytest
 from isolated_cluster import write_files
 
 from fedgen import Experiment
 from fedgen.clients.project.snapshot import NOTE_PREFIX
 from fedgen.server.pools.project.snapshot import snapshot_for
-
-TAKE = """
-import os, pickle, sys
-import fedgen
-from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.project.baseline import with_baseline
-from fedgen.server.pools.project.snapshot import snapshot_for
-tables, baseline = {{}}, False
-{script}
-snapshot = snapshot_for(fedgen.Experiment(training={{"fit": fit}}, **tables), (), is_remote=True)
-with open("../snapshot", "wb") as file:
-    pickle.dump(with_baseline(snapshot, Interrupt()) if baseline else snapshot, file)
-"""
-
-INSTALL = """
-import json, os, pickle, sys
-from fedgen.errors import FedgenError
-os.environ["NODE"] = "1"
-with open("../snapshot", "rb") as file:
-    snapshot = pickle.load(file)
-{before}
-try:
-    notes = snapshot.install()
-    import mine
-    print(json.dumps([{expression}, notes]))
-except FedgenError as error:
-    print(json.dumps(["refused", [str(error)]]))
-"""
-
-
-class Transfer:
-    def __init__(self, folder):
-        self.folder, self.project = folder, folder / "project"
-        (folder / "node").mkdir()
-
-    def take(self, files, script=""):
-        """Take the snapshot in a driver that runs `script`, for the function `fit` of the module `mine`."""
-        write_files(self.project, files)
-        script = dedent(script) + "\nimport mine\nfit = globals().get('fit', mine.fit)"
-        ended = forked.python(TAKE.format(script=script), self.project)
-        assert ended.returncode == 0, ended.stderr
-        return pickle.loads((self.folder / "snapshot").read_bytes())
-
-    def install(self, expression="mine.fit()", on_node=None, before=""):
-        """Return the value of an expression and the notes on a node, which has the files `on_node` in the project."""
-        if self.project.exists():
-            self.project.rename(self.folder / "moved")
-        write_files(self.project, on_node or {})
-        ended = forked.python(INSTALL.format(expression=expression, before=before), self.folder / "node")
-        assert ended.returncode == 0, ended.stderr
-        return json.loads(ended.stdout)
-
-    def names(self, paths):
-        return {str(path).removeprefix(f"{self.project}/") for path in paths}
-
-
-@pytest.fixture
-def transfer(tmp_path):
-    return Transfer(tmp_path)
-
 
 CHANGES = {
     "number": ("RATE = 1", "RATE", "mine.RATE = 2", 2),
@@ -106,7 +44,6 @@ CHANGES = {
 }  # fmt: skip
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("case", CHANGES)
 def test_a_changed_variable_reaches_the_node(transfer, case):
     definition, result, change, expected = CHANGES[case]
@@ -140,7 +77,6 @@ CHOSEN_AT_IMPORT = {
 }
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("case", CHOSEN_AT_IMPORT)
 def test_a_definition_that_an_option_has_chosen_is_adopted_or_named(transfer, case):
     mine = f"import other\n{dedent(CHOSEN_AT_IMPORT[case])}\ndef fit(*_): return value()"
@@ -168,18 +104,15 @@ def test_a_variable_may_be_set_before_a_module_that_needs_it_is_imported(transfe
     assert transfer.install() == [[3, "abc"], []]
 
 
-@pytest.mark.extra
-def test_a_value_that_differs_at_import_stays_with_a_note(transfer):
-    mine = """
-        import os, pathlib
-        HERE = pathlib.Path(__file__).parent
-        OPTIONS = {"device": os.environ.get("NODE", "head"), "lr": 1}
-        def fit(*_): return OPTIONS, HERE.is_dir()
+def test_a_function_may_be_replaced_in_place_as_autoreload_does(transfer):
+    script = """
+        import mine, pathlib
+        snapshot_for(fedgen.Experiment(training={"fit": mine.fit}), (), is_remote=False)
+        pathlib.Path("mine.py").write_text(source := "def fit(*_): return 2")
+        mine.fit.__code__ = compile(source, mine.__file__, "exec").co_consts[0]
     """
-    transfer.take({"mine.py": mine}, "import mine; mine.OPTIONS['lr'] = 2; baseline = True")
-    value, (note,) = transfer.install()
-    assert value == [{"device": "1", "lr": 2}, True]
-    assert "mine.OPTIONS['device']" in note
+    transfer.take({"mine.py": "def fit(*_): return 1"}, script)
+    assert transfer.install() == [2, []]
 
 
 def test_what_cannot_be_sent_gets_a_note_unless_it_is_a_cache(transfer):
@@ -265,8 +198,9 @@ def test_credentials_travel_on_request(transfer):
 
 
 def test_only_the_small_files_of_the_project_travel(transfer):
+    names = ["configs", "tokenizer", "train.log", ".hidden", "runs", "env", "large.bin", "images"]
     files = {
-        "mine.py": "import ignored\ndef fit(*_): pass",
+        "mine.py": f"import ignored\ndef fit(*_): return {names}",
         "ignored.py": "",
         "unused_ignored.py": "",
         ".gitignore": "*ignored*\n*.log\n",

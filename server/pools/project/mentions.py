@@ -1,0 +1,110 @@
+"""Collects the strings of a project's code, settings and configuration files, and tells which files they name."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from fedgen.clients.project.files import CONFIGURATION
+
+MAX_PATH_CHARACTERS = 1024
+
+PLACEHOLDER = re.compile(r"\$?\{[^{}]*\}|%\d*[dis]")
+WORD = re.compile(r"[\w./~-]+")
+
+
+class Mentions:
+    """The Python `sources` with their `literals`, all `strings`, and the names of files and folders in them.
+
+    >>> mentions = Mentions()
+    >>> mentions.add_code(b'open(f"client_{number}.csv"), load("configs/net")')
+    >>> [mentions.names(Path(name)) for name in ("client_3.csv", "configs", "net.yaml", "patients.csv")]
+    [True, True, True, False]
+    """
+
+    def __init__(self) -> None:
+        self.sources: list[str] = []
+        self.literals: set[str] = set()
+        self.strings: set[str] = set()
+        self._names: set[str] = set()
+        self._patterns: set[str] = set()
+
+    def add_strings(self, strings: Iterable[str]) -> None:
+        for string in set(strings) - self.strings:
+            if len(string) <= MAX_PATH_CHARACTERS:
+                self.strings.add(string)
+                self._names.update(re.split("[/=]", string))
+
+    def add_code(self, source: bytes) -> None:
+        """Add the strings of Python code. Those that it formats or joins count as patterns."""
+        self.sources.append(source.decode("utf-8", "replace"))
+        with suppress(SyntaxError, ValueError):
+            strings = list(_strings_in_code(ast.parse(source)))
+            self.literals.update(strings)
+            self.add_strings(strings)
+            self._patterns.update(filter(None, map(_pattern_in, strings)))
+
+    def add_text(self, contents: bytes, only_paths: bool = False) -> None:
+        """Add the words of a configuration file, or `only_paths` of what may be a list of files."""
+        words = WORD.findall(contents.decode("utf-8", "replace"))
+        self.add_strings(word for word in words if not only_paths or re.search(r"\.[A-Za-z]", word))
+
+    def names(self, path: Path, exactly: bool = False) -> bool:
+        """Return whether a file or folder is named. Unless `exactly`, a pattern such as "*.csv" is enough."""
+        if path.name in self._names or (path.suffix in CONFIGURATION and path.stem in self._names):
+            return True
+        patterns = (pattern for pattern in self._patterns if not (exactly and pattern.startswith("*")))
+        return any(path.match(pattern) for pattern in patterns)
+
+    def module_names(self) -> set[str]:
+        """Return what may be the last name of a module, such as "net" for the string "models.net.Dense"."""
+        return {part for name in self._names for part in re.split("[.:]", name)}
+
+
+def _strings_in_code(node: ast.AST, is_joined: bool = False) -> Iterator[str]:
+    match node:
+        case ast.Expr(value=ast.Constant()):  # a docstring
+            return
+        case ast.Constant(value=str(text)):
+            yield text
+            if not is_joined and re.fullmatch(r"\w*\.\w+", text) and text[0] in "._":  # as in endswith(".npy")
+                yield f"*{text}"
+        case ast.JoinedStr() | ast.BinOp(op=ast.Add()):
+            yield _as_template(node)
+    joins = isinstance(node, ast.JoinedStr | ast.BinOp)
+    for child in ast.iter_child_nodes(node):
+        yield from _strings_in_code(child, joins)
+
+
+def _as_template(node: ast.AST) -> str:
+    """Return the text of an expression, with "*" for each computed part."""
+    match node:
+        case ast.Constant(value=str(text)):
+            return text
+        case ast.JoinedStr(values=parts):
+            return "".join(map(_as_template, parts))
+        case ast.BinOp(op=ast.Add(), left=left, right=right):
+            return _as_template(left) + _as_template(right)
+    return "*"
+
+
+def _pattern_in(string: str) -> str:
+    """Return a path from its first name to the first that has a wildcard or a placeholder, if there is one."""
+    parts = re.sub(r"\*+", "*", PLACEHOLDER.sub("*", string)).split("/")
+    named = [place for place, part in enumerate(parts) if re.search("[A-Za-z]{2}", part)]
+    for place in named:
+        if "*" in parts[place] and re.fullmatch(r"[\w*.-]+", parts[place]):
+            return "/".join(parts[named[0] : place + 1])
+    return ""
+
+
+def strings_in_settings(value: object) -> Iterator[str]:
+    """Yield the text values of nested tables and lists."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for member in value.values() if isinstance(value, Mapping) else value:
+            yield from strings_in_settings(member)

@@ -1,0 +1,208 @@
+"""Computes a few batches of one client, as the driver and a worker do in order to be compared."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import count, islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from fedgen.basics.arrays import Array
+from fedgen.basics.sample_loading import Readers
+from fedgen.contracts import Block
+from fedgen.federation import Federation
+from fedgen.federation.custom_parts import custom_parts
+from fedgen.machine.device import HOST, gpu_model
+from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.machine.linux import processor_name
+from fedgen.streams import Streams
+from fedgen.training.fit import ClientLoader, Fit, FitContext
+from fedgen.training.trainer import Trainer
+
+BATCHES = 3
+
+MAX_PASSES = 10
+"""The number of passes after which `fit` is ended even if it has not yet changed the model."""
+
+SKETCH_SIZE = 4099
+"""The number of sums that stand for a longer vector. It is prime, so that the rows of a matrix do not cancel."""
+
+ROUNDING = 1e-6
+"""The relative noise on the weights of repeated trials, whose spread then shows how much rounding matters."""
+
+Measures = dict[str, Array]
+"""What was measured, in words -> float64[k]."""
+
+
+@dataclass(frozen=True)
+class TrialRequest:
+    """A trial from the weights start[d], by default the initial ones. With `varies_seed`, each repeat has its own."""
+
+    start: Array | None = None
+    repeats: int = 1
+    varies_seed: bool = False
+
+
+@dataclass(frozen=True)
+class TrialResult:
+    """The measures of each repeat, or else the reason why the trial was `given_up`, or the `error` of the custom code.
+
+    Attributes:
+        machine: Equal for processes that round alike, and draw the same numbers from a seed.
+        start: The initial weights [d], if the request had none.
+    """
+
+    repeats: list[Measures] = field(default_factory=list)
+    machine: str = ""
+    start: Array | None = None
+    given_up: str = ""
+    error: str = ""
+
+
+def compute_trial(federation: Federation, request: TrialRequest) -> TrialResult:
+    """Train and evaluate on a few batches. The caller isolates this."""
+    if request.start is None:
+        start = federation.learner.model.initial(federation.streams, 0).to(HOST)
+    else:
+        start = torch.tensor(request.start)
+    repeats = []
+    with Readers().serving():  # reads in this process
+        for repeat in range(request.repeats):
+            weights = _with_rounding_noise(start, repeat) if repeat else start
+            repeats.append(_measure(federation, weights, repeat if request.varies_seed else 0))
+    return TrialResult(repeats, _describe_machine(federation), start.numpy() if request.start is None else None)
+
+
+def _with_rounding_noise(weights: Tensor, seed: int) -> Tensor:
+    noise = np.random.default_rng(seed).standard_normal(len(weights), np.float32)
+    return weights * (1 + ROUNDING * torch.from_numpy(noise))
+
+
+def _describe_machine(federation: Federation) -> str:
+    with own_global_generators():
+        seed_global_generators(0)
+        mask = torch.dropout(torch.ones(64, device=federation.learner.device), 0.5, train=True)
+    return repr((processor_name(), gpu_model(federation.experiment.training.device), torch.__version__, mask.tolist()))
+
+
+def _measure(federation: Federation, start: Tensor, seed: int) -> Measures:
+    trainer = federation.learner.trainer
+    block = _choose_block(federation, start)
+    values = {}
+    if federation.declared.traits.predicts and not trainer.model.alternates:
+        x, y = federation.samples_at(federation.shards[int(block.clients[0])][: trainer.batch_size])
+        for name, value in trainer.model.evaluate(block.start[0], x, y).items():
+            values["loss" if name == "loss" else f"metric {name}"] = value
+    if isinstance(trainer.fit, Fit):
+        shortened = ShortenedFit(trainer.fit.function, seed)
+        with suppress(_EndOfFit):
+            replace(trainer.fit, function=shortened)(trainer, block)
+        values |= shortened.values
+    else:
+        values |= _train_on_one_batch(federation, block, seed)
+    measures = {name: sketch(value) for name, value in values.items()}
+    if "update" in measures:  # its length varies less with random draws than its direction does
+        measures["size of the update"] = np.linalg.norm(measures["update"], axis=0, keepdims=True)
+    return measures
+
+
+def _choose_block(federation: Federation, start: Tensor) -> Block:
+    """Return the block of the largest client, or of an attacker if custom code may poison its samples."""
+    counts = federation.counts[: len(federation.shards)]
+    if "byzantine.attack" in custom_parts(federation.experiment) and federation.byzantine.any():
+        attacker = (counts * federation.byzantine).argmax()
+        return federation.poisoned(federation.block(attacker[None], start, {}, 0))
+    return federation.block(counts.argmax()[None], start, {}, 0)
+
+
+def _train_on_one_batch(federation: Federation, block: Block, seed: int) -> dict[str, Tensor]:
+    """Take all steps on the same samples, so that another seed changes only dropout and augmentation."""
+    trainer, method, experiment = federation.learner.trainer, federation.method, federation.experiment
+    samples = replace(block.samples, index=block.samples.index[:, : trainer.batch_size])
+    block = replace(block, samples=samples, counts=block.counts.clamp(max=trainer.batch_size), streams=Streams(seed))
+    has_custom_method = not custom_parts(experiment).keys().isdisjoint({"training.method", "training.wrappers"})
+    with _taking_few_steps(trainer):
+        if has_custom_method and experiment.federation.mode == "star" and not method.setup_rounds:
+            broadcast = method.broadcast({**method.initial_state(0), "model": block.start[0]}, 0)
+            return {"update": method.client_update(broadcast, replace(block, start=broadcast.start[None])).rows}
+        if federation.declared.traits.gradients:
+            return {"update": trainer.train(block).rows - block.start}
+    return {}
+
+
+@contextmanager
+def _taking_few_steps(trainer: Trainer) -> Iterator[None]:
+    """Shorten the trainer in place, because the method holds it. DP-SGD's noise would hide a difference."""
+    before = dict(vars(trainer))
+    vars(trainer).update(steps=BATCHES, epochs=None, noisy=None)
+    try:
+        yield
+    finally:
+        vars(trainer).clear()
+        vars(trainer).update(before)
+
+
+def sketch(values: Tensor) -> Array:
+    """Return float64[SKETCH_SIZE], the sums of every SKETCH_SIZE-th value. Values that are not finite count as 0."""
+    flat = values.detach().to_dense().flatten().float().nan_to_num(0, 0, 0)
+    padded = torch.cat([flat, flat.new_zeros(-len(flat) % SKETCH_SIZE)])
+    return padded.view(-1, SKETCH_SIZE).sum(0, dtype=torch.float64).cpu().numpy()
+
+
+class _EndOfFit(BaseException):
+    """Ends the user's function. It passes `except Exception`."""
+
+
+class ShortenedFit:
+    """Calls `fit` with short passes, and ends it in the first pass that trains, before it saves anything.
+
+    Afterwards, `values` has the update and the last gradient.
+    """
+
+    def __init__(self, function: Callable[..., object], seed: int) -> None:
+        self.values: dict[str, Tensor] = {}
+        self._function = function
+        self._seed = seed
+        self._passes = 0
+
+    def __call__(self, model: nn.Module, loader: ClientLoader, context: FitContext) -> None:
+        self._parameters = [each for each in model.parameters() if each.requires_grad]
+        self._start = [each.detach().clone() for each in self._parameters]
+        loader._draw = partial(self._draw_short_pass, loader._draw)
+        steps = count(1)
+
+        def end_own_loader(*_: object) -> None:  # the function may iterate over `loader.dataset` instead
+            if not self._passes and next(steps) >= min(BATCHES, len(loader)):
+                self._end()
+
+        if self._seed:
+            seed_global_generators(self._seed)
+        with register_optimizer_step_post_hook(end_own_loader):
+            self._function(model, loader, context)
+        self._end()
+
+    def _draw_short_pass(self, draw: Callable[[int], Iterator[Any]], number: int) -> Iterator[Any]:
+        self._passes += 1
+        yield from islice(draw(number), BATCHES)
+        if self._passes >= MAX_PASSES or any(value.any() for value in self._progress().values()):
+            self._end()
+
+    def _progress(self) -> dict[str, Tensor]:
+        update, gradient = np.zeros((2, SKETCH_SIZE))
+        for parameter, start in zip(self._parameters, self._start, strict=True):
+            update += sketch(parameter.detach().to(start) - start)
+            if parameter.grad is not None:
+                gradient += sketch(parameter.grad)
+        return {"update": torch.from_numpy(update), "gradient": torch.from_numpy(gradient)}
+
+    def _end(self) -> None:
+        seed_bits = [torch.initial_seed() >> bit & 1 for bit in range(64)]
+        self.values = self.values or {**self._progress(), "seed": torch.tensor(seed_bits)}
+        raise _EndOfFit
