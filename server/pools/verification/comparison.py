@@ -6,6 +6,7 @@ import gc
 import json
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from importlib import import_module
 
 import numpy as np
 
@@ -59,6 +60,8 @@ def try_here(source: Federation | Experiment, request: TrialRequest, interrupt: 
     experiment = source.experiment if isinstance(source, Federation) else source
     if experiment.training.on_gpu and not gpus():
         return TrialResult(given_up="this machine has no GPU")
+    if experiment.training.fit:
+        import_module("torch._dynamo")  # torch's optimisers do, which would take seconds in every fork
 
     def work() -> TrialResult:
         with process_kept(), gpu_errors():

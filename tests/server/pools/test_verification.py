@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import forked
 import pytest
-import torch._dynamo  # which every fork would import for its optimiser
+import torch
 from isolated_cluster import write_files
 
 from fedgen.clients.project.snapshot import ProjectSnapshot
