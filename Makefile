@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-.PHONY: help setup run lint test extras extratest flowertest gputest oldesttest newesttest costs reference docs clean
+.PHONY: help setup run style lint test extras extratest flowertest gputest oldesttest newesttest releasetest tiers reference docs clean
 .DELETE_ON_ERROR:
 
 export FLWR_TELEMETRY_ENABLED := 0
@@ -28,8 +28,8 @@ ALIVE = while sleep $(EVERY) > /dev/null 2>&1 && kill -0 $$$$ 2> /dev/null; do \
 
 help: ## explain the targets (a bare make)
 	@echo "fedgen: make TARGET [VARIABLE=value]"
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo "Variables: PYTHON=path of the Python 3.11 to 3.14 that setup uses, DATA, KUBERAY, MARKERS, ONLY, SLOW, ROTATION, NEWEST"
+	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@echo "Variables: PYTHON=path of the Python 3.11 to 3.14 that setup uses, DATA, KUBERAY, MARKERS, ONLY, SLOW, NEWEST"
 
 setup: $(STAMP) ## create .venv and install fedgen into it, with the tested versions
 
@@ -51,9 +51,11 @@ $(STAMP): pyproject.toml constraints.txt setup.py $(wildcard fedgen/native/*.[ch
 run: setup ## train 100 clients on digits (examples/quickstart.toml) and write a report
 	$(BIN)/fedgen run examples/quickstart.toml
 
-lint: setup ## check style, format and types
+style: setup ## check style and format
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+
+lint: style ## check style, format and types
 	$(BIN)/mypy
 
 FOLDERS = $(if $(DATA),FEDGEN_DATA_DIR="$$(cd '$(DATA)' && pwd)" && export FEDGEN_DATA_DIR &&) \
@@ -63,7 +65,7 @@ COST_LOG := .venv/costs.jsonl
 PARALLEL := --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 --timeout $(if $(SLOW),3600,900) --durations 30
 PYTEST := -m pytest -n auto --maxprocesses 4 $(PARALLEL) --cost-log=$(COST_LOG)
 
-test: lint ## lint, then run the quick tests: DATA=DIR, KUBERAY=DIR and SLOW=1 add more (CONTRIBUTING.md)
+test: style ## check the style, then run the quick tests: DATA=DIR, KUBERAY=DIR and SLOW=1 add more (CONTRIBUTING.md)
 	$(FOLDERS) $(BIN)/python $(PYTEST) $(if $(SLOW),-m '')
 
 # The extras get an environment of their own that sees .venv, so that `make test` runs without them.
@@ -131,6 +133,9 @@ gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU te
 	  $$($(HAS_GPU) || echo tests/gpu/emulator/with-gpus 2) python -m pytest -n 2 $(PARALLEL) \
 	  -m 'gpu$(if $(ONLY), and ($(ONLY)))'
 
+releasetest: ## run every case, with more and random Hypothesis examples; this takes hours
+	$(MAKE) -k lint test flowertest extratest gputest SLOW=1
+
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
 NEWEST := 3.14
 define TEST_WITH
@@ -146,8 +151,8 @@ oldesttest: setup ## run the quick tests with Python 3.11 and the lowest version
 newesttest: setup ## run the quick tests with the newest versions, and the Python that NEWEST names
 	$(call TEST_WITH,$(NEWEST),highest)
 
-costs: setup ## update tests/costs.json, which decides the cases that CI runs, from the last test runs
-	$(BIN)/python tests/helpers/costs.py $(COST_LOG)
+tiers: setup ## move the cases that were too slow in the last make test to make extratest
+	$(BIN)/python tests/helpers/tiers.py $(COST_LOG)
 
 reference: setup ## regenerate the tables of docs/reference and the texts of `fedgen init` and `fedgen list`
 	PYTHONPATH=tests/helpers $(BIN)/python tests/docs/test_docs.py

@@ -9,7 +9,7 @@ import os
 import resource
 import sys
 import threading
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, nullcontext
 from functools import cache
@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-import costs
 import networks
 import pretended
 import pytest
+import tiers
 import torch
 from bug_log import ADVICE, BugLog
 from hypothesis import settings
@@ -44,21 +44,14 @@ settings.register_profile("slow", settings.get_profile("fedgen"), derandomize=Fa
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="of the slow tests, run only the cases that CI runs")
-    parser.addoption("--cost-log", type=Path, help="append the cost of each case to this file, for `make costs`")
+    parser.addoption("--cost-log", type=Path, help="append the cost of each case to this file, for `make tiers`")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Hypothesis tries a few fixed examples, and more and random ones when all slow tests run."""
     settings.load_profile("fedgen" if "not slow" in config.option.markexpr or config.option.short else "slow")
-    os.environ["ROTATION"] = str(costs.current_rotation())  # for xdist's workers, even if a commit is made meanwhile
     if config.option.cost_log:
-        config.pluginmanager.register(costs.CostLog(config.option.cost_log.resolve()))
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if config.option.short:
-        rotation = costs.current_rotation()
-        terminalreporter.write_line(f"Rotation {rotation} of the costly cases ran; ROTATION={rotation} repeats it.")
+        config.pluginmanager.register(tiers.CostLog(config.option.cost_log.resolve()))
 
 
 def is_in_short_form(item: pytest.Item) -> bool:
@@ -95,20 +88,17 @@ def group_of(item: pytest.Item) -> str:
     return "ray" if item.get_closest_marker("ray") else item.nodeid.partition("::")[0]
 
 
-def long_groups_first(items: list[pytest.Item], table: costs.Costs) -> list[pytest.Item]:
-    """Start with the groups that run clusters and sites, then the costliest, so that none runs alone at the end."""
+def long_groups_first(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Start with the groups that run clusters and sites, then the largest, so that none runs alone at the end."""
     long = {group_of(item) for item in items if any(map(item.get_closest_marker, ("cluster", "participants", "ray")))}
-    seconds: defaultdict[str, float] = defaultdict(float)
-    for item in items:
-        seconds[group_of(item)] += costs.recorded_cost(item, table)
-    return sorted(items, key=lambda item: (group_of(item) not in long, -seconds[group_of(item)]))
+    sizes = Counter(map(group_of, items))
+    return sorted(items, key=lambda item: (group_of(item) not in long, -sizes[group_of(item)]))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
-    """Apply the recorded costs and --short, and group the tests for --dist loadgroup."""
-    table = json.loads(costs.TABLE.read_text())
-    costs.assign_cases(items, table, costs.current_rotation())
+    """Apply the tiers and --short, and group the tests for --dist loadgroup."""
+    tiers.assign_tiers(items, json.loads(tiers.TABLE.read_text()))
     if config.option.short:
         check_short_markers(items)
         items[:] = filter(is_in_short_form, items)
@@ -119,7 +109,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.xdist_group(group_of(item)))
     yield
     if getattr(config.option, "loadgroup", False):
-        items[:] = long_groups_first(items, table)
+        items[:] = long_groups_first(items)
         for item in items:  # xdist 3.8 appends the group to an attribute that pytest 9.2 no longer reads
             if item.nodeid != (grouped := getattr(item, "_nodeid", item.nodeid)):
                 item._id = item._id.parse(grouped)

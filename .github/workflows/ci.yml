@@ -28,7 +28,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, flowertest, oldesttest, newesttest]
+        target: [lint, test, flowertest, oldesttest, newesttest]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -293,7 +293,6 @@ FORGED = [
 ]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("lie", "reason"), FORGED, ids=str)
 @pytest.mark.parametrize("summed", [False, True], ids=["rows", "sums"])
 def test_an_invalid_update_rejects_only_its_sender(
@@ -334,8 +333,6 @@ REASONS = {
 }
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("attack", GARBAGE, ids=lambda attack: attack["kind"])
 @pytest.mark.parametrize("summed", [False, True], ids=["rows", "sums"])
 def test_every_kind_of_garbage_is_rejected_with_its_reason(
@@ -353,8 +350,6 @@ def test_every_kind_of_garbage_is_rejected_with_its_reason(
         assert torch.equal(rows, honest[others]), "encoding and decoding change no bit of who is honest"
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("rule", members("rule"))
 def test_no_rule_sees_any_garbage(
     rule: str, parts: None, tiny: Callable[..., Experiment], run_in: Callable[..., Result]

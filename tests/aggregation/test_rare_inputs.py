@@ -59,7 +59,6 @@ def excluded(result):
     return (result.coefficients == 0).nonzero()[:, 0].tolist()
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("kind", ["mlp", "convolution"])
 @pytest.mark.parametrize("attackers", [[], [4], [2, 7], [0, 5, 9]])
 def test_it_excludes_exactly_the_clients_with_a_trigger_and_averages_the_others(kind, attackers):

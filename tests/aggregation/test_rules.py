@@ -252,7 +252,6 @@ def rows_of(n: int, d: int, seed: int, attackers: int = 0) -> Array:
     return rows
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("name", REFERENCES)
 @given(st.integers(0, 2), st.integers(0, 4), st.integers(5, 40), st.integers(0, 999))
 @settings(max_examples=10)

@@ -173,7 +173,6 @@ SERVER_OPTIMIZERS = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
 def test_federated_averaging_with_batch_norm_is_the_plain_loop(name: str, run_in: Callable[..., Result]) -> None:
     """A loop of torch modules: parameters are stepped by the optimiser's formula, statistics are averaged."""
@@ -267,7 +266,6 @@ def test_worker_momentum_applies_only_to_parameters(mode: str, run_in: Callable[
     assert not torch.allclose(results["plain"]["1.weight"], results["momentum"]["1.weight"])
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", ["mean", "median", "krum", "flag", "fltrust", "monna"])
 @pytest.mark.parametrize("scale", [100.0, -100.0, 1e20])
 def test_an_attack_on_statistics_alone_is_rejected_or_bounded(

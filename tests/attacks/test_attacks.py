@@ -294,7 +294,6 @@ SEARCHED = [
 ]  # fmt: skip
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", SEARCHED)
 @pytest.mark.parametrize("attack", ["alie", "ipm"])
 def test_the_searched_strength_is_as_good_as_any_of_the_grid(name: str, attack: str, federation: Federation) -> None:

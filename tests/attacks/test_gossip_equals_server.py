@@ -32,7 +32,6 @@ def final_models(attack, tiny, run_in):
     return [parameters_to_vector([*each.parameters(), *(b.float() for b in each.buffers())]) for each in (server, peer)]
 
 
-@pytest.mark.ci_budget(10)
 @pytest.mark.parametrize("name", registry.places("attack"))
 def test_an_attack_has_the_effect_that_it_has_with_a_server(name, tiny, run_in):
     is_boosted = "boost" in registry.parameters(registry.find("attack", name)).model_fields

@@ -64,7 +64,6 @@ def inbox_of(
     return senders, own[senders] - own[receiver], attack_context
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("rule", [("mean",), ("median",), ("mean", "variance_correction"), ("krum", "nnm")])
 @pytest.mark.parametrize("attack", ["ipm", "alie", "gaussian", "sign_flip", {"name": "ipm", "optimize": True}])
 def test_every_inbox_is_attacked_as_the_reference_of_one_receiver_says(attack: Any, rule: tuple[str, ...]) -> None:
@@ -135,7 +134,6 @@ def test_every_attack_changes_single_inboxes(attack: str, clock: str, run_in: Ca
     assert (result.sha256 == honest.sha256) == (attack in ("none", "statistics"))  # this model has no statistics
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("backend", "clock"),
     [

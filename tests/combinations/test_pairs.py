@@ -261,8 +261,6 @@ def sample() -> Iterator[Names]:
                 yield pair
 
 
-@pytest.mark.ci_budget(20)
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("names", [*sample()], ids="+".join)
 def test_a_sample_of_feature_pairs_runs_or_is_refused(names: Names) -> None:
     check_pair(names)

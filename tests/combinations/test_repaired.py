@@ -18,7 +18,6 @@ LAYER_NORM = {"name": "mlp", "hidden": [8], "norm": "layer"}
 GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}}
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("model", "method"), [(LAYER_NORM, "fedbn"), (GAN, {"name": "fedsyn", "classifiers": ["knn"], "judged": 20})]
 )

@@ -88,7 +88,6 @@ def seen(registered: Callable[..., Any]) -> list[tuple[Context, Tensor]]:
     return Watching.seen
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("attack", sorted(registry.members("attack").keys() - {"none", "dissensus"}))
 def test_no_attack_sends_more_than_the_encoding_holds(attack: str, tiny: Tiny, run_in: Run, seen: list[Any]) -> None:
     result = run_in(
@@ -115,7 +114,6 @@ def test_a_byzantine_peer_changes_k_coordinates_per_message(
     assert changed.tolist() == [K, K]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("rule", registry.members("rule"))
 def test_every_rule_takes_compressed_updates(rule: str, tiny: Tiny, run_in: Run) -> None:
     compression = COMPRESSORS[len(rule) % len(COMPRESSORS)]

@@ -373,7 +373,6 @@ INSIDE_THE_BOX = ("median", "trimmed_mean")
 """Rules whose result stays between the least and the largest honest value of every coordinate."""
 
 
-@pytest.mark.extra_cases
 def test_f_attackers_do_not_move_a_robust_rule_far(rule: Rule, request: pytest.FixtureRequest) -> None:
     """|A - mean_H| <= (1 + 2 (n - f) / (n - 2 f)) max_i |g_i - mean_H|, the geometric median's bound; the mean leaves.
 
@@ -787,7 +786,6 @@ def test_a_state_is_evaluated_by_loss_and_metrics(method: Method, home: Federati
     assert fingerprint([state, x, y]) == before
 
 
-@pytest.mark.extra_cases
 def test_a_state_evaluator_gives_repeatable_metrics_and_changes_nothing(
     method: Method, home: Federation, fingerprint: Fingerprint
 ) -> None:

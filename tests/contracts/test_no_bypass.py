@@ -109,15 +109,12 @@ METHODS = [name for name in (*registry.members("method"), *registry.members("wra
 METHODS.remove("local")  # which sends nothing, and refuses every rule
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("method", [name for name in METHODS if name != "exact_diffusion"])  # which needs peers
 def test_each_field_of_each_method_in_a_star(method, tiny, run_in, user_module):
     user_module("flower_client", FLOWER_CLIENT)
     assert_bounded(tiny, run_in, tables_of(method))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("method", quick(METHODS, "sgd", "fedsyn", "ggeur"))
 def test_each_field_of_each_method_in_gossip(method, tiny, run_in, user_module):
     user_module("flower_client", FLOWER_CLIENT)

@@ -43,8 +43,6 @@ def parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(PARTS)
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("tables", "accuracy", "loss"),
     [

@@ -68,7 +68,6 @@ def received(graph, nodes):
     }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("graph", "workers", "most"),
     [

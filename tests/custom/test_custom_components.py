@@ -574,7 +574,6 @@ def test_an_optional_method_that_is_not_callable_is_named(
         Federation(tiny(aggregation={"rule": "telling:Rule"}))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("tables", "told"),
     [

@@ -37,7 +37,6 @@ def member(batch):
     return batch.x if hasattr(batch, "x") else batch["x" if hasattr(batch, "keys") else 0]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("container", CONTAINERS, ids=range(len(CONTAINERS)))
 def test_a_batch_keeps_its_class_and_the_original_stays(container):
     batch = container(x=[torch.ones(2)])
@@ -76,7 +75,6 @@ def test_stored_tensors_come_back_on_their_devices():
             assert {name: value.device for name, value in back.items()} == {"host": torch.device("cpu"), "gpu": GPU}
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float8_e4m3fn, torch.float16, torch.bool, torch.complex64])
 @pytest.mark.parametrize("shape", [(), (0, 2), (50, 60)])
 def test_every_dtype_crosses_ray(dtype, shape):

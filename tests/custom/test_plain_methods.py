@@ -4,7 +4,6 @@ import pytest
 from plain_methods import GANS, compare_fedsyn, compare_flag, compare_ggeur, compare_spsa
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("kind", GANS)
 def test_fedsyn_equals_a_plain_loop(kind, tmp_path, monkeypatch):
     compare_fedsyn(kind, "cpu", tmp_path, monkeypatch)

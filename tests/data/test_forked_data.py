@@ -24,7 +24,7 @@ from fedgen.server.pools.pool import SHARE
 from fedgen.server.pools.spread import spread
 from fedgen.server.store.run_folder import read_object
 
-pytestmark = [pytest.mark.usefixtures("copying", "impatient"), pytest.mark.ci_budget(4)]
+pytestmark = [pytest.mark.usefixtures("copying", "impatient")]
 
 SERIAL = {"backend": "serial", "loader_workers": 0}
 WORKERS = {"backend": "processes", "workers": 2, "loader_workers": 0}

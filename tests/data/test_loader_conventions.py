@@ -95,7 +95,6 @@ def unchanged(batch):
     return batch
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("kind", "collate"),
     [(Batches, unchanged), (Batches, None), (OnlyBatches, unchanged), (subset_of_batches, unchanged)],
@@ -139,7 +138,6 @@ class Endless(IterableDataset):
             yield self.sample, number % 2
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("sample", [torch.zeros(4), {"a": np.zeros(999)}, [0.5] * 99, "a"])
 def test_an_endless_stream_is_refused_at_the_limit(sample, run_in):
     with pytest.raises(SettingError) as raised:
@@ -183,7 +181,6 @@ def reading_fit(model, loader, context):
     assert loader.dataset[0]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("data", "training"),
     [

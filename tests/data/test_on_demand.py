@@ -76,7 +76,6 @@ def drawn(federation: Federation, clients: list[int], round: int = 0) -> Tensor:
     return torch.stack([x[:, 0, 0, 1] for x, _ in batches])
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("source", ["torch", "numpy", "python", "own", "module"])
 def test_transforms_act_in_every_step_and_are_seeded_by_client_and_round(source: str, tiny: Tiny) -> None:
     before = torch.get_rng_state(), random.getstate()

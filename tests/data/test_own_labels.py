@@ -80,7 +80,6 @@ def without_unlabelled(outputs, y):
     return functional.cross_entropy(outputs, y, ignore_index=-1, reduction="none")
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("labels", "outputs", "loss", "ignored"),
     [
@@ -109,7 +108,6 @@ def test_classes_act_as_in_torch(labels, outputs, loss, ignored, tmp_path):
     assert result.predict(X[60:]).labels.tolist() == [*map(str, predicted.tolist())]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("labels", "outputs", "loss", "plain"),
     [

@@ -35,8 +35,6 @@ from fedgen.server.pools.pool import SHARE
 from fedgen.server.pools.ray_workers import WorkerPlaces
 from fedgen.server.run import utilisation
 
-pytestmark = pytest.mark.ci_budget(4)
-
 CLIENTS, SIZE, BATCH, ROUNDS = 3, 20, 8, 2
 TRAINED = CLIENTS * SIZE * ROUNDS
 

@@ -85,7 +85,6 @@ def made(registered: Callable[..., Any], tiny: Callable[..., Experiment]) -> Cal
     return make
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", ["auto", "vmap", "sequential", "reference"])
 @pytest.mark.parametrize("kind", FITTING)
 def test_every_kind_of_target_is_learned(
@@ -315,7 +314,6 @@ class NextToken(nn.Module):
         return self.last(self.table(x))  # type: ignore[no-any-return]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "tables",
     [{"federation": {"cohort": 4}}, {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}],

@@ -230,7 +230,6 @@ def names(paths: list[Path]) -> list[str]:
 WITH_PYTHON = [path for path in DOCUMENTS if path not in (README, TUTORIAL) and fences(path.read_text(), "python")]
 
 
-@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize(
     "name", [name if name in SHORT else pytest.param(name, marks=pytest.mark.extra) for name in names(WITH_PYTHON)]
@@ -240,7 +239,6 @@ def test_python_blocks_run(name: str, tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("document", DOCUMENTS, ids=names(DOCUMENTS))
 def test_code_blocks_commands_and_links_of_a_document_are_valid(
     document: Path, monkeypatch: pytest.MonkeyPatch
@@ -299,8 +297,6 @@ def test_json_object_has_the_fields_of_a_result() -> None:
     assert set(json.loads(fence.text)) == {field.name for field in fields(Result)} - apart | {"run"}
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("example", EXAMPLES, ids=names(EXAMPLES))
 def test_example_experiment_is_valid(example: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(example.parent)
@@ -334,7 +330,6 @@ def test_custom_module_example_learns(tmp_path: Path) -> None:
     assert histories["train_loss"][-1] < histories["train_loss"][0]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("page", ["fedsyn", "embeddings", "spsa", "robustness", "gossip"])
 def test_the_page_of_a_method_begins_with_a_short_program(page: str) -> None:
     first = fences((ROOT / f"docs/howto/{page}.md").read_text())[0]

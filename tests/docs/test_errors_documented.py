@@ -47,7 +47,6 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("block", BLOCKS, ids=[block.text.splitlines()[0].split()[-1] for block in BLOCKS])
 def test_the_command_prints_the_documented_message(block: Fence, project: Path) -> None:

@@ -83,8 +83,6 @@ def cases_of(name):
     return plan_runs(tables, parse_sweep(tables.pop("sweep") | {"seeds": 1}, name), name)
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", STUDIES)
 def test_all_cases_are_valid_and_the_small_study_has_the_rows_of_the_full_one(name):
     full, small = (
@@ -120,7 +118,6 @@ def one_case(name, folder, settings, **sweep):
     return {metric: estimate.mean for metric, estimate in row.estimates.items()}
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", MODELS)
 def test_the_model_has_the_size_of_the_papers(name, tmp_path):
     shape, size = MODELS[name]

@@ -116,7 +116,6 @@ def assert_close(fast: Trained, slow: Trained, start: Tensor) -> None:
         torch.testing.assert_close(fast.optimizer_state[name], value, rtol=1e-2, atol=1e-4)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("name", "engine"), ENGINES)
 @settings(max_examples=15)
 @given(
@@ -147,7 +146,6 @@ def test_an_alternating_update_changes_only_its_own_columns(engine: str, turn: s
     assert int(changed.max()) < own.objective.columns.stop
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", ["reference", "sequential", "vmap", "stacked"])
 def test_a_clients_random_numbers_do_not_depend_on_its_block(engine: str) -> None:
     model = gan()
@@ -271,7 +269,6 @@ def with_own_generator() -> Model:
     return Model(make, cross_entropy, {}, seed=3)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("model", "engine"),
     [

@@ -164,7 +164,6 @@ def run_twice(whole: Federation, folder: Path) -> tuple[Played, Played]:
     return simulated, run_rounds(server, Sites(whole, server), folder / "apart")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("training", "mode"), list(cases()))
 def test_participants_with_only_their_own_samples_reach_the_same_model(
     training: dict[str, Any], mode: str, tmp_path: Path

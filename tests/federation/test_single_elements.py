@@ -39,7 +39,6 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("loop", quick(LOOPS, "star", "gossip"))
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_with_one_participant_completes(case: str, loop: str, tiny: Any, run_in: Callable[..., Result]) -> None:

@@ -31,7 +31,6 @@ def experiment(**training: Any) -> Experiment:
 GAN_ADAM = {"name": "adam", "lr": 0.001, "beta1": 0.5, "beta2": 0.9}
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("given", "optimizer", "others"),
     [

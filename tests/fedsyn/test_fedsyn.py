@@ -381,7 +381,6 @@ def attacked_updates() -> tuple[Federation, ServerGen, Tensors, Tensor, Tensor]:
     return federation, method, state, torch.cat([update.rows[:11], -10 * update.rows[11:]]), update.weights
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("wrapper", ["", "nnm"])
 @pytest.mark.parametrize("rule", list(registry.members("rule")))
 def test_every_rule_can_train_a_generator(

@@ -82,7 +82,6 @@ def test_statistics_are_sent_once_and_counted(gan, run_in):
     assert first.bytes.down - second.bytes.down == 4 * 4 * (10 * 17 * 64 + 2 * 2)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("count", [1, 2, MINIMUM_COUNT - 1, MINIMUM_COUNT, 17])
 def test_an_upload_does_not_contain_the_images_of_a_small_class(gan, count):
     exchange = Federation(gan()).method.setup.exchange

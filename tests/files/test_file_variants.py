@@ -106,7 +106,6 @@ FORMS: dict[str, str | bytes] = {
 }  # fmt: skip
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_gives_the_same_data(form: str, tmp_path: Path) -> None:
     write(tmp_path, "table.csv", NORMAL)

@@ -94,7 +94,6 @@ def test_losses_of_a_batch_are_those_of_its_samples(
         torch.testing.assert_close(together, alone)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("networks", SHAPES)
 # The gradient penalty calls autograd, which vmap does not support. test_plain_networks.py tests its engines.
 @pytest.mark.parametrize("objective", [name for name in OBJECTIVES if name != "wgan_gp"])

@@ -195,7 +195,6 @@ def test_what_would_go_wrong_silently_is_noted(tables, facts):
     assert not missing("\n".join(notes(Federation(gan(**tables)))), *facts)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("engine", "objective"), [("auto", "wgan_gp"), ("stacked", "adc"), ("reference", "adc")])
 def test_engines_agree_on_rates_and_discriminator_steps(engine, objective, tmp_path):
     model = {"networks": {"name": "mlp", "hidden": [8]}, "output": "symmetric", "objective": objective}

@@ -84,7 +84,6 @@ UPLOADS: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("ggeur", UPLOADS, ids=str)
 @pytest.mark.parametrize("minimum", [1, 8])
 def test_the_server_gets_the_pooled_statistics_of_all_clients(ggeur: dict[str, Any], minimum: int) -> None:
@@ -131,7 +130,6 @@ def factorisations(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return calls
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("ggeur", ALL_UPLOADS, ids=str)
 @pytest.mark.parametrize("mode", ["centred", "code", "paper"])
 def test_a_run_factorises_each_pooled_covariance_once(
@@ -150,7 +148,6 @@ def test_a_run_factorises_each_pooled_covariance_once(
     assert 0 <= len(factorisations) - by_server - by_clients <= max_checks, factorisations
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("mode", ["centred", "paper"])
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 def test_gossip_peers_share_one_factorisation_per_class(
@@ -228,7 +225,6 @@ def test_the_oldest_entry_is_evicted_when_the_cache_is_full(monkeypatch: pytest.
     assert recall.get(0, (), places, lambda: made[2]) is made[2]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean"])
 def test_no_round_is_needed_for_a_head_in_closed_form(start: str, tmp_path: Path) -> None:
     settings = experiment({"start": start, "minimum_count": 1}, federation={"rounds": 0})
@@ -246,7 +242,6 @@ def test_no_round_is_needed_for_a_head_in_closed_form(start: str, tmp_path: Path
     assert resumed.metrics["accuracy"] > 0.8
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean"])
 def test_a_closed_form_head_does_not_depend_on_the_partition(start: str, tmp_path: Path) -> None:
     """The accuracies are equal to the last test sample."""
@@ -265,7 +260,6 @@ def test_a_closed_form_head_does_not_depend_on_the_partition(start: str, tmp_pat
     assert len(set(accuracies)) == 1
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("start", ["ridge", "lda", "nearest_mean", "none"])
 def test_classes_that_nobody_holds_do_not_break_a_start(start: str, tmp_path: Path) -> None:
     settings = experiment({"start": start, "minimum_count": 1000}, federation={"rounds": 1}, tracking={"report": True})
@@ -383,7 +377,6 @@ def test_a_bounded_prototype_is_no_longer_than_others() -> None:
     assert lengths["bounded"] <= 3.5
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("attack", quick(registry.members("attack"), "alie", "forged", "garbage", "label_flip"))
 def test_a_run_completes_under_every_attack_on_the_setup_exchange(attack: str, tmp_path: Path) -> None:
     """This holds for summed statistics and for the bounded pool."""

@@ -66,7 +66,6 @@ FORMS = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("form", FORMS)
 def test_the_model_maps_raw_inputs_to_the_reported_scores(form, tmp_path):
     result = completed(ggeur(FORMS[form], standardise=form == "class"), tmp_path / "run")

@@ -12,7 +12,6 @@ import fedgen
 pytestmark = needs_two_gpus
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("current", "device"), [(1, "cuda"), (1, "auto"), (1, torch.device("cuda")), (0, "cuda:1"), (0, torch.device(1))]
 )

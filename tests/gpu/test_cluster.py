@@ -19,7 +19,7 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 
-pytestmark = [needs_two_gpus, pytest.mark.all_cases]
+pytestmark = [needs_two_gpus]
 
 
 @contextmanager

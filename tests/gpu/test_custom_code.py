@@ -178,7 +178,6 @@ def rule_selects_clients_by_a_mask(device):
     return {"aggregation": {"rule": rule}}
 
 
-@pytest.mark.all_cases
 @pytest.mark.filterwarnings("ignore:.*running without CUDA graph capture")
 @pytest.mark.parametrize("name", CASES)
 def test_the_gpu_gives_the_loss_of_the_cpu(name, run_in):
@@ -225,7 +224,6 @@ def test_the_trial_costs_a_few_batches(tiny, run_in):
 
 
 @needs_emulator
-@pytest.mark.all_cases
 @pytest.mark.parametrize("has_compute_loss", [False, True])
 def test_a_step_of_a_torch_optimizer_waits_no_more_than_a_plain_loop(has_compute_loss, run_in):
     """A plain loop waits twice, to copy x and y. The model has 20 parameter tensors."""

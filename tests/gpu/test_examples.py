@@ -23,8 +23,6 @@ from fedgen.server.study.sweep import StudyOptions, study_of
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import set_in
 
-pytestmark = pytest.mark.all_cases
-
 EXAMPLES = ROOT / "examples"
 ARCHIVES = {"cifar10_jpeg": 100, "cifar100_jpeg": 100, "pacs": 20}
 """Folder of images -> one in how many is kept."""

@@ -53,7 +53,6 @@ CASES = {
 }
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     "case",
     [

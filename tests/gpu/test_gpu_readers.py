@@ -12,7 +12,7 @@ from fedgen.clients import readers
 from fedgen.clients.reader_process import Packed
 from fedgen.server.pools.pool import SHARE
 
-pytestmark = [pytest.mark.all_cases, pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
+pytestmark = [pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
 
 
 class Noisy(Dataset):

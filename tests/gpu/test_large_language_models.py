@@ -15,7 +15,7 @@ import fedgen
 from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.federation import Federation
 
-pytestmark = [pytest.mark.usefixtures("one_gpu"), pytest.mark.all_cases]
+pytestmark = [pytest.mark.usefixtures("one_gpu")]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -74,7 +74,6 @@ def large(tiny):
     return make
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     "name", [name if name in IN_CI else pytest.param(name, marks=pytest.mark.slow) for name in PLANNED]
 )
@@ -94,7 +93,6 @@ def memory_notes(result):
     return [event["reason"] for event in events(result) if event["event"] == "memory"]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("tables", "megabytes"),
     [

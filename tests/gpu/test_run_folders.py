@@ -14,7 +14,6 @@ def without_gpu():
         yield call
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("rule", [{"rule": "auto"}, {"rule": "median", "wrappers": ["history"]}], ids=str)
 def test_a_rule_with_a_memory_on_the_host_resumes(rule, tiny, run_in):
     tables = {"data": {"clients": 8}, "training": {"device": "cuda"}, "aggregation": {**rule, "f": 1}}
@@ -34,7 +33,6 @@ def test_client_state_keeps_its_devices_across_a_resume(run_in):
     assert not [note for note in notes(resumed) if "has no effect" in note]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("device", ["cuda", "auto"])
 def test_a_gpu_run_resumes_on_the_cpu_with_a_note(device, tiny, run_in, without_gpu):
     folder = run_in(tiny(training={"device": device, "method": "scaffold"})).folder

@@ -110,7 +110,6 @@ def of_round(model, training, folder, steps=1, clients=1, readers=0, **tables):
 
 
 @MODELS
-@pytest.mark.all_cases
 @pytest.mark.parametrize("path", PATHS)
 def test_a_step_waits_no_more_than_a_plain_loop(model, path, tmp_path):
     plain = (of_plain_loop(model, 4) - of_plain_loop(model, 2)) / 2
@@ -120,7 +119,6 @@ def test_a_step_waits_no_more_than_a_plain_loop(model, path, tmp_path):
     assert step[0] <= plain[0]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("path", ["torch.optim.Adam", "compute_loss"])
 def test_a_step_with_readers_does_not_wait(path, tmp_path):
     short, long = (of_round(Transformer, PATHS[path], tmp_path, steps, readers=1) for steps in (2, 4))

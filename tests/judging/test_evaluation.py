@@ -144,7 +144,6 @@ def test_the_regression_separates_clusters_whatever_their_place_and_units() -> N
         assert scores.accuracy == 1
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("shape", [(6,), (1, 5, 5), (1, 8, 8), (2, 11, 9), (3, 33, 40)])
 def test_the_network_learns_samples_of_any_shape(shape: tuple[int, ...]) -> None:
     (x, y), (test, wanted) = clusters(1, 60, shape), clusters(2, 30, shape)

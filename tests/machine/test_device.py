@@ -61,7 +61,6 @@ def test_engines_and_optimizers_train_on_the_gpu(engine: str, optimizer: str, on
     on_both(training={**training, "steps": 3})
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "method",
     quick(
@@ -86,7 +85,6 @@ def test_noise_for_privacy_is_added_on_the_gpu(method: str, unit: str, on_both: 
     on_both(model=model, training={"method": method, "engine": "vmap"}, privacy=privacy)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("optimizer", list(registry.members("server_optimizer")))
 def test_server_optimizers_run_on_the_gpu(optimizer: str, on_both: Both) -> None:
     on_both(federation={"server_optimizer": optimizer})
@@ -144,7 +142,6 @@ def test_ggeur_runs_on_the_gpu(on_both: Both) -> None:
     on_both(training={"wrappers": [wrapper]}, tracking={"report": False})
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "model", [{"name": "cnn", "padding": 1}, {"name": "mlp", "dropout": 0.1}, {"name": "mlp", "norm": "batch"}]
 )

@@ -98,7 +98,6 @@ VARIANTS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("variant", quick(VARIANTS, "churn", "events"))
 @pytest.mark.parametrize("rule", quick(["mean", "median"], "median"))
 def test_gossip_runs_on_the_gpu(rule: str, variant: str, on_both: Both) -> None:

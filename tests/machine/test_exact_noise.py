@@ -61,7 +61,6 @@ def test_skellam_probabilities_match_scipy(variance: float) -> None:
     np.testing.assert_allclose(found, ive(sizes, variance) * np.where(sizes, 2, 1), atol=1e-15)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("parts", [1, 3, 100, 10_000])
 def test_skellam_noise_shares_add_up_to_the_full_noise(parts: int) -> None:
     """However small each of them is."""

@@ -98,7 +98,6 @@ def test_out_of_memory_outside_training_ends_the_run_with_advice(
         run_in(tiny(aggregation={"rule": "median"}), "none")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("raised", "expected"),
     [
@@ -154,7 +153,6 @@ def test_the_limit_of_clients_at_once_never_grows() -> None:
     assert stack.most == 4
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("capacity", "workers"), [(8_000_000_000, 11), (1_000_000_000, 1), (700_000, 1)])
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
 def test_workers_per_gpu_follow_from_the_memory_of_the_method(

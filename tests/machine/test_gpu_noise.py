@@ -37,7 +37,6 @@ def test_a_gpu_with_another_key_stream_is_refused(monkeypatch: pytest.MonkeyPatc
         chacha.secret_words(8, GPU)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("deviation", [0.01, 0.4, 5.5, 127.9, 4096.5, 2.0**28, 1.999 * 2.0**28, 2.0**40])
 @pytest.mark.parametrize("rounding", [1.0, 1 - 2.0**-52, 1 + 2.0**-52])
 def test_the_same_random_words_give_the_same_noise_as_on_the_host(

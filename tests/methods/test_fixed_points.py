@@ -118,7 +118,6 @@ def pulled_to(shares: np.ndarray[Any, Any], pull: np.ndarray[Any, Any]) -> np.nd
 # SCAFFOLD: the gradient goes to 0. In float32 w is known to 1e-7 of its size, and the gradient with it.
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("weights", "cohort"), [("samples", 1), ("samples", 3), ("equal", 2), ("samples", 5)])
 def test_scaffold_reaches_the_optimum_for_any_cohort(weights: str, cohort: int, played: Callable[..., Result]) -> None:
     result = played(

@@ -64,7 +64,6 @@ def test_a_model_is_loaded_at_most_twice(folder, tmp_path, kind, tables):
     assert len(log.read_text()) <= 2
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("kind", ["4-bit", "8-bit"])
 def test_copies_share_quantised_weights_and_keep_their_scales(folder, kind):
     given = load_with_lora(folder / "llama", kind).eval()
@@ -195,7 +194,6 @@ def with_tensor_subclass(folder):
     return model
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("make", "model", "facts"),
     [

@@ -52,7 +52,6 @@ def slow(*values, id):
     return pytest.param(*values, id=id, marks=pytest.mark.slow)
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(("name", "quantisation"), [("llama", "nf4"), ("llama-nf4", None)])
 def test_training_equals_a_plain_peft_loop(folder, tmp_path, name, quantisation):
     plain = load_with_lora(folder / "llama", "4-bit")
@@ -147,7 +146,6 @@ def test_the_example_for_a_7b_model_runs_with_a_tiny_one(folder, tmp_path):
     assert all(tensor.any() for tensor in adapter.values())
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("saved", "named"),
     [
@@ -165,7 +163,6 @@ def test_other_quantised_folders_are_refused(folder, tmp_path, saved, named):
     assert not missing(str(refusal.value), named, "model.quantisation")
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("name", "model", "facts"),
     [

@@ -13,7 +13,6 @@ from fedgen.server.exports.alone import load
 CIFAR, IMAGENET = ((3, 32, 32), 10), ((3, 224, 224), 1000)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("depth", "data", "parameters"),
     [

@@ -44,7 +44,6 @@ def test_every_subset_has_a_case() -> None:
     assert set(SUBSETS) == set(registry.members("subset"))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", SUBSETS)
 def test_a_subset_is_trained_and_exported_as_the_module_itself(
     name: str, tiny: Callable[..., Experiment], user_module: Callable[[str, str], Any]
@@ -73,7 +72,6 @@ def test_a_subset_is_trained_and_exported_as_the_module_itself(
     assert not torch.allclose(trained, start, atol=1e-3)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("method", ["sgd", "spsa"])
 @pytest.mark.parametrize("name", ["lora", "subspace"])
 def test_few_numbers_are_sent_and_many_weights_change(

@@ -104,8 +104,6 @@ GAPS: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("reason", "tables"), GAPS)
 def test_an_uncovered_leak_is_refused_with_a_target_epsilon_and_otherwise_noted(
     reason: str, tables: Any, private: Tiny
@@ -133,7 +131,6 @@ def test_a_mechanism_reports_its_own_uncovered_leaks(reason: str, tables: Any, p
     assert reason in gap
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "tables",
     [
@@ -192,7 +189,6 @@ def test_a_card_with_an_epsilon_has_no_exact_metric_of_the_clients(
     assert {*card["metrics"]} == {"accuracy", "loss"}
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("model", "training", "covers"),
     [

@@ -54,7 +54,6 @@ DATA = {
 }
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(("form", "model"), [*((form, "logistic") for form in DATA), ("public test", layers)])
 def test_exports_of_neighbours_differ_only_in_metrics_on_a_public_test_set(form, model, tmp_path):
     experiments = [experiment(DATA[form](is_neighbour), model) for is_neighbour in (False, True)]
@@ -73,7 +72,6 @@ def test_exports_of_neighbours_differ_only_in_metrics_on_a_public_test_set(form,
     assert files[0] == files[1]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("test", [PUBLIC_TEST, "of clients"], ids=["public", "of clients"])
 def test_a_class_of_one_client_has_no_epsilon(test, tmp_path):
     train = clients(False, 0, 15)

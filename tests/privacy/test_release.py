@@ -49,7 +49,6 @@ def of(method: str) -> dict[str, Any]:
     return {"model": model, "training": training}
 
 
-@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("method", QUICK)
 def test_no_method_bypasses_the_noise(
@@ -64,7 +63,6 @@ def test_no_method_bypasses_the_noise(
     assert len(hashes) == 3, "without noise both are the same"
 
 
-@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("unit", ["participant", "sample"])
 @pytest.mark.parametrize("method", QUICK)
@@ -83,7 +81,6 @@ def test_every_method_meets_the_target_epsilon(
     assert len(states) == 2
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("method", ["scaffold", "servergen"])
 def test_a_round_without_participants_is_indistinguishable(
     method: str, tiny: Callable[..., Experiment], run_in: Callable[..., Result]

@@ -61,7 +61,6 @@ def test_exact_losses_are_those_of_gaussian_noise_where_it_is_fine() -> None:
     assert exact_epsilon([SumRelease("", 1600, deviation)], 3.0) == pytest.approx(3.0, abs=0.02)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("wanted", [0.5, 1.0, 3.0, 10.0])
 @pytest.mark.parametrize(
     ("numbers", "names", "open", "digits"),

@@ -11,7 +11,6 @@ from paths import ROOT
 
 
 @pytest.mark.short(benchmark="rules")
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("benchmark", "rows"),
     [

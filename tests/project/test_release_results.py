@@ -78,7 +78,6 @@ def differences(released, current):
     return found
 
 
-@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("name", CASES)
 def test_results_equal_those_of_the_release(name, results):

@@ -130,7 +130,6 @@ def git_url(repository: Path) -> str:
 
 
 @pytest.mark.extra
-@pytest.mark.ci_budget(8)
 @pytest.mark.parametrize("source", ["zip_archive", "checkout_without_links", "sdist", "git_url"])
 def test_source_installs_every_file(source: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     site_packages = install(request.getfixturevalue(source), folder=tmp_path)

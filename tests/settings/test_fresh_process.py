@@ -32,8 +32,6 @@ def test_an_example_with_nested_components_has_no_error_before_they_are_imported
     assert done.stdout == "no mistake\n", done.stderr
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("purpose", ["fedsyn", "spsa", "gossip", "robust"])
 def test_every_starter_passes_the_check(purpose: str, tmp_path: Path) -> None:
     code = "from fedgen.server.cli import main\nraise SystemExit(main({words}))"

@@ -43,7 +43,6 @@ def test_a_key_in_a_wrong_table_is_refused_with_its_own_table(line: str, advice:
     assert error_message(line).endswith(f"; {advice}")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("line", "advice"),
     [

@@ -109,7 +109,6 @@ def test_several_settings_are_named_at_once() -> None:
     assert not missing(second, "virtual_time.delay = [1, 2]", "virtual time")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("tables", "told"),
     [

@@ -39,13 +39,11 @@ def outcome(tables):
         return str(error)
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("key", [*text_keys(fedgen.Experiment)])
 def test_a_path_counts_as_its_text_in_every_section(key):
     assert outcome(put({}, key, Path("some/folder"))) == outcome(put({}, key, "some/folder"))
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("kind", registry.HOMES)
 def test_a_path_counts_as_its_text_in_every_component(kind):
     """Whichever table holds a component, its parameters reach validation as text, also in lists."""
@@ -57,7 +55,6 @@ def test_a_path_counts_as_its_text_in_every_component(kind):
             }
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("key", [*text_keys(fedgen.Experiment)])
 def test_a_path_counts_as_its_text_in_every_section_object(key):
     table, _, rest = key.partition(".")

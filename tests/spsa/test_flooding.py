@@ -122,7 +122,6 @@ def test_with_as_many_hops_as_the_diameter_it_equals_the_server_mode(method, mod
     assert replay(results[1].folder).confirmed
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("topology", ["ring", "star", "exponential", {"name": "epidemic", "fanout": 1}])
 def test_all_peers_agree_despite_loss_churn_and_late_joiners(topology, flooded, run_in):
     faults = {"loss": 0.3, "late": 0.1, "churn": 0.1, "away": 3, "newcomers": [7, 50]}
@@ -131,7 +130,6 @@ def test_all_peers_agree_despite_loss_churn_and_late_joiners(topology, flooded, 
     assert_agree(result)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "byzantine",
     [{"attack": "sign_flip"}, {"attack": "alie", "per_neighbour": True}, {"attack": "forged", "start": 4}],

@@ -49,7 +49,6 @@ def build_wide_network():
     ],
     ids=["float32", "float32 lora", "bf16", "bf16 lora", "frozen", "large alpha", "biases", "wide"],
 )
-@pytest.mark.all_cases
 def test_the_default_eps_moves_the_outputs_of_a_layer_by_the_same_amount(build_experiment, model, precision, eps):
     federation = Federation(build_experiment(model, precision))
     assert federation.method.eps == federation.experiment.training.method.params["eps"] == eps

@@ -156,7 +156,6 @@ def test_an_attack_scales_the_derivatives_and_the_rule_sees_it(mode, run_in):
     assert sorted(events(result, "aggregated")[0]["clients"]) == list(range(PEERS))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("mode", MODES)
 def test_messages_that_are_not_finite_or_malformed_change_nothing(mode, run_in):
     attacks = [{"name": "garbage", "kind": kind} for kind in ("nan", "inf", "weight_huge")] + ["forged"]
@@ -181,7 +180,6 @@ def test_the_norm_limit_applies_to_the_derivatives(mode, run_in):
     assert model_of(result).abs().max() < 1
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "tables",
     [
@@ -247,7 +245,6 @@ def test_any_delivery_of_late_lost_and_conflicting_messages_gives_equal_bits(
     assert (weights.view(torch.int32) == reference.weights.view(torch.int32)).all()
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "byzantine",
     [{"attack": "alie", "per_neighbour": True}, {"attack": "sign_flip"}, {"attack": "forged", "start": 3}],
@@ -279,7 +276,6 @@ def test_with_as_many_hops_as_the_diameter_it_equals_the_server_mode(run_in):
     assert torch.equal(model_of(gossip), model_of(run_in(experiment(**tables))))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("mode", MODES)
 def test_a_round_with_too_few_messages_is_skipped(mode, run_in):
     faults = {"churn": 0.9, "away": 1, "churn_rounds": [2, 3]}

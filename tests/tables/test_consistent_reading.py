@@ -104,7 +104,6 @@ def text_of(columns: Mapping[str, Cell], gaps: bool) -> str:
     return text.getvalue()
 
 
-@pytest.mark.extra_cases
 @pytest.mark.filterwarnings("ignore:column 'crp' has '<5'")
 @pytest.mark.parametrize("gaps", [False, True])
 @pytest.mark.parametrize("name", COLUMNS)

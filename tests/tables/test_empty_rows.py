@@ -73,7 +73,6 @@ def tokens(tiny: Tiny, folder: Path) -> Result:
     return run(tiny(data=data, model={"name": f"{__name__}:Bag"}, federation={"cohort": 2}), folder / "tokens")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("lines", "rows"),
     [

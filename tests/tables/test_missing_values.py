@@ -161,7 +161,6 @@ def test_a_target_epsilon_forbids_statistics_from_the_data(tmp_path: Path) -> No
         run(experiment, tmp_path / "run")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("promise", "named"),
     [

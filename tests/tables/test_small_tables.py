@@ -67,8 +67,6 @@ def stored() -> dict[int, dict[str, str]]:
     return {reading: json.loads(path.read_text("utf-8")) for reading, path in STORED.items()}
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("reading", STORED)
 @pytest.mark.parametrize("table", [*small_tables()], ids=lambda table: table.name)
 def test_a_small_table_is_read_as_it_was_recorded(

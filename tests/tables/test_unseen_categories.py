@@ -28,7 +28,6 @@ def checked(folder: Path, unseen: list[str], standardise: bool) -> None:
     assert run(experiment, folder / f"run-{unseen.count('north')}").state == "completed"
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("standardise", [False, True])
 @pytest.mark.parametrize(("cell", "words"), [("", "empty"), ("east", "'east'")])
 def test_many_such_rows_are_refused(cell: str, words: str, standardise: bool, tmp_path: Path) -> None:

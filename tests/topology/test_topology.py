@@ -55,7 +55,6 @@ def distances(network: GossipNetwork, rounds: int) -> Array:
     return np.array(measured)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("mixing", MIXINGS)
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_peers_agree_as_fast_as_the_second_eigenvalue_says(

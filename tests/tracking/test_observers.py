@@ -112,7 +112,6 @@ def whole(tiny: Callable[..., Experiment], tmp_path_factory: pytest.TempPathFact
     return run(tiny(**NOTED), tmp_path_factory.mktemp("whole") / "run")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("error", [ValueError("no room"), SystemExit(7), GeneratorExit(), BrokenPipeError()], ids=repr)
 @pytest.mark.parametrize("at", CALLS)
 def test_an_observer_that_raises_is_dropped_and_the_run_is_unaffected(

@@ -203,7 +203,6 @@ def loads_a_blend(model, replies, context):
     model.load_state_dict({name: (value + other[name]) / 2 for name, value in model.state_dict().items()})
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("function", "discards"),
     [(loads_a_reply, True), (assigns_a_reply, True), (loads_a_head, False), (loads_a_blend, False), (server, False)],

@@ -78,7 +78,6 @@ def test_a_clients_batches_depend_on_the_round_but_not_on_its_block(tiny: Tiny) 
     assert random.getstate() == before[1]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", ["stacked", "deferred", "vmap", "sequential", "native"])
 def test_every_engine_trains_on_the_batches_of_the_reference(engine: str, tiny: Tiny) -> None:
     def rows(engine: str, augment: list[Any]) -> Tensor:
@@ -116,7 +115,6 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", METHODS)
 def test_methods_with_their_own_steps_are_augmented(name: str, tiny: Tiny) -> None:
     def rows(augment: list[Any]) -> Tensor:

@@ -117,7 +117,6 @@ PATHS = {
 }
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("name", "path"),
     [
@@ -240,7 +239,6 @@ class Late(nn.Module):
         return self.linear(x + self.calls + self.buffer + self.frozen)
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("path", ["engine", "reference", "fit"])
 @pytest.mark.parametrize("what", ["buffer", "frozen"])
 def test_a_change_that_the_trial_misses_ends_the_run_with_a_setting_that_helps(what, path, run_in):
@@ -341,7 +339,6 @@ class Constrained(nn.Linear):
         return super().forward(x)
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("replaces", "training"),
     [

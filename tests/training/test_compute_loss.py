@@ -121,7 +121,6 @@ def test_a_custom_loss_is_not_compared_with_that_of_a_constant_prediction(tiny, 
     assert run_in(tiny(training={"compute_loss": large_loss})).message == ""
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "tables",
     [

@@ -35,7 +35,6 @@ def destructive(outputs, targets):
     return outputs.zero_().sum(1) + targets.zero_()
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("how", ["auto", "sequential", "frozen", "debug"])
 def test_training_and_evaluation_see_the_original_samples(how, tmp_path):
     torch.manual_seed(0)

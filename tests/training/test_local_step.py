@@ -106,7 +106,6 @@ class ChangesItsInput(nn.Linear):
         return super().forward(x.clamp_(max=0.5).flatten(1))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("gathered_bytes", [1, 2_500, 1 << 20])
 def test_a_gpu_that_gathers_many_batches_at_once_takes_the_steps_of_the_host(
     gathered_bytes: int, tiny: Tiny, gpu: torch.device, monkeypatch: pytest.MonkeyPatch

@@ -118,7 +118,6 @@ def decaying(parameters):
     return torch.optim.Adam(parameters, lr=0.01, weight_decay=1e-4)
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(("engine", "routes"), [("auto", True), ("sequential", False), ("vmap", False)])
 def test_an_optimiser_of_torch_skips_a_parameter_without_a_gradient(engine, routes, run_in):
     net = Heads(routes)
@@ -185,7 +184,6 @@ top.lower_is_better = False
 WEIGHTS = {"weight": [1.0, 2.0, 4.0], "label_smoothing": 0.1}
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("setting", "loss"),
     [
@@ -282,7 +280,6 @@ def masking(model, batch):
     return result | {"loss": losses[result["targets"] != 0].mean()}
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("compute_loss", "ignored", "is_left_out", "note"),
     [

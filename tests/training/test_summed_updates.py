@@ -48,7 +48,6 @@ def assert_alike(one: TrainedBlock, other: TrainedBlock) -> None:
     assert torch.equal(one.report.metrics["train_loss"], other.report.metrics["train_loss"])
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("weights", ["samples", "equal"])
 @pytest.mark.parametrize("model", [{}, {"dropout": 0.5}], ids=["plain", "dropout"])
@@ -82,7 +81,6 @@ WRITTEN: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("case", WRITTEN)
 def test_updates_are_materialised_where_they_are_needed(

@@ -130,7 +130,6 @@ def test_a_training_loop_may_use_a_closure(tmp_path):
     assert run(experiment(optim.LBFGS, rounds=1, fit=fit), tmp_path).metrics["accuracy"] > 0.7
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("engine", ["sequential", "vmap"])
 def test_a_client_has_one_optimizer_for_all_its_steps(engine, tmp_path):
     class Recording(optim.Adam):
@@ -145,7 +144,6 @@ def test_a_client_has_one_optimizer_for_all_its_steps(engine, tmp_path):
     assert of_clients == [5, 5, 5]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("optimizer", "copies"),
     [(optim.SGD, 0), (optim.RMSprop, 1), (optim.AdamW, 2), ({"name": optim.Adam, "amsgrad": True}, 3)],

@@ -148,7 +148,6 @@ SETTINGS = st.builds(
 ) | st.builds(Adam, lr=st.just(0.01), epsilon=st.just(1e-3), weight_decay=st.sampled_from([0.0, 0.1]))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", MODELS)
 @given(COUNTS, SETTINGS, st.integers(1, 5), LENGTH, st.integers(0, 9), st.booleans())
 @settings(max_examples=20)

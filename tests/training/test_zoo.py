@@ -282,8 +282,6 @@ def task_of(specimen: Specimen, clients: tuple[int, ...] = (0, 1, 2)) -> Task:
     )
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("engine", [name for name in registry.members("engine") if name != "reference"])
 @pytest.mark.parametrize("name", ZOO)
 def test_an_engine_agrees_with_the_reference_or_refuses(name: str, engine: str) -> None:
@@ -315,7 +313,6 @@ def test_auto_chooses_by_trial_and_says_why(name: str) -> None:
     assert bool(reason) == (engine == "sequential")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", ZOO)
 def test_a_client_does_not_depend_on_who_shares_its_block(name: str) -> None:
     """With the engine that is chosen, what a client draws included."""
@@ -343,7 +340,6 @@ def test_a_trial_leaves_no_trace(name: str) -> None:
         assert torch.equal(value, before[key]), key
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", ZOO)
 def test_the_saved_state_dict_loads_strictly_into_the_module(name: str) -> None:
     """With strict = True, and computes what was evaluated."""

@@ -346,7 +346,6 @@ def test_the_model_of_a_client_is_exported(tiny: Tiny, tmp_path: Path, capsys: p
         fedgen.load_generator(tmp_path / "one")
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("changes", [{}, {"federation": {"cohort": 3, "finetune_steps": 2}}, {"data": {"clients": 3}}])
 def test_the_card_has_the_metrics_of_the_clients_own_model(changes: Any, tiny: Tiny, tmp_path: Path) -> None:
     """Where the run has judged it; those of the common model would say nothing of it."""

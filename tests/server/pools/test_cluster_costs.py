@@ -36,7 +36,6 @@ PLANNED = [
 ]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("case", PLANNED)
 def test_the_plan_states_the_bytes_that_are_counted(case, tmp_path, monkeypatch):
     monkeypatch.setattr("fedgen.server.pools.transport.SLICE", 1024)  # this small model then has equal stripes

@@ -71,7 +71,6 @@ IN_CI = {
 }
 
 
-@pytest.mark.ci_budget(20)
 @pytest.mark.ray
 @pytest.mark.parametrize(
     "case",

@@ -129,7 +129,6 @@ def test_sums_in_float32_do_not_depend_on_the_nodes(nodes, serial, tmp_path, mon
     assert results[0].sha256 != exact[1]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("changes", "coordinator", "node"),
     [

@@ -83,7 +83,6 @@ class Corrupting(MockNccl):
 
 
 @pytest.mark.extra
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("nccl", "reason"),
     [

@@ -64,7 +64,6 @@ def count_calls(rank):
 
 
 @pytest.mark.extra
-@pytest.mark.all_cases
 @pytest.mark.parametrize("kind", FUNCTIONS)
 def test_a_function_runs_on_one_rank_and_the_others_only_send_their_stripe(kind, tmp_path, monkeypatch):
     calls, moved = run_on_ranks([FUNCTIONS[kind], {"aggregation": {"slice": 1024}}], tmp_path, monkeypatch)

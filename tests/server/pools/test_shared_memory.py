@@ -48,7 +48,6 @@ def writes(federation: Federation, rows: torch.Tensor, number: int) -> tuple[flo
     return before, len(shared_memory._MAPPED)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("anew", [False, True])
 def test_workers_read_and_write_in_place(anew: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "can_fork", lambda threads: not anew)
@@ -99,7 +98,6 @@ def test_gossip_in_shared_memory_gives_the_serial_result(case: str, tmp_path: Pa
     assert (found.state, found.sha256, found.metrics) == ("completed", alone.sha256, alone.metrics)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("backend", ["serial", "processes"])
 def test_three_arrays_of_all_models_serve_every_round(
     backend: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -212,7 +212,6 @@ class Recorded(SerialPool):
         return iter(results)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_a_recorded_trace_replays_to_the_same_bits(
     variant: str, tmp_path: Path, fingerprint: Callable[[Any], str]
@@ -235,7 +234,6 @@ def test_a_recorded_trace_replays_to_the_same_bits(
 # Lies and errors.
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("attack", ["garbage", "ipm", "zeros"])
 def test_attackers_attack_in_virtual_time_too(attack: str, run_in: Callable[..., Result]) -> None:
     result = run_in(ticking(byzantine={"attack": attack, "clients": [3]}, aggregation=ROBUST))

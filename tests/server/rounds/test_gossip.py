@@ -134,7 +134,6 @@ def federation_with_rule(name: str) -> Federation:
     return Federation(gossip_experiment(aggregation=section, gossip={"topology": topology}))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("rule", RULES)
 def test_every_rule_merges_like_the_per_receiver_reference(rule: str) -> None:
     federation = federation_with_rule(rule)

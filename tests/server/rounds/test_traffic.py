@@ -42,7 +42,6 @@ def test_parameters_kept_on_the_client_do_not_count_as_traffic(
         assert record.bytes.down == 4 * 4 * (shared + controls)
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 @pytest.mark.parametrize("loss", [0.0, 0.4])
 def test_lost_messages_count_as_upload_traffic(

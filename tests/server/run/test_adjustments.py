@@ -15,7 +15,6 @@ def notes(folder):
     return [event["reason"] for event in events if event["event"] == "note"]
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     "changes",
     [
@@ -48,7 +47,6 @@ def test_a_change_before_the_first_checkpoint_gives_the_run_with_that_setting(ti
     assert resume(folder, overrides={"training.batch_size": 4}).sha256 == expected
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("tables", "key"),
     [
@@ -103,7 +101,6 @@ class Synchronising(OnGpu):
         return super().forward(x)
 
 
-@pytest.mark.all_cases
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
 @pytest.mark.parametrize("name", ["OnGpu", "Synchronising"])
 def test_a_check_without_a_gpu_says_what_it_could_not_try(name, tmp_path, capsys):

@@ -62,7 +62,6 @@ def contents(folder: Path) -> dict[str, object]:
     return {"result": {**result, "run": None, "seconds": None}, "rounds": rounds, "events": events, "models": models}
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("loop", LOOPS)
 def test_an_interrupted_run_stops_early_like_an_uninterrupted_one(
     loop: str, patient: Callable[..., Experiment], tmp_path: Path

@@ -62,7 +62,6 @@ def broken(registered: Callable[..., Any]) -> Callable[..., Experiment]:
     return make
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("value", "word"), [(math.nan, "NaN"), (math.inf, "Infinity"), (-math.inf, "-Infinity")])
 def test_a_metric_that_is_not_finite_is_reported_and_degrades(

@@ -95,7 +95,6 @@ def test_model_file_loads_into_a_plain_module(tmp_path: Path) -> None:
     module.load_state_dict(load_file(result.folder / "model.safetensors"))
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("played", [1, 2, 3, 5])
 def test_lengthened_run_equals_a_whole_one(tmp_path: Path, played: int) -> None:
     whole = run(tiny(), tmp_path / "whole")
@@ -129,7 +128,6 @@ def test_resume_without_any_checkpoint_starts_over(tmp_path: Path) -> None:
     assert len(read_lines(tmp_path / "run" / "metrics.jsonl")) == 6
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("damage", ["cut", "flipped", "empty", "other round"])
 def test_damaged_checkpoint_falls_back(tmp_path: Path, damage: str) -> None:
     whole = run(tiny(), tmp_path / "run")

@@ -127,7 +127,6 @@ HARMLESS = {
 }
 
 
-@pytest.mark.all_cases
 @pytest.mark.parametrize("name", HARMLESS)
 def test_there_is_no_false_alarm(name, tmp_path):
     result = run(tmp_path, **HARMLESS[name])

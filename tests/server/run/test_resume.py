@@ -94,7 +94,6 @@ def test_a_missing_or_damaged_partition_file_is_rewritten(damage: bytes | None, 
     assert "partition.json is" in event["reason"]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("rounds", [1, 2, 3])
 def test_a_run_is_not_made_shorter(rounds: int, stopped: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["resume", str(stopped), "--rounds", str(rounds)]) == 2
@@ -104,7 +103,6 @@ def test_a_run_is_not_made_shorter(rounds: int, stopped: Path, capsys: pytest.Ca
     assert resume(stopped, rounds=5).rounds == 5
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("room", [0, 40, 1000])
 def test_a_disk_that_fills_up_during_the_rounds(
     room: int, tiny: Any, tmp_path: Path, full_disk: Callable[[int], None]
@@ -136,7 +134,6 @@ ENDINGS = [
 ]
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("name", "reason"), ENDINGS)
 def test_a_last_file_that_cannot_be_written_fails_the_run(
     name: str, reason: int, tiny: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,

@@ -106,7 +106,6 @@ AROUND: dict[str, Callable[[], AbstractContextManager[object]]] = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("around", AROUND)
 def test_the_callers_torch_settings_do_not_change_the_hash(around: str, tmp_path: Path) -> None:
     expected = run(small(), tmp_path / "plain")

@@ -276,7 +276,6 @@ def test_the_command_overwrites_no_file_and_says_how_to_sample(
     assert main(shlex.split(output[output.index("fedgen sample") :])[1:]) == 0
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(("method", "trained"), [("fedsyn", "lora"), (JUDGED, "lora"), (JUDGED, "biases")])
 def test_a_partly_trained_generator_loads_from_its_export(method: Any, trained: str, tmp_path: Path) -> None:
     folder = run(experiment(method, model={"trained": trained}), tmp_path / "run").folder

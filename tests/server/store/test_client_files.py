@@ -61,7 +61,6 @@ def whole(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     return request.param, result
 
 
-@pytest.mark.extra_cases
 def test_client_state_in_files_gives_the_same_hashes_as_in_memory(
     whole: tuple[str, Result], in_files: None, tmp_path: Path
 ) -> None:
@@ -71,7 +70,6 @@ def test_client_state_in_files_gives_the_same_hashes_as_in_memory(
     assert list(result.folder.rglob("*.clients"))
 
 
-@pytest.mark.extra_cases
 def test_a_run_moves_to_files_and_its_folder_to_another_place(
     whole: tuple[str, Result], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,7 +92,6 @@ def test_a_killed_run_resumes_to_the_same_hash(mode: str, in_files: None, tmp_pa
     assert hashes(resumed) == hashes(run(Experiment(**tables(mode, rounds)), tmp_path / "whole"))
 
 
-@pytest.mark.extra_cases
 def test_damaged_client_state_invalidates_the_checkpoints_that_need_it(
     whole: tuple[str, Result], in_files: None, tmp_path: Path
 ) -> None:
@@ -125,7 +122,6 @@ def test_a_row_that_is_damaged_during_the_run_ends_it(in_files: None, tmp_path: 
         run(Experiment(**tables("star", 30)), tmp_path / "run", observers=[Acting(damage)])
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("room", [0, 1, 3])
 def test_a_disk_that_is_full_loses_nothing(
     room: int, whole: tuple[str, Result], in_files: None, tmp_path: Path, full_disk: Callable[[int], None]

@@ -39,7 +39,6 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("name", RUNS)
 def test_a_stored_run_resumes_as_it_would_have_done(name: str, tmp_path: Path) -> None:
@@ -66,7 +65,6 @@ def test_a_stored_run_resumes_as_it_would_have_done(name: str, tmp_path: Path) -
     assert resume(folder, rounds=rounds + 1).rounds == rounds + 1
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("name", RUNS)
 def test_a_stored_run_can_be_read_and_reported(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = copied(name, tmp_path)

@@ -70,7 +70,6 @@ def new_samples(name: str, folder: Path) -> Path:
     return data / "new.npy"
 
 
-@pytest.mark.ci_budget(25)
 @pytest.mark.extra
 @pytest.mark.parametrize("name", [*RUNS, *KINDS])
 def test_every_command_opens_a_stored_run(
@@ -99,8 +98,6 @@ def test_every_command_opens_a_stored_run(
     assert command("runs", tmp_path)[0] == 0
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "name", [name for name in KINDS if name.split("/")[-1] not in ("marginals", "question", "sites")]
 )
@@ -125,7 +122,6 @@ def test_every_command_opens_a_stored_study(commit: str, command: Command, tmp_p
         assert all("majority class" in line for line in errors.splitlines()), "its rounds are too few to learn"
 
 
-@pytest.mark.all_cases
 @pytest.mark.extra
 @pytest.mark.parametrize("commit", WITH_SITES)
 def test_every_command_opens_the_stored_folder_of_a_site(commit: str, command: Command, tmp_path: Path) -> None:

@@ -28,7 +28,6 @@ def folder(stored, tmp_path):
     return shutil.copytree(stored, tmp_path / stored.name)
 
 
-@pytest.mark.all_cases
 def test_a_stored_run_resumes_as_with_its_release(stored, folder):
     """The second resume reads the files that the first one has rewritten. The tolerance allows for other processors."""
     expected = json.loads((stored.parent / "expected.json").read_text())[stored.name]
@@ -41,7 +40,6 @@ def test_a_stored_run_resumes_as_with_its_release(stored, folder):
         assert {name: now.get(name) for name in then} == pytest.approx(then, rel=1e-4, abs=1e-5)
 
 
-@pytest.mark.all_cases
 @pytest.mark.extra
 def test_every_command_opens_a_stored_run(folder, tmp_path, capsys):
     np.save(tmp_path / "new.npy", np.ones((2, 3), np.float32))

@@ -71,8 +71,6 @@ def refusal(answer: Answer) -> str:
 # Secure aggregation.
 
 
-@pytest.mark.all_cases
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("count", [3, 6, 9])
 def test_two_different_survivor_lists_unmask_nobody(count: int, tmp_path: Path) -> None:
     """Some are to open the list of all, and the others a list without them."""
@@ -266,7 +264,6 @@ def test_a_row_counts_once_in_a_histogram() -> None:
 # The one exit.
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("tables", [{"data": {"client_test": 0.2}}, {"federation": {"mode": "gossip", "rounds": 2}}])
 def test_rows_are_read_only_inside_the_outlet(
     tables: dict[str, Any],

@@ -227,7 +227,6 @@ def test_numbers_from_the_server_are_validated(
     assert {*tmp_path.rglob("*")} == before
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     "run", ["", "../../../../elsewhere", "A" * 32, "a" * 31, "a" * 33, "a" * 32 + "\n", "/tmp/" + "a" * 27]
 )

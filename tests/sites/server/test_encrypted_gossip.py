@@ -275,7 +275,6 @@ KEYS_NAMED: dict[str, tuple[tuple[str, ...], str]] = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("peers", [None, ["bern.pub", "chur.pub"]])
 @pytest.mark.parametrize(("keys", "reason"), KEYS_NAMED.values(), ids=KEYS_NAMED)
 def test_a_key_belongs_to_one_participant(keys: Any, reason: str, peers: Any, tmp_path: Path) -> None:

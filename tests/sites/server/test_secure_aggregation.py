@@ -184,7 +184,6 @@ CASES: dict[str, dict[str, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize("case", CASES)
 def test_sites_reach_the_model_of_the_simulation(case: str, joined: Joining, tmp_path: Path) -> None:
     asked = experiment(**CASES[case], **SECURE)

@@ -413,7 +413,6 @@ def test_numbers_are_spread_over_the_rows_of_each_cell(cells: list[int], percent
         assert abs((own < percent / 100).sum() - percent / 100 * len(own)) <= 1 + 1e-9
 
 
-@pytest.mark.extra_cases
 @pytest.mark.parametrize(
     ("condition", "holds"),
     [
