@@ -54,6 +54,24 @@ def _has_any(run: StoredRun, section: str, *keys: str) -> bool:
     return any(value and value != {"name": "none"} for value in values)
 
 
+def _has_failure_under_dp_sgd(run: StoredRun) -> bool:
+    uses_dp_sgd = get(run.config, "privacy.unit") == "sample" and _has_any(run, "privacy", "epsilon")
+    return uses_dp_sgd and any(record.clients.failed for record in run.records)
+
+
+def _has_server_function_on_gpu(run: StoredRun) -> bool:
+    return _has_any(run, "training", "server") and get(run.config, "training.device", "cpu") != "cpu"
+
+
+def _unlearns_probabilities(run: StoredRun) -> bool:
+    gives_logits = get(run.config, "model.output_kind", "logits") in ("auto", "logits")
+    return _has_any(run, "aggregation", "unlearning_samples") and not gives_logits
+
+
+def _uses_bfloat16(run: StoredRun) -> bool:
+    return bool(get(run.config, "training.precision") == "bf16")
+
+
 def _has_absent_peers(run: StoredRun) -> bool:
     has_devices = _has_any(run, "virtual_time", "availability", "trace", "deadline_s")
     return is_gossip(run.config) and (has_devices or _has_any(run, "faults", "churn", "newcomers"))
@@ -92,6 +110,39 @@ def _may_name_nodes(run: StoredRun) -> bool:
 
 
 CORRECTIONS: tuple[Correction, ...] = (
+    Correction(
+        "release_epsilon",
+        "the epsilon of privacy.release could be too small",
+        lambda run: get(run.config, "privacy.release.name") in ("central", "local"),
+        release=(0, 2),
+    ),
+    Correction(
+        "autocast",
+        "transforms, augmentations and built-in losses could run in bfloat16",
+        _uses_bfloat16,
+        release=(0, 3),
+    ),
+    Correction(
+        "server_function_on_gpu",
+        "training.server could give other results on Ray with GPUs",
+        _has_server_function_on_gpu,
+        release=(0, 3),
+    ),
+    Correction(
+        "unlearning_probabilities",
+        "unlearning was wrong for a model that gives probabilities",
+        _unlearns_probabilities,
+        release=(0, 3),
+    ),
+    Correction(
+        "dp_sgd_failures", "epsilon was too high after a client had failed", _has_failure_under_dp_sgd, release=(0, 4)
+    ),
+    Correction(
+        "custom_bfloat16",
+        "in bfloat16, a custom module could get another engine, and on a GPU another loss",
+        lambda run: _uses_bfloat16(run) and ":" in get(run.config, "model.name", ""),
+        release=(0, 4),
+    ),
     Correction(
         "local_statistics",
         "clients were scored without their model.local_tensors, and early stopping and the best round followed the "

@@ -1,6 +1,7 @@
 """Stored runs that began with a fault which is now corrected get a warning."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
@@ -54,3 +55,22 @@ def test_a_run_without_a_record_has_the_corrections_of_its_release(version, rele
     del environment[CORRECTED]
     path.write_text(json.dumps(environment))
     assert (FAULT in faults_of(path.parent)) == has_fault
+
+
+@pytest.mark.parametrize(
+    ("settings", "last_faulty", "corrected", "fault"),
+    [
+        ('privacy.release.name = "central"', "0.1.0", "0.2.0", "too small"),
+        ('training.precision = "bf16"', "0.2.0", "0.3.0", "transforms"),
+        ('training = {server = "my:step", device = "cuda"}', "0.2.0", "0.3.0", "training.server"),
+        ('aggregation.unlearning_samples = 9\nmodel.output_kind = "probabilities"', "0.2.0", "0.3.0", "unlearning"),
+        ('privacy = {unit = "sample", epsilon = 1.0}', "0.3.0", "0.4.0", "too high"),
+        ('training.precision = "bf16"\nmodel.name = "my:Net"', "0.3.0", "0.4.0", "engine"),
+    ],
+)
+def test_the_faults_of_earlier_releases_are_listed(settings, last_faulty, corrected, fault, tmp_path, monkeypatch):
+    monkeypatch.setattr(StoredRun, "records", [SimpleNamespace(clients=SimpleNamespace(failed=1))])
+    (tmp_path / "resolved.toml").write_text(settings)
+    for version, expected in ((last_faulty, [True]), (corrected, [])):
+        (tmp_path / "environment.json").write_text(json.dumps({"format": 2, "fedgen": version}))
+        assert [fault in each for each in faults_of(tmp_path)] == expected
