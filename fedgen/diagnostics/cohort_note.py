@@ -1,8 +1,8 @@
-"""Warns if the default cohort has too few clients to average out their differences."""
+"""Warns if the default cohort has too few clients to average out their differences, or leaves none to select."""
 
 from __future__ import annotations
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation import Federation
 from fedgen.settings.conditions import has_privacy
 
@@ -13,7 +13,7 @@ SMALL_COHORT = 5
 def small_cohort_note(federation: Federation) -> str:
     experiment = federation.unresolved
     section, clients = experiment.federation, experiment.data.clients
-    is_default_used = section.cohort == "auto" and section.rounds > 0 and not section.concurrency
+    is_default_used = section.has_default_cohort and section.rounds > 0 and not section.concurrency
     if not is_default_used or experiment.concurrency >= min(SMALL_COHORT, clients):
         return ""
     remedy = "set federation.cohort = 1.0 for all clients, or the number that you want"
@@ -22,4 +22,19 @@ def small_cohort_note(federation: Federation) -> str:
     return WarningNote(
         f"the default cohort of a tenth trains only {experiment.concurrency} of the {clients} clients at a time, which "
         f"can lower the accuracy; {remedy}"
+    )
+
+
+def idle_selection_note(federation: Federation) -> str:
+    experiment = federation.unresolved
+    section, clients = experiment.federation, experiment.data.clients
+    name = section.selection.name
+    is_custom = ":" in name  # it may select fewer clients than the cohort has
+    if name == "uniform" or is_custom or not section.has_default_cohort or section.cohort != 1.0:
+        return ""
+    return WarningNote(
+        f'federation.selection = "{name}" has no effect, as the default cohort has all {clients} clients; set '
+        "federation.cohort to fewer",
+        Topic.NO_EFFECT,
+        ["federation.selection"],
     )

@@ -23,7 +23,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
-from fedgen.diagnostics.cohort_note import small_cohort_note
+from fedgen.diagnostics.cohort_note import idle_selection_note, small_cohort_note
 from fedgen.diagnostics.finetuning_notes import finetuning_notes
 from fedgen.diagnostics.function_notes import function_notes
 from fedgen.diagnostics.module_notes import module_notes
@@ -68,6 +68,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         _idle_filter_note,
         _determinism_note,
         small_cohort_note,
+        idle_selection_note,
     ]
     first = [*filter(None, [_scale(federation)] if of_training_samples else [])]  # which spoils a run
     if of_training_samples and not federation.declared.traits.own_data:
@@ -185,7 +186,8 @@ def _success_note(federation: Federation) -> str:
     if attack.success_metric in reported:
         return ""
     if not federation.declared.traits.predicts:
-        why = f"training.method {federation.experiment.training.method.name!r} trains no classifier"
+        method = federation.experiment.training.method.name
+        why = f"training.method {method!r} trains no classifier; choose an attack without a trigger"
     elif "accuracy" not in federation.learner.model.metrics:
         why = 'the run measures no accuracy; add "accuracy" to model.metrics'
     else:
@@ -406,7 +408,8 @@ def _repeated_note(federation: Federation) -> str:
     return named and (
         WarningNote(
             f"data.dataset {dataset.name!r} has duplicate training samples ({named}{', ...' if labels[5:] else ''}); a "
-            "client counts them once, and withholds the statistics of a class with too few distinct samples"
+            "client counts them once, and withholds the statistics of a class with too few distinct samples; "
+            "remove the copies, or add distinct samples"
         )
     )
 

@@ -136,8 +136,9 @@ def has_privacy(tables: Tables) -> bool:
 def trains_all_by_default(tables: Tables) -> bool:
     """Return whether the default cohort has all clients, because a tenth would be one.
 
-    With privacy, sampling amplifies the guarantee. With a buffer, the cohort is only the default concurrency.
+    With privacy, sampling amplifies the guarantee. With a buffer, the cohort is only the default concurrency. A
+    fixed number of attackers per cohort also presumes sampling.
     """
-    if get(tables, "data.clients", 0) > FEW_CLIENTS:
+    if get(tables, "data.clients", 0) > FEW_CLIENTS or get(tables, "byzantine.per_cohort"):
         return False
     return not (is_gossip(tables) or get(tables, "federation.buffer") or has_privacy(tables))

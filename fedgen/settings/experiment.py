@@ -48,6 +48,7 @@ from fedgen.settings.presets import preset_of
 from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
 from fedgen.settings.sections import (
     AggregationSection,
+    AutomaticShare,
     ByzantineSection,
     DataSection,
     ExperimentSection,
@@ -67,7 +68,7 @@ def _default_cohort(tables: Table) -> float:
 
 def resolve_cohort(experiment: Experiment) -> FederationSection:
     """Return the experiment's [federation], with the fraction that the cohort "auto" stands for."""
-    if experiment.federation.cohort != "auto":
+    if not experiment.federation.has_default_cohort:
         return experiment.federation
     return experiment.federation.model_copy(update={"cohort": _default_cohort(experiment.model_dump())})
 
@@ -231,6 +232,8 @@ class Experiment(SettingsInUse, Section):
         vars(self)["_objects"] = held_in(self.model_dump)
         vars(self)["_of_results"] = objects_of_results(given)
         vars(self)["federation"] = beside(self.federation, {name: getattr(self, name) for name in HOMES})
+        if self.federation.has_default_cohort:
+            vars(self.federation)["cohort"] = AutomaticShare(resolve_cohort(self).cohort)
 
     @property
     def old(self) -> OldKeys:

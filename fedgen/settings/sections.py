@@ -6,7 +6,7 @@ import re
 from math import inf
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, field_serializer, field_validator, model_validator
 from pydantic_core import PydanticCustomError
 
 from fedgen.basics.idle import NoEffect
@@ -420,6 +420,10 @@ class StopSection(Section):
         return self
 
 
+class AutomaticShare(float):
+    """The fraction that "auto" stands for in an experiment. Programs can compute with it, and files keep "auto"."""
+
+
 class FederationSection(ReadWhereTheyWere, Section):
     """The mode, the rounds, client sampling and the server optimiser."""
 
@@ -484,6 +488,14 @@ class FederationSection(ReadWhereTheyWere, Section):
         description="local fine-tuning steps before each client is evaluated on data.client_test; the result is "
         "discarded",
     )
+
+    @property
+    def has_default_cohort(self) -> bool:
+        return self.cohort == "auto" or isinstance(self.cohort, AutomaticShare)
+
+    @field_serializer("cohort")
+    def _cohort_as_written(self, cohort: object) -> object:
+        return "auto" if self.has_default_cohort else cohort
 
 
 class GossipSection(ReadWhereTheyWere, Section):

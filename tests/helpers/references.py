@@ -26,6 +26,12 @@ HEAD = """\
 """
 
 
+WITHOUT_RATE = (
+    '\noptimizer = {name = "sgd", lr = 0.1, ',
+    '\n# add lr to set the learning rate; default: 0.1, and lower for spsa\noptimizer = {name = "sgd", ',
+)
+"""A written rate would stay when the user chooses a method with another default."""
+
 SHORT_HEAD = """\
 # `fedgen run FILE` runs this file. All other keys have their defaults; `fedgen init` writes a file with every key.
 """
@@ -35,7 +41,7 @@ def starter() -> str:
     """Return a commented experiment file with every key at its default, except for the two that `HEAD` names."""
     experiment = Experiment(data={"standardise": "auto"}, federation={"evaluate_every": "auto"})
     tables = [f"[{name}]\n{_commented(getattr(experiment, name))}" for name in Experiment.model_fields]
-    return "\n".join([HEAD, *tables])
+    return "\n".join([HEAD, *tables]).replace(*WITHOUT_RATE)
 
 
 def starter_for(purpose: str) -> str:

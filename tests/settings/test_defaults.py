@@ -1,6 +1,7 @@
 """The defaults that follow other settings: the cohort, and SPSA's learning rate."""
 
 import inspect
+import pickle
 
 import pytest
 from torch import nn
@@ -10,6 +11,7 @@ from fedgen import Experiment, SettingError
 from fedgen.basics.notes import WarningNote
 from fedgen.diagnostics.cohort_note import small_cohort_note
 from fedgen.federation import Federation
+from fedgen.server.commands.starters import written_for
 from fedgen.server.study.sweep import tables_from
 from fedgen.server.study.table import Sweep
 
@@ -27,17 +29,39 @@ from fedgen.server.study.table import Sweep
         (10, {"federation": {"buffer": 1}}, 1, True),
         (10, {"federation": {"buffer": 1, "concurrency": 2}}, 2, False),
         (10, {"privacy": {"release": "central"}}, 1, True),
+        (10, {"byzantine": {"clients": 2, "per_cohort": 1}}, 1, True),
     ],
 )
 def test_the_default_cohort_has_all_of_few_clients_or_warns_if_it_is_small(clients, tables, cohort, warns):
     federation = Federation(Experiment(data={"clients": clients}, model={"name": "logistic"}, **tables))
     assert federation.experiment.concurrency == cohort
-    assert federation.experiment.federation.cohort != "auto"
+    assert not federation.experiment.federation.has_default_cohort
     assert isinstance(small_cohort_note(federation), WarningNote) == warns
 
 
 def test_the_default_cohort_follows_a_replaced_number_of_clients():
     assert Experiment(data={"clients": 5}).replace(data={"clients": 100}).cohort_size == 10
+
+
+@pytest.mark.parametrize(("clients", "share"), [(5, 1.0), (100, 0.1)])
+def test_programs_read_the_default_cohort_as_a_number(clients, share):
+    experiment = pickle.loads(pickle.dumps(Experiment(data={"clients": clients})))
+    assert experiment.federation.cohort == share
+    assert experiment.model_dump()["federation"]["cohort"] == "auto"
+    assert experiment.replace(data={"clients": 50}).federation.cohort == 0.1
+    assert Experiment(federation={"cohort": experiment.federation.cohort}).cohort_size == 100 * share
+
+
+@pytest.mark.parametrize(("cohort", "warns"), [("auto", True), (3, False)])
+def test_a_selection_that_the_default_cohort_disables_is_named(cohort, warns, caplog):
+    fedgen.check(Experiment(data={"clients": 6}, federation={"selection": "power_of_choice", "cohort": cohort}))
+    assert ("set federation.cohort to fewer" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(("method", "rate"), [("sgd", 0.1), ("spsa", "auto")])
+def test_the_file_of_init_leaves_the_rate_to_the_method(method, rate):
+    experiment = fedgen.load_experiment(written_for(None), {"training.method": method})
+    assert experiment.training.optimizer.params["lr"] == rate
 
 
 def network():

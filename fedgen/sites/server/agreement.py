@@ -64,7 +64,7 @@ def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
         "validation": 0.0,
     }
     set_keys = experiment.federation.model_fields_set
-    if experiment.federation.cohort == "auto":
+    if experiment.federation.has_default_cohort:
         set_keys = set_keys - {"cohort"}
     star = experiment.federation.mode == "star"
     defaults: dict[str, object] = {"cohort": 1.0, "min_clients": file.keys.fewest} if star else {}
