@@ -32,6 +32,8 @@ from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.models.weight_files import other_head
 from fedgen.settings.sections import ModelSection
 
+NEW_HEAD = "train the new head, or use data with the classes of these weights"
+
 
 def why_no_adapter(section: ModelSection) -> str:
     """Return why the settings of a run give no adapter for peft, as a predicate of the run; "" if they give one."""
@@ -83,7 +85,7 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     module, named = model.skeleton, f"the head of model.weights = {weights!r}"
     if (adapter := read_adapter(weights)) is None:
         if other_head(module, model.find_last_layer, without_prefix(read_weights(weights), module.state_dict())):
-            yield WarningNote(f"{named} has another number of outputs, and is not loaded")
+            yield WarningNote(f"{named} has another number of outputs, and is not loaded; {NEW_HEAD}")
         return
     assert isinstance(module, Pretrained)
     config = module.model.config
@@ -95,10 +97,12 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     if not adapter.classes:
         classes = ", ".join(name for _, name in sorted(config.id2label.items()))
         yield WarningNote(
-            f"{named} does not name its classes; its outputs are taken to be, in this order: {classes:.200}"
+            f"{named} does not name its classes; its outputs are taken to be, in this order: {classes:.200}; if it "
+            "was trained with another order, number the labels of the data alike"
         )
     elif head_order(module.model, adapter) is None:
-        yield WarningNote(f"{named} is for other classes ({', '.join(adapter.classes):.200}), and is not loaded")
+        classes = ", ".join(adapter.classes)
+        yield WarningNote(f"{named} is for other classes ({classes:.200}), and is not loaded; {NEW_HEAD}")
 
 
 def _why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:

@@ -78,7 +78,8 @@ class GeneratorEvaluation:
         if verdict.holds:
             return []
         note = describe_copying(verdict)
-        return [WarningNote(note) if verdict.fails else note]
+        remedy = "do not publish it, and train on more samples or for fewer rounds"
+        return [WarningNote(f"{note}; {remedy}") if verdict.fails else note]
 
     def build_report(self, generators: Generators, broadcast: Broadcast, context: ReportContext) -> list[ReportItem]:
         """Return an image grid after every evaluation, and the slower tables only after the last."""

@@ -142,7 +142,8 @@ class PrometheusMetrics:
             try:
                 self._push(self.gateway)
             except OSError as error:
-                self.plan.note(WarningNote(f"metrics do not reach {self.gateway} ({error}); the run keeps retrying"))
+                problem = f"metrics do not reach {self.gateway} ({error})"
+                self.plan.note(WarningNote(f"{problem}; the run keeps retrying, so start the gateway at that address"))
             self._pusher.start()
             return
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -23,6 +24,11 @@ OUTCOMES = frozenset(
     }
 )
 """The topics of warnings on how training went. They quote figures of their run, so their texts differ."""
+
+WITH_CAUSES = frozenset({Topic.DEGRADED, Topic.NOT_LEARNED, Topic.UNCHANGED, Topic.WEAK_GENERATOR})
+"""The outcomes whose causes and remedies differ between runs, so that one run cannot stand for the others."""
+
+NUMBER = re.compile(r"\d+([.,]\d+)*(e[-+]\d+)?")
 
 MAX_NAMED_RUNS = 6
 
@@ -53,12 +59,17 @@ class WarningGroup:
 
 
 def group_warnings(warnings: Iterable[tuple[str, WarningNote]]) -> dict[str, WarningGroup]:
-    """Group (name of a run, warning) by the warning's text or, for an outcome, by its topic."""
+    """Group (name of a run, warning) by what the warning says, apart from the figures of an outcome."""
     groups: dict[str, WarningGroup] = {}
     for name, warning in warnings:
-        key = warning.topic if warning.topic in OUTCOMES else warning
-        groups.setdefault(key, WarningGroup()).by_run.setdefault(name, warning)
+        groups.setdefault(_group_key(warning), WarningGroup()).by_run.setdefault(name, warning)
     return groups
+
+
+def _group_key(warning: WarningNote) -> str:
+    if warning.topic in WITH_CAUSES:
+        return NUMBER.sub("", warning)
+    return warning.topic if warning.topic in OUTCOMES else warning
 
 
 def warning_groups(runs: Sequence[Run]) -> dict[str, WarningGroup]:
@@ -74,5 +85,10 @@ def warning_groups(runs: Sequence[Run]) -> dict[str, WarningGroup]:
 
 
 def describe_warnings(runs: Sequence[Run]) -> tuple[WarningNote, ...]:
-    """Return each warning of these runs once, after the runs that it concerns."""
-    return tuple(group.describe(len(runs)) for group in warning_groups(runs).values())
+    """Return the warnings about the study of these runs, then each of theirs once, after the runs that it concerns."""
+    groups = warning_groups(runs)
+    of_studies = dict.fromkeys(warning for run in runs for warning in run.study_warnings if warning not in groups)
+    return (
+        *(WarningNote(f"about the study: {warning}") for warning in of_studies),
+        *(group.describe(len(runs)) for group in groups.values()),
+    )

@@ -96,6 +96,7 @@ class Run:
         warnings: The warnings of the run.
         initial_weights: A hash of the initial weights of a custom module.
         automatic: The settings whose values are defaults that follow from others.
+        study_warnings: The warnings about the run's study as a whole.
     """
 
     folder: Path
@@ -126,6 +127,7 @@ class Run:
     warnings: tuple[WarningNote, ...] = ()
     initial_weights: str = ""
     automatic: frozenset[str] = frozenset()
+    study_warnings: tuple[str, ...] = ()
 
     @property
     def unused(self) -> tuple[str, ...]:
@@ -268,6 +270,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         data=_data_hash(stored),
         outnumbered=outnumbered_in(folder, config),
         study_labels=NO_LABELS if study is None else Labels(study.labels),
+        study_warnings=() if study is None else study.warnings,
         privacy=stored.privacy,
         costs=Costs.of(stored.records, config),
         baseline=finite(stored.result.get("baseline")),

@@ -75,7 +75,10 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     if verdict is None or verdict.holds:
         return ""
     if verdict.untested:
-        return WarningNote(f"whether the model has learned anything could not be tested: {verdict.reason}")
+        return WarningNote(
+            f"whether the model has learned anything could not be tested: {verdict.reason}; add more varied "
+            "test samples"
+        )
     constant = CONSTANTS[federation.dataset.kind]
     scored = "this is each client's own model on its local test set" if is_personalised else ""
     parts = [
@@ -183,9 +186,10 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     losses = [loss for record in records if (loss := record.metrics.get("train_loss")) is not None]
     trained = [record for record in records if record.round >= 0]
     if 2 * (skipped := sum(record.skipped for record in trained)) > len(trained):
-        return f"{skipped} of {format_count(len(trained), 'round')} had too few updates and changed nothing"
+        rounds = format_count(len(trained), "round")
+        return f"{skipped} of {rounds} had too few updates and changed nothing: see the report for the missing ones"
     if experiment.byzantine.clients and experiment.byzantine.attack.name != "none":
-        return f"the attack {experiment.byzantine.attack.name!r} may be the cause"
+        return f"the attack {experiment.byzantine.attack.name!r} may be the cause: try another aggregation.rule"
     if not trained and not federation.run_info.private:
         return "no round was trained; see the notes on the setup exchange, or raise federation.rounds"
     if federation.declared.traits.local and not federation.has_local_tests:
@@ -193,7 +197,7 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     if federation.method.personal and not federation.has_local_tests:
         return "this is the global model; data.client_test evaluates the clients' personalised models"
     if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
-        return "the privacy noise may be too large for this number of clients and samples"
+        return "the privacy noise may be too large for this number of clients and samples: add more, or lower the noise"
     if losses and not (isfinite(losses[-1]) and losses[-1] <= 1.5 * losses[0]):
         scale = "" if experiment.data.standardise is True else ", or scale the inputs"
         return f"the training loss has grown: lower training.optimizer.lr{scale}"
@@ -202,7 +206,10 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     if _is_sparse(federation.dataset):
         return "most labels or pixels are of one class, which is then a good guess: train longer, or weight the loss"
     if losses and losses[-1] < 0.7 * losses[0]:
-        return "the training loss has fallen: the clients overfit their own samples, or the test samples differ"
+        return (
+            "the training loss has fallen: the clients overfit their own samples, or the test samples differ, so check "
+            "that both are prepared alike"
+        )
     return "the training loss has hardly fallen: change training.optimizer.lr, or train longer" if losses else ""
 
 

@@ -19,6 +19,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from fedgen import registry
+from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.bugs import suppress_unless_bug
@@ -65,6 +66,9 @@ class CodeChanges:
 
     def describe_unknown(self) -> str:
         return f"it cannot be checked whether all that your code reads is unchanged ({_listed(self.unknown)})"
+
+    def warn_of_unknown(self) -> WarningNote:
+        return WarningNote(f"{self.describe_unknown()}; if it has changed, repeat the run in a new folder")
 
 
 def _listed(words: Iterable[str]) -> str:

@@ -23,12 +23,17 @@ EXPLODED = 2
 TEST_ALONE = 5
 """The rise of the test loss from which a run without a training loss has diverged, rather than overfitted."""
 
+DISCRIMINATOR_LIMIT = 100
+"""The loss from which a discriminator has diverged. A guess has at most about 20, even for a thousand classes."""
+
 ROUNDING = 1e-4
 
 
 def describe_divergence(federation: Federation, records: Sequence[RoundRecord], initial: Metrics | None) -> str:
     """Say that the run has diverged, or ends worse than the given model with the `initial` metrics; else ""."""
     finding = _overflow(federation, records)
+    if not finding and federation.alternates:
+        finding = _of_discriminator(federation, records)
     if not finding and federation.declared.traits.predicts:
         given = (initial or {}).get("loss")
         has_gradients = federation.declared.traits.gradients
@@ -59,6 +64,18 @@ def _overflow(federation: Federation, records: Sequence[RoundRecord]) -> str:
         return "the run has diverged, as all its last updates were too large or not finite"
     losses = [value for name, value in final_metrics(records).items() if name.endswith("loss") and value is not None]
     return "" if all(map(isfinite, losses)) else "the run has diverged, as its loss is not finite"
+
+
+def _of_discriminator(federation: Federation, records: Sequence[RoundRecord]) -> str:
+    """The losses of a healthy GAN rise and fall, so only their size counts. That of a custom objective is unknown."""
+    losses = _series(records, "train_discriminator_loss")
+    objective = federation.experiment.model.model_dump().get("objective")
+    if not losses or not isinstance(objective, dict) or ":" in objective["name"]:
+        return ""
+    term_weights = [value for value in objective.values() if isinstance(value, float)]
+    if losses[-1] <= DISCRIMINATOR_LIMIT * max([1.0, *term_weights]):
+        return ""
+    return f"the run has diverged, as the loss of its discriminator is {losses[-1]:.3g}"
 
 
 def _has_risen(before: float, after: float, tolerance: float = DIVERGED) -> bool:

@@ -45,9 +45,11 @@ def exclusion_note(federation: Federation, folder: Path) -> str:
         whom = f"honest clients, so the model has learned less from their data: {join_words(often)}"
     if only_filter:
         return WarningNote(
-            f"'rare_inputs' excluded {whom}. Unusual inputs or rare classes can cause this", Topic.EXCLUDED
+            f"'rare_inputs' excluded {whom}. Unusual inputs or rare classes can cause this, so compare with a run "
+            "without this filter",
+            Topic.EXCLUDED,
         )
-    cause = "Unusual data can cause this"
+    cause = "Unusual data can cause this, so compare with another aggregation.rule"
     if federation.experiment.training.steps is None:
         cause = "Unusual data or many local steps can cause this; training.steps gives all clients the same number"
     return WarningNote(f"the aggregation rule excluded {whom}. {cause}", Topic.EXCLUDED)

@@ -40,15 +40,16 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
     members = members_of(federation.experiment.federation.mode)
     whose = "" if federation.run_info.cross_silo else f" of honest {members}"  # nobody knows which sites are honest
     words = f"{format_count(count, f'update{whose} was', f'updates{whose} were')} rejected"
+    remedy = "if they are too large or not finite, lower the learning rate and check the data"
     for event in read_lines(folder / EVENTS):
         if event.get("event") == "rejected" and _is_honest(federation, event):
             name = str(event.get("name") or event["client"])
             sender = f"{members[:-1]} {name}" if name.isdigit() else name
             return WarningNote(
-                f"{words} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])})",
+                f"{words} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])}); {remedy}",
                 Topic.REJECTED,
             )
-    return WarningNote(words, Topic.REJECTED)
+    return WarningNote(f"{words}; {remedy}", Topic.REJECTED)
 
 
 def describe_limited_attackers(federation: Federation, folder: Path, records: Sequence[RoundRecord]) -> str:
@@ -61,7 +62,10 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
     if not limited:
         return ""
     updates = format_count(len(limited), "update")
-    return WarningNote(f"aggregation.norm_limit acted as a defence, and rejected {updates} of attackers", Topic.LIMITED)
+    return WarningNote(
+        f"aggregation.norm_limit acted as a defence, and rejected {updates} of attackers; raise it to test the rule alone",
+        Topic.LIMITED,
+    )
 
 
 def _is_honest(federation: Federation, event: Table) -> bool:

@@ -58,4 +58,4 @@ def _check_code_and_data(recorded: Recorded, experiment: Experiment) -> list[str
         federation = deployment_of(experiment).rebuild(recorded.folder, experiment)
         recorded.check(federation)
         changes |= compare_samples(recorded.environment["data"], federation.dataset)
-    return [changes.describe_unknown()] if changes.unknown else []
+    return [changes.warn_of_unknown()] if changes.unknown else []

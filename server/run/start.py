@@ -11,7 +11,6 @@ from time import monotonic
 from fedgen import registry
 from fedgen.basics.debugging import debugging, is_debugging, stop_on_quit
 from fedgen.basics.json_types import Json, Table
-from fedgen.basics.notes import WarningNote
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
@@ -369,7 +368,7 @@ def _note_changed_code(
     """Note the code that has changed since the run began, and the code and samples that could not be compared."""
     all_changes = code_changes | compare_samples(recorded.environment["data"], runner.federation.dataset)
     if all_changes.unknown and not is_accepted:
-        runner.startup_events.add("note", WarningNote(all_changes.describe_unknown()))
+        runner.startup_events.add("note", all_changes.warn_of_unknown())
     if changed_files := sorted(code_changes.changed):
         runner.startup_events.add("code_changed", f"{' and '.join(changed_files)} changed", files=changed_files)
         _write_main_code(runner.folder, experiment)

@@ -9,6 +9,7 @@ from fedgen.custom.moving import cuda_as_host
 from fedgen.diagnostics.module_notes import list_names
 from fedgen.federation import Federation
 from fedgen.machine.device import on_host
+from fedgen.parameters import Tensors
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.store.checkpoint import RunState
 
@@ -17,6 +18,9 @@ MAX_WEIGHTS = 1 << 27
 
 ROUNDING = 1e-6
 """The change, relative to a tensor's largest value, that averaging equal models or SPSA's grid can cause."""
+
+MIXING_ROUNDING = 1e-4
+"""The same for the mean of peers that average different models."""
 
 COORDINATE_WISE = ("median", "trimmed_mean", "bulyan", "meamed", "phocas")
 
@@ -62,9 +66,22 @@ def _find_unchanged(federation: Federation, row: Tensor) -> list[str]:
     tolerance = ROUNDING if federation.run_info.gossip or federation.declared.traits.replicated else 0.0
     trained = [name for name in model.parameters.shapes if initial[name].numel()]
     changed = {name for name in trained if not _is_close(initial[name], final[name], tolerance)}
+    if federation.experiment.merges_models and not federation.experiment.gossip.seed_agreement:
+        changed -= _find_only_averaged(federation, final, changed.intersection(model.reach.unused))
     # A bias before a normalisation or a softmax has no gradient, although its layer learns.
     biases = {f"{name.removesuffix('weight')}bias" for name in changed}
     return [name for name in trained if name not in changed and name not in biases]
+
+
+def _find_only_averaged(federation: Federation, final: Tensors, suspects: set[str]) -> set[str]:
+    """Return the `suspects` that equal the mean of the peers' initial values, which doubly stochastic mixing keeps."""
+    model, peers = federation.learner.model, federation.experiment.data.clients
+    if not suspects or peers * model.layout.size > MAX_WEIGHTS:
+        return set()
+    with cuda_as_host(federation.only_workers_have_gpus):
+        rows = (on_host(model.initial(federation.run_info.streams, peer)) for peer in range(peers))
+        mean = model.layout.view(sum(rows, start=next(rows)) / peers)
+    return {name for name in suspects if _is_close(mean[name], final[name], MIXING_ROUNDING)}
 
 
 def _is_close(initial: Tensor, final: Tensor, tolerance: float) -> bool:

@@ -248,6 +248,7 @@ class Index:
         other_labels: By run, the labels under which it is also a candidate of the selection.
         variables: By run, {name: hash} of the variables that its custom code read when it began.
         division: With `--part`, {key of a run: the number of its part} for the runs of all parts.
+        warnings: What the last command warned of about the study itself, rather than about one of its runs.
     """
 
     folder: Path
@@ -270,6 +271,7 @@ class Index:
     target: float | None = None
     other_labels: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     division: Mapping[str, int] = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
 
     @property
     def folders(self) -> list[Path]:
@@ -305,6 +307,7 @@ class Index:
                 target=None if contents.get("target") is None else float(contents["target"]),
                 other_labels={str(name): tuple(each) for name, each in contents.get("other_labels", {}).items()},
                 division={str(key): int(part) for key, part in contents.get("division", {}).items()},
+                warnings=tuple(map(str, contents.get("warnings", ()))),
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise SettingError(f"{folder / STUDY} is damaged ({type(error).__name__}: {error})") from error

@@ -131,7 +131,7 @@ class Study:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Each warning of the runs once, after the runs that it concerns. Each of `runs` has its own `warnings`."""
+        """The warnings about the study, and each of its runs' `warnings` once, after the runs that it concerns."""
         return describe_warnings(self._current)
 
     @property

@@ -35,7 +35,7 @@ from fedgen.server.run import guard as signals
 from fedgen.server.run.backend import local_workers_backend, uses_cluster
 from fedgen.server.run.given_objects import register_objects
 from fedgen.server.screen.study_view import StudyView
-from fedgen.server.screen.warning_log import log_warning, print_notes
+from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, search_among
 from fedgen.server.store.old_formats import reading_day_of
@@ -76,6 +76,11 @@ from fedgen.tracking.record import strict
 AtOnce = int | Literal["auto"]
 CHECKPOINTS = 4
 """The default number of checkpoints of a run in a study."""
+
+NONE_CONTINUED = WarningNote(
+    "sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued; run the study "
+    "without --part, or raise federation.rounds instead"
+)
 
 FROM_FILE: Any = ...
 """The default of an argument that replaces a key of [sweep]. It is not None, which removes the key."""
@@ -212,16 +217,17 @@ def study_of(
         raise SettingError(f'runs_at_once: expected "auto" or a number from 1, got {options.runs_at_once!r}')
     first, runs, index, version_warnings = _plan_part(tables, sweep_table, source, out, options)
     folder = index.folder
-    index, warning_texts = check_unchanged(index, runs, options.accept_code)
-    for warning_text in (*warning_texts, *legacy_notes(folder, runs)):
-        view.alert(WarningNote(warning_text))
-    print_notes([*version_warnings, *_old_key_warnings(tables, first)])
+    index, unchecked = check_unchanged(index, runs, options.accept_code)
+    alerts = [*unchecked, *legacy_notes(folder, runs)]
+    for alert in alerts:
+        view.alert(WarningNote(alert))
+    warnings = [*version_warnings, *_old_key_warnings(tables, first)]
     continued = sweep_table.select if sweep_table.select and sweep_table.select.rounds else None
     if continued and options.part != (1, 1):
-        log_warning(
-            WarningNote("sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued")
-        )
+        warnings.append(NONE_CONTINUED)
         continued = None
+    print_notes(warnings)
+    index = replace(index, warnings=(*alerts, *warnings))
     resizings: dict[str, Table] = {}
     pin = partial(pin_revisions, revisions=revisions_of(index, runs, resizings), resizings=resizings)
     drawn = "report" not in tables.get("tracking", {})
@@ -235,6 +241,7 @@ def study_of(
         runner.run_study(first.experiment.name, runs, continued)
         if not interrupt.requested:
             _measure(folder, sweep_table.metrics, view)
+        runner.warn_of_changed_files()
         study = runner.write_results()
         runner.log_warnings(study)
     if interrupt.requested:
@@ -274,6 +281,12 @@ def _measure(folder: Path, metrics: Sequence[str], view: StudyView) -> None:
         return
     for note in measure_runs(Study.open(folder).selected, metrics):
         view.alert(WarningNote(note))
+        _store_warning(folder, note)
+
+
+def _store_warning(folder: Path, warning: str) -> None:
+    index = Index.read(folder)
+    replace(index, warnings=(*index.warnings, warning)).write()
 
 
 def _record_search_cost(study: Study) -> None:
@@ -371,9 +384,15 @@ class StudyRunner:
             self._warnings.add(report.name, report.warning)
         self._warnings.log_if_due()
 
+    def warn_of_changed_files(self) -> None:
+        """Name the files that have changed, unless a run has noticed that when it began."""
+        study = Study.open(self.index.folder)
+        for warning in changed_file_warnings(self._project.first):
+            if not any(warning in run.warnings for run in study.asked):
+                print_notes([warning])
+                _store_warning(study.folder, warning)
+
     def log_warnings(self, study: Study) -> None:
-        known = {warning for run in study.asked for warning in run.warnings}  # a run checks the files when it begins
-        print_notes(warning for warning in changed_file_warnings(self._project.first) if warning not in known)
         self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked])
 
     def _job(self, run: Planned) -> RunJob:

@@ -13,6 +13,7 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.server.compare.run_warnings import group_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.report.page import write_report
 from fedgen.server.run import backend
@@ -205,3 +206,32 @@ def test_a_long_study_shows_a_warning_before_it_ends(tmp_path, caplog):
     live.log_if_due()
     live.finish([Run(tmp_path / name, name, "completed", "", {}, {}, {}, {}, {}, warnings=(warning,)) for name in "ab"])
     assert caplog.messages == ["so far in 1 of 2 runs (a): a mistake", '"a mistake" above concerns every run']
+
+
+def test_a_study_keeps_different_causes_of_an_outcome_apart():
+    causes = {"a": "3 of 4 rounds were skipped", "b": "the attack is the cause", "c": "9 of 1,000 rounds were skipped"}
+    groups = group_warnings((run, WarningNote(cause, Topic.NOT_LEARNED)) for run, cause in causes.items())
+    assert [[*group.by_run] for group in groups.values()] == [["a", "c"], ["b"]]
+
+
+@pytest.mark.extra
+def test_a_warning_about_a_study_stays_with_it_until_it_is_remedied(tmp_path, caplog):
+    gossip = experiment(federation={"mode": "gossip", "rounds": 1})
+    fedgen.sweep(gossip, out=tmp_path, grid={"federation.topology": ["ring"]}, runs_at_once=1)
+    study = fedgen.Study.open(tmp_path)
+    for text in (caplog.text, "".join(study.warnings), str(study), study.page.read_text().partition("</header>")[0]):
+        assert text.count("is now gossip.topology") == 1
+    assert "is now" not in str(fedgen.sweep(gossip, out=tmp_path, grid={"gossip.topology": ["ring"]}))
+
+
+def test_tensors_that_peers_only_average_are_named(tmp_path):
+    result = fedgen.run(experiment(model=Forgetful, federation={"mode": "gossip", "rounds": 4}), tmp_path)
+    assert "tensors 'spare.weight', 'spare.bias' never changed" in result.warnings[-1]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(("lr", "diverges"), [(0.001, False), (3.0, True)])
+def test_a_gan_with_finite_losses_can_have_diverged(lr, diverges, tmp_path):
+    training = {"method": "fedsyn", "optimizer": {"lr": lr}}
+    gan = experiment(data={"clients": 2}, model={"name": "gan"}, training=training, federation={"rounds": 1})
+    assert (Topic.DIVERGED in topics(fedgen.run(gan, tmp_path))) == diverges
