@@ -63,7 +63,8 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
         return ""
     updates = format_count(len(limited), "update")
     return WarningNote(
-        f"aggregation.norm_limit acted as a defence, and rejected {updates} of attackers; raise it to test the rule alone",
+        f"aggregation.norm_limit acted as a defence, and rejected {updates} of attackers; raise it to test the "
+        "rule alone",
         Topic.LIMITED,
     )
 

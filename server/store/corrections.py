@@ -64,8 +64,8 @@ def _has_server_function_on_gpu(run: StoredRun) -> bool:
 
 
 def _unlearns_probabilities(run: StoredRun) -> bool:
-    gives_logits = get(run.config, "model.output_kind", "logits") in ("auto", "logits")
-    return _has_any(run, "aggregation", "unlearning_samples") and not gives_logits
+    gives_probabilities = get(run.config, "model.output_kind") == "probabilities"
+    return _has_any(run, "aggregation", "unlearning_samples") and gives_probabilities
 
 
 def _uses_bfloat16(run: StoredRun) -> bool:
