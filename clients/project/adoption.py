@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 from torch import Tensor, nn
@@ -130,13 +131,13 @@ class _Adoption:
             return drivers
         if self._node.keeps(variable.path[-1].removeprefix(ATTRIBUTE), own, drivers):
             note = f"{variable.name} keeps a worker's own value, as it depends on the devices or folders of the node"
-            is_option = type(own) in (int, float)  # such as a batch size
+            is_option = type(own) in (int, float) or isinstance(own, Mapping)  # a batch size, or a whole configuration
             self.notes.append(WarningNote(f"{note}; assign a constant to use yours") if is_option else note)
             return own
         devices = [pair for pair in pair_devices(own, drivers) if pair[0] != pair[1]]
         if devices and all(self._node.keeps("", *pair) for pair in devices):
             return own
-        weights = next(own.parameters(), None) if isinstance(own, nn.Module) else own
+        weights = next(chain(own.parameters(), own.buffers()), None) if isinstance(own, nn.Module) else own
         if isinstance(weights, Tensor) and weights.device.type == self._node.device_type:
             return drivers.to(weights.device) if isinstance(drivers, Tensor | nn.Module) else drivers
         return drivers

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, wraps
 from importlib import import_module
 from pathlib import Path
@@ -92,9 +92,13 @@ def real_path(name: object) -> Path | None:
 
 
 def cache_folders() -> list[Path]:
+    """Return the libraries' caches. A folder that holds the project, as after TORCH_HOME=".", is none."""
     names = [os.path.expanduser(f"~/{name}") for name in CACHE_NAMES]
     names += [os.environ[variable] for variable in CACHE_VARIABLES if os.environ.get(variable)]
-    return [Path(os.path.realpath(name)) for name in names]
+    folders = [Path(os.path.realpath(name)) for name in names]
+    with suppress(FileNotFoundError):  # the working directory has been deleted
+        return [folder for folder in folders if not driver_path(Path.cwd()).is_relative_to(folder)]
+    return folders
 
 
 def is_cache(path: Path) -> bool:

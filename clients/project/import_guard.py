@@ -28,8 +28,9 @@ from fedgen.errors import FedgenError
 OPENERS = ("builtins.open", "io.open", "tarfile.bltn_open")
 DELETERS = ("os.remove", "os.unlink", "os.rename", "os.replace", "os.system", "shutil.rmtree")
 
-DELETING_COMMAND = re.compile(r"(?:^|[\s;&|(/])(?:rm|mv)\s+([^;&|\n]+)|(?<!>)>\s*([^\s;&|>]+)")
-"""Finds the operands of `rm` and `mv`, and the targets of `>`, in a shell command."""
+REDIRECTION = re.compile(r"(?<!>)>\s*([^\s;&|>]+)")
+SHELL_STEP = re.compile(rf"(?:^|[\s;&|(/])(cd|rm|mv|find)\s+([^;&|>\n]+)|{REDIRECTION.pattern}")
+"""Finds these programs with their operands, and the targets of `>`, in a shell command."""
 
 
 class _Harm(BaseException):
@@ -63,6 +64,7 @@ class ImportGuard:
             with ExitStack() as stack:
                 for name, handler in handlers.items():
                     stack.enter_context(intercepting(name, handler))
+                stack.enter_context(intercepting("os.system", self._run_command))
                 stack.enter_context(auditing.auditing(self._check_event))
                 yield
         except _Harm as harm:
@@ -113,7 +115,19 @@ class ImportGuard:
     def _save(self, name: str, save: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> None:
         path = auditing.saved_path(name, arguments, keywords)
         if path is None or not self._is_protected(path):
+            if path is not None and not path.exists():
+                self._created.add(path)
             save(*arguments, **keywords)
+
+    def _run_command(self, system: Callable[[str], int], /, command: str | bytes) -> int:
+        """Discard the output that a command such as "pip freeze > versions.txt" would write over an existing file."""
+
+        def divert(redirection: re.Match[str]) -> str:
+            targets = (Path(name).resolve() for name in _expand(redirection[1], ""))
+            is_harmful = any(map(self._is_protected, targets)) and _is_importing_user_code()
+            return f"> {os.devnull}" if is_harmful else redirection[0]
+
+        return system(REDIRECTION.sub(divert, os.fsdecode(command)))
 
     def _reconnect_logs(self) -> None:
         """Let the diverted text files that are still open append to the real ones from now on."""
@@ -185,11 +199,27 @@ def _are_equal_files(first: Any, second: Any) -> bool:
 
 
 def _operands_of(command: str, folder: str = "") -> list[str]:
+    """Return the files and folders that a shell command may destroy."""
     names = []
-    for operands, target in DELETING_COMMAND.findall(command):
-        with suppress(ValueError):  # unbalanced quotes
-            for word in shlex.split(operands or target):
-                names += glob.glob(os.path.join(folder, os.path.expanduser(os.path.expandvars(word))))
+    for program, operands, target in SHELL_STEP.findall(command):
+        matches = _expand(operands or target, folder)
+        if program == "cd":
+            folder = matches[0] if matches else folder
+        elif program != "find":
+            names += matches
+        elif re.search(r"-delete|(-exec|xargs) +rm", command):
+            pattern = re.search(r"-name +(\S+)", operands)
+            for top in _expand(operands.partition(" -")[0], folder):
+                names += _expand(f"**/{pattern[1]}", top) if pattern else [top]
+    return names
+
+
+def _expand(operands: str, folder: str) -> list[str]:
+    """Return the existing paths that a shell would find for these words."""
+    names = []
+    with suppress(ValueError):  # unbalanced quotes
+        for word in shlex.split(operands):
+            names += glob.glob(os.path.join(folder, os.path.expanduser(os.path.expandvars(word))), recursive=True)
     return names
 
 

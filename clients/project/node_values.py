@@ -26,11 +26,13 @@ class NodeValues:
         device_type: That of the run, such as "cuda". It is empty in a study's process, which keeps no value.
         gpu_names: The variables that follow from the number of GPUs, if this worker must go by its own.
         driver_paths: The absolute paths in the code that exist on the driver's machine; None on that machine.
+        roots: The project's folders, if this worker shares them with the driver.
     """
 
     device_type: str = ""
     gpu_names: Collection[str] = ()
     driver_paths: Collection[str] | None = None
+    roots: Collection[Path] = ()
 
     def keeps(self, name: str, own: object, drivers: object) -> bool:
         """Return whether the variable or member `name` keeps its own value instead of the driver's."""
@@ -40,10 +42,25 @@ class NodeValues:
             return not was_chosen_for_run
         if name in self.gpu_names:
             return not isinstance(own, torch.Tensor | torch.nn.Module)
+        if isinstance(own, list | tuple) and isinstance(drivers, list | tuple) and own:  # such as the result of `glob`
+            return self._keeps_path(own[0], drivers[0] if drivers else None)
+        return self._keeps_path(own, drivers)
+
+    def _keeps_path(self, own: object, drivers: object) -> bool:
         if self.driver_paths is None or not isinstance(own, str | PurePath) or not os.path.isabs(own):
             return False
-        is_only_here = str(own) not in self.driver_paths and not is_in_copy(Path(own))
-        return is_only_here and isinstance(drivers, str | PurePath | None) and _validity(own) > _validity(drivers)
+        path = Path(own)
+        is_in_project = is_in_copy(path) or _is_below_any(path, self.roots)
+        if is_in_project or str(own) in self.driver_paths or not isinstance(drivers, str | PurePath | None):
+            return False
+        may_be_turned_off = os.sep not in str(drivers)  # by None or "none"
+        if may_be_turned_off and (not os.path.exists(path) or _is_below_any(path, self.driver_paths)):
+            return False
+        return _validity(own) > _validity(drivers)
+
+
+def _is_below_any(path: Path, folders: Iterable[str | Path]) -> bool:
+    return any(path.is_relative_to(folder) for folder in folders if Path(folder).name)  # "/" says nothing
 
 
 def device_type_of(value: object) -> str:
@@ -60,8 +77,10 @@ def _validity(path: str | PurePath | None) -> int:
     return 2 if os.path.exists(path) else int(folder != "/" and os.path.isdir(folder))
 
 
-def names_derived_from_gpus(sources: Iterable[bytes]) -> set[str]:
+def names_derived_from_gpus(sources: Iterable[bytes], both_have_gpus: bool = False) -> set[str]:
     """Return the names that modules assign from queries about GPUs, directly or through other names.
+
+    If `both_have_gpus`, the driver and this worker get the same answer from `is_available`, so it explains nothing.
 
     >>> source = b"O = {'lr': 1, 'gpus': torch.cuda.device_count()}; AMP = O['gpus'] > 0; RATE = O['lr']"
     >>> sorted(names_derived_from_gpus([source]))
@@ -71,7 +90,7 @@ def names_derived_from_gpus(sources: Iterable[bytes]) -> set[str]:
     for source in sources:
         with suppress(SyntaxError, ValueError):
             assignments += _assignments_in(ast.parse(source), conditions=set())
-    derived = set(GPU_QUERIES)
+    derived = GPU_QUERIES - {"is_available"} if both_have_gpus else set(GPU_QUERIES)
     while further := {name for name, inputs in assignments if inputs & derived} - derived:
         derived |= further
     return derived - GPU_QUERIES

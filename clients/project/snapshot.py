@@ -214,8 +214,10 @@ class ProjectSnapshot:
         fits_run = self.device_type == ("cuda" if self.device_type and gpus() else "cpu")
         if fits_run and gpus() != self.gpus:
             modules = {variable.module for variable in self.variables}
-            gpu_names = names_derived_from_gpus(self.files[self.modules[name]].contents for name in modules)
-        return NodeValues(self.device_type, gpu_names, self.driver_paths if self.is_remote else None)
+            sources = (self.files[self.modules[name]].contents for name in modules)
+            gpu_names = names_derived_from_gpus(sources, both_have_gpus=bool(gpus() and self.gpus))
+        shared_roots = [root for root in self.roots if relocate(root) == root]
+        return NodeValues(self.device_type, gpu_names, self.driver_paths if self.is_remote else None, shared_roots)
 
     def _check_code(self) -> None:
         for name in filter(sys.modules.__contains__, {*self.used, *self.edited} & self.modules.keys()):

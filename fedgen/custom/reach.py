@@ -162,7 +162,7 @@ class _Walker(VariableReader):
 
 
 def _words_in(text: str) -> set[str]:
-    return set(re.findall(r"[^\W_]+", text.lower()))
+    return set(re.findall(r"[^\W\d_]+", text.lower()))
 
 
 def _written_globals(function: FunctionType) -> Iterator[str]:

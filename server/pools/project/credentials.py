@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickletools
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
@@ -29,13 +30,16 @@ KNOWN_KEY = re.compile(r"\b(sk-|hf_|gh[pous]_|xox[bp]-|AKIA|AIza)[A-Za-z0-9-]{16
 PRIVATE_KEY = re.compile(rb'PRIVATE KEY( BLOCK)?-----(\s|\\n)+[\w+/]|"private_key"\s*:\s*"[^"]|PuTTY-User-Key-File-\d')
 
 UNAMBIGUOUS = re.compile(
-    r"passw|passphrase|credential|(api|access|private|secret)_?key|_pass$"
+    r"passw|passphrase|credential|(api|access|private|secret)_?key"
     r"|(^|_)(access|api|auth|bearer|bot|gh|github|hf|hub|refresh|session|slack|wandb)_token"
 )
 """Names of credentials, whatever they hold. Others, such as `token_mixer` or `trigger_token`, may be options."""
 
 OPTION_VALUE = re.compile(r"\s*(\S{0,7}|[a-z]{1,15}(_[a-z]{1,15})*|[<\[].*[>\]])")
 """A short text, plain words, or a special token of a tokenizer."""
+
+DOTTED_NAME = re.compile(r"[a-z_]{1,24}\d{0,2}([./][a-z_]{0,24}\d{0,2})+")
+"""The key of a tensor or a metric, such as "layer4.0.conv1.weight"."""
 
 
 def _in_snake_case(name: str) -> str:
@@ -57,12 +61,20 @@ def is_credential(name: str, value: object) -> bool:
         value = value.decode("latin-1")
     if not isinstance(value, str):
         return False
-    is_key = len(value) >= SHORTEST_KEY and ENDS_IN_KEY.search(name)
+    if name.endswith("_pass"):
+        return True
+    is_key = len(value) >= SHORTEST_KEY and ENDS_IN_KEY.search(name) and not DOTTED_NAME.fullmatch(value)
     is_long_with_digits = len(value) >= SHORTEST_KEY and re.search(r"\d", value)
     is_suspect = is_key or AT_THE_END.search(name) or (ANYWHERE.search(name) and is_long_with_digits)
     if is_suspect and not OPTION_VALUE.fullmatch(value):
         return True
     return bool(URL_WITH_PASSWORD.search(value) or KNOWN_KEY.search(value))
+
+
+def may_hold_credential(pickled: bytes) -> bool:
+    """Return whether any text in a pickled object is the name or the value of a credential."""
+    texts = (argument for _, argument, _ in pickletools.genops(pickled) if isinstance(argument, str))
+    return any(is_credential(text, text) or text.lower() == "token" for text in texts)
 
 
 def values_in_environment(send: Sequence[str]) -> Iterator[bytes]:

@@ -38,6 +38,11 @@ MAX_LIST_BYTES = 256 << 10
 OUTPUT = re.compile(r"checkpoint|ckpt|^(fig|log|out|plot|result|run|save)", re.IGNORECASE)
 """The names of output folders, which a node needs even if their files stay behind."""
 
+CONFIGURATION_FOLDER = re.compile(r"cfg|conf(?!id)|experiment|option|param|preset|recipe|setting", re.IGNORECASE)
+
+PLACEHOLDERS = {".gitignore", ".gitkeep", ".keep"}
+"""Files that keep an empty folder in a repository."""
+
 NO_PROJECT = (RESOLVED, STUDY, "pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 """Files that mark the folder of a run, a study, a Python environment or a cache."""
 
@@ -95,8 +100,7 @@ class FileSelection:
         folders = set(layout.code_folders)
         read: set[Path] = set()
         while True:
-            names = mentions.module_names()
-            modules = [path for path in code if path.stem in names]
+            modules = list(mentions.named_modules(code))
             self._add(modules, has_limit=True)
             folders.update(path.parent for path in modules)
             self._add_named(folders, layout.folders_up_to_root - folders, mentions)
@@ -106,7 +110,7 @@ class FileSelection:
             read |= unread
             for path in unread:
                 if path.suffix == ".py":
-                    mentions.add_code(self.files[path])
+                    mentions.add_named_module(self.files[path])
                 elif len(self.files[path]) <= MAX_LIST_BYTES:
                     mentions.add_text(self.files[path], only_paths=path.suffix not in CONFIGURATION)
         self._add(code, has_limit=True)
@@ -129,7 +133,7 @@ class FileSelection:
         for entry in sorted(groups, key=lambda entry: (entry.is_dir(), _size(groups[entry] or ()))):
             paths = groups[entry]
             if entry.parent in outer_folders:
-                paths = [path for path in paths or () if path.suffix in CONFIGURATION]
+                paths = [path for path in paths or () if _is_configuration(path, entry.parent, mentions)]
             if paths is None or self._bytes + _size(paths) > SIZE_LIMIT_BYTES:
                 self.left_out[entry] = TOO_LARGE
             else:
@@ -214,6 +218,13 @@ def _size(paths: Iterable[Path]) -> int:
     return sum(path.stat().st_size for path in paths)
 
 
+def _is_configuration(path: Path, top: Path, mentions: Mentions) -> bool:
+    """JSON is as often data, so it must be named itself, or lie in a folder such as "configs" below `top`."""
+    if path.suffix == ".json":
+        return mentions.names(path) or bool(CONFIGURATION_FOLDER.search(str(path.relative_to(top))))
+    return path.suffix in CONFIGURATION
+
+
 def named_files_below(folder: Path, mentions: Mentions, is_excluded: Callable[[Path], bool]) -> Iterator[Path]:
     """Yield the files whose own names are mentioned, as are those of the folders that lead to them."""
     for entry in entries_of(folder):
@@ -243,11 +254,11 @@ def _code_below(top: Path, is_excluded: Callable[[Path], bool]) -> Iterator[Path
 def _output_folders_in(top: Path, mentions: Mentions) -> list[Path]:
     """Return the empty folders in a named one, and all of them if it is named like an output folder."""
     if not mentions.names(top):
-        return [] if entries_of(top) else [top]
+        return [top] if all(entry.name in PLACEHOLDERS for entry in entries_of(top)) else []
     is_output = OUTPUT.search(top.name)
     found, visited = [], 0
     for folder, subfolders, names in os.walk(top):
-        if is_output or not (subfolders or names):
+        if is_output or PLACEHOLDERS.issuperset([*subfolders, *names]):
             found.append(Path(folder))
         if not set(names).isdisjoint(NO_PROJECT):
             subfolders.clear()

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import ast
+import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 from fedgen.clients.project.files import CONFIGURATION
+from fedgen.server.pools.project.environment import INTERPOLATED
 
 MAX_PATH_CHARACTERS = 1024
 
-PLACEHOLDER = re.compile(r"\$?\{[^{}]*\}|%\d*[dis]")
+PLACEHOLDER = re.compile(r"\$?\{[^{}]*\}|%[\d.]*[dfgis]|\?(?=[\w?]*\.\w)|\[\w-\w\]")
 WORD = re.compile(r"[\w./~-]+")
+IMPORTS_BY_NAME = re.compile(r"import_module|__import__|spec_from_file_location|run_module")
+IMPORT_STATEMENT = re.compile(r"^\s*(?:from +[\w.]+ +)?import +(?:\([^)]*|[\w., *]+)", re.MULTILINE)
 
 
 class Mentions:
@@ -31,12 +37,13 @@ class Mentions:
         self.strings: set[str] = set()
         self._names: set[str] = set()
         self._patterns: set[str] = set()
+        self._imported: set[str] = set()
 
     def add_strings(self, strings: Iterable[str]) -> None:
         for string in set(strings) - self.strings:
             if len(string) <= MAX_PATH_CHARACTERS:
                 self.strings.add(string)
-                self._names.update(re.split("[/=]", string))
+                self._names.update(string.split("/"), re.split("[/=,]", string))
 
     def add_code(self, source: bytes) -> None:
         """Add the strings of Python code. Those that it formats or joins count as patterns."""
@@ -49,7 +56,8 @@ class Mentions:
 
     def add_text(self, contents: bytes, only_paths: bool = False) -> None:
         """Add the words of a configuration file, or `only_paths` of what may be a list of files."""
-        words = WORD.findall(contents.decode("utf-8", "replace"))
+        text = contents.decode("utf-8", "replace")
+        words = [*WORD.findall(text), *INTERPOLATED.findall(text)]
         self.add_strings(word for word in words if not only_paths or re.search(r"\.[A-Za-z]", word))
 
     def names(self, path: Path, exactly: bool = False) -> bool:
@@ -59,9 +67,35 @@ class Mentions:
         patterns = (pattern for pattern in self._patterns if not (exactly and pattern.startswith("*")))
         return any(path.match(pattern) for pattern in patterns)
 
-    def module_names(self) -> set[str]:
-        """Return what may be the last name of a module, such as "net" for the string "models.net.Dense"."""
-        return {part for name in self._names for part in re.split("[.:]", name)}
+    def add_named_module(self, source: bytes) -> None:
+        """Add the strings of a module that only a string names. The modules that it imports count as named too."""
+        self.add_code(source)
+        self._imported.update(re.findall(r"\w+", " ".join(IMPORT_STATEMENT.findall(self.sources[-1]))))
+
+    def named_modules(self, paths: Iterable[Path]) -> Iterator[Path]:
+        """Yield the Python files that are named, as net.py is by "models.net", "net.Dense" or "net.py".
+
+        A single word, such as "test", names a module only if the code imports modules by name.
+        """
+        successors: dict[str, set[str]] = defaultdict(set)
+        for name in self._names:
+            for part, successor in pairwise(filter(None, re.split("[.:]", name))):
+                successors[part].add(successor)
+        words = self._imported | self._names if any(map(IMPORTS_BY_NAME.search, self.sources)) else self._imported
+        for path in paths:
+            module = path.parent if path.name == "__init__.py" else path.with_suffix("")
+            is_named = module.name in words or module.name in successors[module.parent.name] or path.name in self._names
+            if is_named or _defines_any(path, successors[module.name]):
+                yield path
+
+
+def _defines_any(module: Path, names: Collection[str]) -> bool:
+    """Return whether a module defines or assigns one of these names, or imports it from another."""
+    if not names or not os.access(module, os.R_OK):
+        return False
+    name = f"({'|'.join(map(re.escape, names))})"
+    definition = rf"^\s*((def|class|from .* import.*) {name}\b|{name} *[=:,])"
+    return bool(re.search(definition, module.read_text("utf-8", "replace"), re.MULTILINE))
 
 
 def _strings_in_code(node: ast.AST, is_joined: bool = False) -> Iterator[str]:
@@ -96,7 +130,7 @@ def _pattern_in(string: str) -> str:
     parts = re.sub(r"\*+", "*", PLACEHOLDER.sub("*", string)).split("/")
     named = [place for place, part in enumerate(parts) if re.search("[A-Za-z]{2}", part)]
     for place in named:
-        if "*" in parts[place] and re.fullmatch(r"[\w*.-]+", parts[place]):
+        if "*" in parts[place] and re.fullmatch(r"[\w*.=-]+", parts[place]):
             return "/".join(parts[named[0] : place + 1])
     return ""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import sys
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
@@ -15,8 +16,9 @@ import numpy as np
 import torch
 
 from fedgen.clients.project.variables import members_of
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.variables import is_user_module
-from fedgen.server.pools.project.credentials import is_credential
+from fedgen.server.pools.project.credentials import is_credential, may_hold_credential
 
 MAX_VALUES = 4096
 """The most members, items, characters or array elements that an option has."""
@@ -61,8 +63,10 @@ def is_option(value: Any, modules: Collection[str], depth: int = 0) -> bool:
         return len(value) <= MAX_VALUES and not is_credential("", value)
     if type(value) in (np.ndarray, torch.Tensor):
         return bool(np.prod(value.shape) <= MAX_VALUES)
-    if module.partition(".")[0] in CONFIGURATION_PACKAGES:
-        return True
+    if module.partition(".")[0] in CONFIGURATION_PACKAGES:  # it travels as a whole
+        with suppress_unless_bug():
+            return not may_hold_credential(pickle.dumps(value))
+        return False
     members: Mapping[Any, Any] | None = members_of(value)
     if members is not None and depth == 0:
         return True

@@ -159,6 +159,7 @@ def _select_code(
         selection.add_imported_code(folder, packages | set(filter(str.isidentifier, dotted)), "\n".join(script))
     for source in (*map(str.encode, script), *(selection.files.get(path, b"") for path in code.values())):
         mentions.add_code(source)
+    mentions.add_strings(path.name for path in code.values() if path.suffix != ".py")  # compiled modules
 
 
 def _with_named_files(

@@ -85,3 +85,52 @@ def test_options_are_told_from_credentials():
     options = {"token_mixer": "window_attention", "trigger_token": "cf", "auth_mode": "none", "start_token": "<start>"}
     secrets = {"LAB_TOKEN": "do-not-send", "secret": "abc", "db_password": "x", "client": "sk-" + "a1" * 12}
     assert [name for name, value in (options | secrets).items() if is_credential(name, value)] == [*secrets]
+
+
+def test_filters_and_names_of_tensors_are_no_credentials():
+    options = {"LOW_PASS": [0.5, 0.5], "head_key": "layer4.0.conv1.weight", "monitor_key": "val/accuracy_top1"}
+    assert [name for name, value in {**options, "DB_PASS": "x"}.items() if is_credential(name, value)] == ["DB_PASS"]
+
+
+def test_an_unread_configuration_of_a_library_takes_no_credential_along(transfer):
+    files = {
+        "../site-packages/omegaconf.py": "class DictConfig: pass",
+        "mine.py": "from omegaconf import DictConfig\nA, B = DictConfig(), DictConfig()\ndef fit(*_): pass",
+    }
+    script = "sys.path.append('../site-packages'); import mine; mine.A.api_key, mine.B.name = 'SECRET', 'OPTION'"
+    sent = pickle.dumps(transfer.take(files, script))
+    assert (b"SECRET" in sent, b"OPTION" in sent) == (False, True)
+
+
+def test_the_script_may_replace_a_path_that_both_machines_have(transfer):
+    mine = """
+        import os
+        TEACHER, OUT = os.path.abspath("teacher.pt"), os.path.abspath("out")
+        LOG, TOOLS = "/usr/absent.log", os.path.join("/usr", "bin")
+        def fit(*_): return TEACHER, os.path.basename(OUT), LOG, TOOLS
+    """
+    script = "import mine; mine.TEACHER = mine.LOG = None; mine.TOOLS = 'none'; mine.OUT += '2'"
+    transfer.take({"mine.py": mine, "teacher.pt": "", "out/a": ""}, script)
+    assert transfer.install(shares_disk=True) == [[None, "out2", None, "none"], []]
+
+
+def test_a_list_of_files_that_only_the_node_has_stays():
+    node = NodeValues("cpu", driver_paths=["/"])
+    assert node.keeps("FILES", [__file__], [])
+    assert not node.keeps("FILES", [__file__, __file__], [__file__])
+
+
+def test_an_option_whose_default_needs_a_gpu_travels_between_machines_with_gpus(transfer):
+    mine = "import torch\nAMP = torch.cuda.is_available()\nCOUNT = torch.cuda.device_count()\n"
+    transfer.take({"mine.py": mine + "def fit(*_): return AMP, COUNT"}, "import mine; mine.AMP, mine.COUNT = 'off', 99")
+    before = "snapshot = replace(snapshot, device_type='cuda', gpus=99)\n"
+    before += "sys.modules[snapshot.__module__].gpus = lambda: 1"
+    assert transfer.install(before=before)[0] == ["off", torch.cuda.device_count()]
+
+
+@pytest.mark.parametrize("name", ["os.environ['ARCH']", "f'wide{18}'"])
+def test_the_options_of_a_module_with_a_computed_name_travel(transfer, name):
+    mine = f"import importlib, os\ndef fit(*_): return importlib.import_module({name}).RATE"
+    script = "os.environ['ARCH'] = 'wide18'; import wide18; wide18.RATE = 2"
+    transfer.take({"mine.py": mine, "wide18.py": "RATE = 1"}, script)
+    assert transfer.install() == [2, []]

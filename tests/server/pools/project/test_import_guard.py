@@ -13,6 +13,9 @@ DELETIONS = [
     "os.path.exists('output') and os.rename('output', 'old')",
     "os.system('rm -rf output/*')",
     "subprocess.run(['rm', '-rf', 'output'])",
+    "os.system('cd output && rm -f *.txt')",
+    "os.system('find output -type f -delete')",
+    "os.environ['TORCH_HOME'] = '.'; shutil.rmtree('output', ignore_errors=True)",
 ]
 
 
@@ -65,3 +68,16 @@ def test_the_process_of_a_study_repeats_no_write(transfer):
     files = set(transfer.project.rglob("*"))
     assert transfer.install(before="snapshot = replace(snapshot, is_for_study=True)", shares_disk=True) == [1, []]
     assert set(transfer.project.rglob("*")) == files
+
+
+def test_the_target_of_a_redirection_keeps_its_contents(transfer):
+    transfer.take({"mine.py": f"{IMPORTS}os.system('echo new > output/result.txt 2>&1'){FIT}", **RESULT})
+    assert transfer.install(on_node=RESULT, shares_disk=True)[0] == 1
+    assert (transfer.project / "output/result.txt").read_text() == "kept"
+
+
+def test_the_process_of_a_study_leaves_no_saved_tensor(transfer):
+    transfer.take({"mine.py": f"{IMPORTS}torch.save(1, str(os.getpid())){FIT}"})
+    files = set(transfer.project.iterdir())
+    assert transfer.install(before="snapshot = replace(snapshot, is_for_study=True)", shares_disk=True) == [1, []]
+    assert set(transfer.project.iterdir()) == files

@@ -91,3 +91,39 @@ def test_only_abandoned_copies_are_removed(tmp_path, monkeypatch):
     (tmp_path / f"{PREFIX}abandoned/link").symlink_to("../other")
     remove_abandoned_folders()
     assert {path.parent.name for path in tmp_path.glob(f"*/{LOCK}")} == {f"{PREFIX}notes", f"{PREFIX}link", "other"}
+
+
+def test_unusual_names_and_compiled_modules_travel(transfer):
+    mine = """
+        NAMES = "alpha=0.5.bin", f"fold={1}.npz", "part_?.npy", "set[0-9].pt", "rate_%.1f.dat", "a.tsv,b.tsv"
+        def fit(*_): import fast
+    """
+    names = ["alpha=0.5.bin", "fold=1.npz", "part_1.npy", "set1.pt", "rate_0.1.dat", "a.tsv", "b.tsv", "fast.so"]
+    snapshot = transfer.take({"mine.py": mine, **dict.fromkeys([*names, "patients.csv"], "")})
+    assert transfer.names(snapshot.files) == {"mine.py", *names}
+
+
+def test_a_common_word_sends_no_data_of_other_code(transfer):
+    code = {"scripts/mine.py": "def fit(*_): return 'test', 'test.csv', 'data'", "old/test.py": "open('patients.csv')"}
+    others = dict.fromkeys([".git/HEAD", "old/patients.csv", "data/records.json"], "")
+    script = "os.symlink('../snapshot', 'snapshot'); os.chdir('scripts'); sys.path.insert(0, os.getcwd())"
+    snapshot = transfer.take(code | others, script)
+    assert transfer.names(snapshot.files) == set(code)
+
+
+def test_a_target_in_a_configuration_brings_what_its_imports_name(transfer):
+    files = {
+        "mine.py": "def fit(*_): return 'run.yaml'",
+        "run.yaml": "target: nets.Dense\nfolder: $STORE/train",
+        "nets/__init__.py": "from .dense import Dense",
+        "nets/dense.py": "import sizes\nclass Dense: pass",
+        "sizes.py": "open('widths.bin')",
+        "widths.bin": "",
+    }
+    snapshot = transfer.take(files, "os.environ['STORE'] = '/store'")
+    assert (transfer.names(snapshot.files), snapshot.environment) == (set(files), {"STORE": "/store"})
+
+
+def test_a_folder_with_only_a_placeholder_exists_on_the_node(transfer):
+    transfer.take({"mine.py": "import os\ndef fit(*_): return os.listdir('weights')", "weights/.gitkeep": ""})
+    assert transfer.install() == [[], []]
