@@ -216,6 +216,9 @@ class RunPool:
 
         def try_there(request: TrialRequest) -> TrialResult:
             member.send(Question(partial(try_here, job.experiment, request), sent))
+            while not member.connection.poll(TICK_S):
+                if self._interrupt.requested:
+                    member.process.send_signal(signal.SIGKILL)
             return member.receive_answer() or TrialResult(given_up="the process of a run gave no answer")
 
         if member.needs_verification and job.study_project is not None:

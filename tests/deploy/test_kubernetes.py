@@ -220,3 +220,4 @@ def test_the_job_runs_a_whole_study(text: str, command: str, tmp_path: Path) -> 
     environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "RUNS": str(tmp_path / "runs")}
     printed = subprocess.check_output(["sh", f"{tmp_path}/run.sh"], env=environment, text=True)
     assert printed.split()[:3] == [command, f"{tmp_path}/experiment.toml", "--out"]
+    assert printed.endswith("--set runtime.workers=auto\n") == (command == "sweep")

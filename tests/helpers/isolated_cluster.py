@@ -126,14 +126,15 @@ PROJECT = {
         def fit(model, loader, context):
             global CALLS
             CALLS += 1
-            with open(os.environ["SHARED"] + "/places", "a") as places:
-                print(OPTIONS["place"], os.environ.get("LAB_TOKEN", "none"), file=places)
+            assert OPTIONS["place"] == "head"
             rate = args.step_size * float(os.environ["LAB_FACTOR"])
             optimizer = torch.optim.SGD(model.parameters(), lr=rate, weight_decay=OPTIONS["decay"])
             for x, y in loader:
                 optimizer.zero_grad()
                 torch.nn.functional.cross_entropy(model(x), y).backward()
                 optimizer.step()
+            with open(os.environ["SHARED"] + "/places", "a") as places:
+                print(os.environ.get("NODE", "head"), os.environ.get("LAB_TOKEN", "none"), file=places)
 
         def attack(honest):
             return -BOOST * honest.mean(0)

@@ -69,7 +69,7 @@ def try_here(source: Federation | Experiment, request: TrialRequest, interrupt: 
 
     timeout_s = min(TIMEOUT_S * request.repeats, experiment.runtime.block_timeout_s / 2)
     try:
-        return run_isolated(work, partial(reach_of, [experiment]), timeout_s, interrupt or Interrupt())
+        return run_isolated(work, reach_of([experiment]), timeout_s, interrupt or Interrupt())
     except GivenUp as reason:
         return TrialResult(given_up=f"the trial was given up, as {reason}")
     except Exception as error:
@@ -138,7 +138,7 @@ class Verification:
             if not result.repeats:
                 return _describe_unverified(result)
         differences = find_differences(here, there)
-        if "seed" in differences:
+        if "seed" in differences and "loss" not in differences:  # the loss is measured before `fit`
             return f"{UNVERIFIED}: your code seeds torch differently in each process"
         if differences:
             raise _refusal(f"its {differences[0]} differs", project)
@@ -150,11 +150,11 @@ def _describe_unverified(result: TrialResult) -> str:
 
 
 def _refusal(symptom: str, project: ProjectSnapshot) -> WorkerDiffers:
-    suspects = "".join(f"\n- {suspect}" for suspect in project.suspects())
+    suspects = "".join(f"\n- {suspect}." for suspect in project.suspects())
     return WorkerDiffers(
         f"a worker computes another experiment than your program: on the same batches, {symptom}. The suspects are:"
         f"{suspects}\n- the state of an installed package, such as gin's bindings, absl's flags or a patch, does not "
-        "travel; set it in a module that your training code imports (workers get your command line)\n"
+        "travel; set it in a module that your training code imports (workers get your command line).\n"
         'A single run with runtime.backend = "serial" needs no workers. If the difference is intended, set '
         "runtime.verify = false"
     )

@@ -32,7 +32,7 @@ from fedgen.custom.tracebacks import sendable
 from fedgen.machine.linux import cpu_time_s, forbid_writing
 from fedgen.server.pools.forks import detach_descriptors, fork, why_no_fork
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.verification.user_state import find_irreversible, restoring
+from fedgen.server.pools.verification.user_state import find_irreversible, is_shared_memory, restoring
 
 Result = TypeVar("Result")
 
@@ -46,13 +46,13 @@ class GivenUp(BaseException):
     """The code cannot be tried without effects, for the reason in the argument. It passes `except Exception`."""
 
 
-def run_isolated(
-    work: Callable[[], Result], find_reach: Callable[[], Reach], timeout_s: float, interrupt: Interrupt
-) -> Result:
-    """Return the result of `work`, or raise its exception or `GivenUp`. `find_reach` lists what it may change."""
+def run_isolated(work: Callable[[], Result], reach: Reach, timeout_s: float, interrupt: Interrupt) -> Result:
+    """Return the result of `work`, or raise its exception or `GivenUp`. `reach` is what it may change."""
+    if any(map(is_shared_memory, reach.objects)):
+        raise GivenUp("your code may write to shared memory or a memory-mapped file")
     tempfile.gettempdir()  # its first call writes a file
     if why_no_fork(threads=1, may_hang=True):
-        return _run_and_restore(work, find_reach())
+        return _run_and_restore(work, reach)
     receiving, sending = Pipe(duplex=False)
     with receiving:
         with sending:

@@ -171,6 +171,7 @@ class ShortenedFit:
         self._function = function
         self._seed = seed
         self._passes = 0
+        self._is_in_pass = False
 
     def __call__(self, model: nn.Module, loader: ClientLoader, context: FitContext) -> None:
         self._parameters = [each for each in model.parameters() if each.requires_grad]
@@ -178,8 +179,8 @@ class ShortenedFit:
         loader._draw = partial(self._draw_short_pass, loader._draw)
         steps = count(1)
 
-        def end_own_loader(*_: object) -> None:  # the function may iterate over `loader.dataset` instead
-            if not self._passes and next(steps) >= min(BATCHES, len(loader)):
+        def end_own_loader(*_: object) -> None:  # the function may iterate over `loader.dataset` or a list instead
+            if not self._is_in_pass and next(steps) >= min(BATCHES, len(loader)):
                 self._end()
 
         if self._seed:
@@ -190,8 +191,14 @@ class ShortenedFit:
 
     def _draw_short_pass(self, draw: Callable[[int], Iterator[Any]], number: int) -> Iterator[Any]:
         self._passes += 1
-        yield from islice(draw(number), BATCHES)
-        if self._passes >= MAX_PASSES or any(value.any() for value in self._progress().values()):
+        if self._passes > MAX_PASSES:
+            self._end()
+        self._is_in_pass = True
+        try:
+            yield from islice(draw(number), BATCHES)
+        finally:
+            self._is_in_pass = False
+        if any(value.any() for value in self._progress().values()):
             self._end()
 
     def _progress(self) -> dict[str, Tensor]:

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from multiprocessing.sharedctypes import SynchronizedBase
 from queue import Queue, SimpleQueue
 from types import CellType, FunctionType, ModuleType
 from typing import Any
@@ -25,6 +26,15 @@ MAX_ARRAY_BYTES = 32 << 20
 
 TRACKERS = ("aim", "clearml", "comet_ml", "mlflow", "neptune", "wandb")
 """Packages that send what they are given from other threads, where no guard can stop it."""
+
+
+def is_shared_memory(value: object) -> bool:
+    """Return whether a write to this object would reach a file or another process, even from a fork."""
+    if isinstance(value, np.memmap):
+        return value.mode in ("r+", "w+")
+    if type(value) is Tensor:
+        return value.is_cpu and value.layout == torch.strided and bool(value.untyped_storage().is_shared())
+    return isinstance(value, SynchronizedBase)
 
 
 def find_irreversible(objects: Iterable[object]) -> str:

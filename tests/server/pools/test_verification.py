@@ -49,6 +49,10 @@ def own_loader(model, loader, context):
     fit(model, torch.utils.data.DataLoader(loader.dataset, 8), context)
     torch.save(model, "model.pt")
 
+def listed(model, loader, context):
+    fit(model, list(loader), context)
+    torch.save(model, "model.pt")
+
 def stateful(model, loader, context):
     global CALLS
     CALLS += 1
@@ -96,7 +100,7 @@ def compare(federation, mine, machine="", **variables):
     return Verification(federation, Interrupt()).compare(try_there, ProjectSnapshot(unused=("patches",)))
 
 
-@pytest.mark.parametrize("name", ["loss", "fit", "counts_first", "own_loader"])
+@pytest.mark.parametrize("name", ["loss", "fit", "counts_first", "own_loader", "listed"])
 def test_only_another_computation_is_refused(build, mine, name):
     assert compare(build(name), mine) == ""
     with pytest.raises(WorkerDiffers, match=r"(?s)patches.*runtime\.send.*runtime\.verify") as error:
@@ -127,6 +131,9 @@ def test_a_trial_changes_and_prints_nothing(build, mine, isolation, tmp_path, ca
         try_here(federation, TrialRequest())
     assert (tmp_path / "train.log").read_text() == ""
     assert not (tmp_path / "model.pt").exists()
+    mine.LOG = None
+    mine.TOTAL.share_memory_()
+    assert "shared memory" in try_here(federation, TrialRequest()).given_up
 
 
 @pytest.mark.parametrize(("name", "effect"), [("saves", "file"), ("writes", "file"), ("connects", "connection")])

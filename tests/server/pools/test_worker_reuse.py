@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import gc
+import sys
+import weakref
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +13,8 @@ import pytest
 
 from fedgen import Experiment, Study, run
 from fedgen.server.cli import main
+from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.ray_cluster import was_ever_connected
 from fedgen.server.pools.ray_pool import RayPool
 from fedgen.server.pools.ray_workers import workers_kept
 
@@ -46,6 +52,7 @@ def test_the_next_run_gets_the_workers_of_the_last(tmp_path: Path, monkeypatch: 
     import ray
 
     assert not ray.is_initialized(), "nothing of it is left"
+    assert was_ever_connected()
 
 
 def test_the_parts_of_a_split_sweep_together_cover_the_study(
@@ -68,3 +75,20 @@ def test_the_parts_of_a_split_sweep_together_cover_the_study(
     assert main(["compare", str(tmp_path / "parts")]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 4
     assert main(["sweep", str(file), "--out", str(tmp_path / "none"), "--part", "4/4"]) == 2
+
+
+@pytest.mark.extra
+@pytest.mark.ray
+def test_a_kept_worker_frees_the_model_of_its_last_run(federation):
+    def is_last_model_alive(federation, shared, item):
+        last = getattr(sys, "last_model", lambda: None)()
+        module = federation.learner.model.module
+        vars(module)["cycle"] = module
+        gc.collect()  # which moves it to the oldest generation
+        sys.last_model = weakref.ref(module)
+        return last is not None
+
+    with workers_kept():
+        for _ in range(2):
+            with closing(RayPool(federation, 1, Interrupt())) as pool:
+                assert list(pool.map(is_last_model_alive, [None], None)) == [False]

@@ -1,14 +1,19 @@
 """A study reuses a run only if the variables that its custom code reads are unchanged."""
 
 import json
+import os
 import sys
+from functools import partial
 from importlib import import_module
+from unittest.mock import patch
 
 import pytest
 from silent_parts import experiment
 
 from fedgen import SettingError, sweep
+from fedgen.custom.fingerprint import fingerprint
 from fedgen.custom.variables import variables_read_by
+from fedgen.server.study.project import StudyProject
 
 SOURCES = {
     "study_settings": "RATE = 0.1\nLOCAL = 1\nUNREAD = 1\n",
@@ -100,3 +105,20 @@ def test_a_sweep_refuses_a_change_and_notes_runs_without_hashes(loop, tmp_path):
     )
     with pytest.warns(UserWarning, match="cannot be checked"):
         assert study().state == "completed"
+
+
+def test_reading_the_variables_does_not_change_the_hash_of_a_partial():
+    table = {"rounded": partial(round, ndigits=1)}
+    before = fingerprint(table)
+    variables_read_by({"table": table})
+    assert fingerprint(table) == before
+
+
+def test_forks_cost_no_reading_of_variables_or_data_folders(loop, tmp_path):
+    (tmp_path / "study_settings/class0").mkdir(parents=True)
+    asked = experiment(training={"fit": loop.fit})
+    with patch("os.scandir", wraps=os.scandir) as scandir:
+        project = StudyProject([asked], ())
+    assert "class0" not in str(scandir.call_args_list)
+    assert not project.snapshot_for(asked, only_forks=True).variables
+    assert "study_loop.SCALE" in {each.name for each in project.snapshot_for(asked, only_forks=False).variables}

@@ -2,19 +2,23 @@
 
 import json
 from collections import Counter
+from time import sleep
 
 import pytest
 from isolated_cluster import ARGUMENTS, VARIABLES, isolated_cluster, write_files, write_project
 from machines import HEAD
-from networks import address
+from networks import address, joined
 
 pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
-def isolated(nodes):
-    with isolated_cluster() as cluster:
-        yield cluster
+def isolated():
+    try:
+        with joined(4), isolated_cluster() as cluster:
+            yield cluster
+    except PermissionError as error:
+        pytest.skip(str(error))
 
 
 def lines_of(path):
@@ -27,9 +31,9 @@ def test_a_project_has_one_hash_serially_on_spawned_workers_and_on_isolated_node
         threading.Thread(target=threading.Event().wait, daemon=True, name="own").start()
         fedgen.server.pools.forks.QUIET = ()  # so that this thread prevents forks
         runtimes = {
-            "serial": {"backend": "serial"},
+            "cluster": {"address": os.environ["HEAD"]},  # first, as the imports of an earlier run would hide faults
             "spawned": {"backend": "processes", "workers": 2},
-            "cluster": {"address": os.environ["HEAD"]},
+            "serial": {"backend": "serial"},
         }
         results = [fedgen.run(experiment.replace(runtime=each), f"runs/{name}") for name, each in runtimes.items()]
         train.BOOST = 1.0
@@ -37,7 +41,7 @@ def test_a_project_has_one_hash_serially_on_spawned_workers_and_on_isolated_node
         print(json.dumps([[result.state, result.sha256] for result in results]))
     """
     write_project(isolated, main.replace("import threading", "import threading, fedgen.server.pools.forks"))
-    serial, spawned, on_nodes, unchanged = isolated.answer(*ARGUMENTS, **VARIABLES)
+    on_nodes, spawned, serial, unchanged = isolated.answer(*ARGUMENTS, **VARIABLES)
     assert serial[0] == "completed"
     assert serial == spawned == on_nodes != unchanged
     assert "cannot be forked" in (isolated.project / "runs/spawned/events.jsonl").read_text()
@@ -45,8 +49,8 @@ def test_a_project_has_one_hash_serially_on_spawned_workers_and_on_isolated_node
     assert places - {("head", VARIABLES["LAB_TOKEN"])} <= {("2", "none"), ("3", "none")}
     assert places & {("2", "none"), ("3", "none")}
     events = (isolated.project / "runs/cluster/events.jsonl").read_text()
-    assert "OPTIONS['place']" in events
-    assert not any(name in events for name in ("CALLS", "decay", "BOOST", "node_avoided"))
+    assert "files to the cluster" in events
+    assert not any(name in events for name in ("CALLS", "OPTIONS", "decay", "BOOST", "node_avoided"))
     stored = b"".join(path.read_bytes() for path in (isolated.project / "runs").rglob("*") if path.is_file())
     assert VARIABLES["LAB_TOKEN"].encode() not in stored
 
@@ -117,3 +121,43 @@ def test_the_check_names_what_travels_and_what_each_node_lacks(isolated):
     assert all(fact in lines[f"node {address(3)}"] for fact in (".hidden.txt", "runtime.send"))
     assert f"node {address(1)}" not in lines
     assert VARIABLES["LAB_TOKEN"] not in ended.stdout + ended.stderr
+
+
+def test_a_sweep_uses_a_late_node_and_its_demand_ends_with_it(isolated):
+    """Each run trains for ever. With two nodes two do, and the third node gets a third run."""
+    files = {
+        "waiting.py": """
+            import os, pathlib, time
+            with open("imports.log", "a") as log:
+                log.write("imported")
+
+            def fit(model, loader, context):
+                pathlib.Path(os.environ["SHARED"], f"training-{os.environ['NODE']}").touch()
+                time.sleep(600)
+        """,
+        "late.toml": 'training.fit = "waiting:fit"\ndata.clients = 1\nruntime.verify = false\nsweep.seeds = 4',
+    }
+    await_requests = """
+import os, sys, time, ray
+ray.init(os.environ["HEAD"])
+while sum(group["state"] == "PENDING" for group in ray.util.placement_group_table().values()) != int(sys.argv[1]):
+    time.sleep(0.2)
+"""
+
+    def await_runs(count):
+        while len(list(isolated.shared.glob("training-*"))) < count:
+            assert sweep.poll() is None, sweep.stdout.read()
+            sleep(0.2)
+        assert isolated.python("-c", await_requests, str(4 - count)).returncode == 0
+
+    write_files(isolated.private / "late", files)
+    with isolated.machines.run("sweep", "private/late/late.toml", "--address", HEAD, PYTHONUNBUFFERED="1") as sweep:
+        try:
+            await_runs(2)
+            isolated.add_node(4, gpus=0)
+            await_runs(3)
+        finally:
+            sweep.kill()
+        assert sweep.stdout.read().count("autoscaler") == 1
+    assert isolated.python("-c", await_requests, "0").returncode == 0
+    assert (isolated.machines.home / "imports.log").read_text() == "imported"
