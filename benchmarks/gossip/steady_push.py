@@ -24,6 +24,7 @@ class SteadyPush(SearchingAttack):
 
     sign: float = -1.0
     omniscient: ClassVar[bool] = True
+    ignored_settings = ()  # it always searches, and has no `optimize`
 
     def search(self, updates: Rows, attack_context: AttackContext) -> Search[Corrupted]:
         honest = ~attack_context.byzantine
