@@ -9,6 +9,7 @@ from __future__ import annotations
 import filecmp
 import glob
 import io
+import logging
 import os
 import re
 import shlex
@@ -131,6 +132,9 @@ class ImportGuard:
 
     def _reconnect_logs(self) -> None:
         """Let the diverted text files that are still open append to the real ones from now on."""
+        for reference in vars(logging)["_handlerList"]:  # with delay=True, a handler opens its file after the import
+            if isinstance(handler := reference(), logging.FileHandler):
+                handler.mode = handler.mode.replace("w", "a")
         for stream, path in self._diverted:
             with suppress(OSError, ValueError):  # it is closed, or this machine cannot write it
                 stream.flush()

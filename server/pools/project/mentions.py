@@ -108,6 +108,8 @@ def _strings_in_code(node: ast.AST, is_joined: bool = False) -> Iterator[str]:
                 yield f"*{text}"
         case ast.JoinedStr() | ast.BinOp(op=ast.Add()):
             yield _as_template(node)
+        case ast.Call(func=ast.Attribute(attr="startswith"), args=[ast.Constant(value=str(prefix))]):
+            yield f"{prefix}*"
     joins = isinstance(node, ast.JoinedStr | ast.BinOp)
     for child in ast.iter_child_nodes(node):
         yield from _strings_in_code(child, joins)

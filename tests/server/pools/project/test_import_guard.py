@@ -46,12 +46,14 @@ def test_files_that_an_import_writes_keep_their_contents_and_a_log_continues(tra
 LOG = open('train.log', 'w')
 print('header', file=LOG)
 logging.FileHandler('other.log', 'w').close()
+logging.getLogger('late').addHandler(logging.FileHandler('other.log', 'w', delay=True))
 pathlib.Path('table.csv').write_text('header')
 with open('table.csv', 'a') as table: table.write('row')
 torch.save(1, 'model.pt')
 numpy.savetxt('values.txt', [1])
 os.mkdir('output')
 def fit(*_):
+    logging.getLogger('late').handlers[0]._open().close()
     with LOG: LOG.write(' and more')
 """
     names = ["train.log", "other.log", "table.csv", "model.pt", "values.txt"]
