@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
-from fedgen.topology.network import network_of
+from fedgen.topology.graph import GivenMixing
+from fedgen.topology.network import GossipNetwork, network_of
 
 SMALLEST_STEP = 0.2
-"""The step for very coarse compressors, and for those whose error is unknown."""
+"""The step for very coarse compressors, and wherever no larger one is known to be stable."""
+
+SYMMETRY_TOLERANCE = 1e-6
 
 MODERATE_QUANTISATION = 11
 """The largest bucket / levels^2 of QSGD at which a peer can give half of its weight to its neighbours."""
@@ -21,10 +24,42 @@ def with_consensus_step(experiment: Experiment) -> Experiment:
     """Resolve `gossip.consensus_step = "auto"` in a run whose peers compress their messages."""
     if experiment.gossip.consensus_step != "auto" or not (experiment.merges_models and experiment.compresses):
         return experiment
-    largest_share = 1 - float(network_of(experiment).matrix(0).diagonal().min())
-    stable_share = _stable_share(experiment.training.compression)
+    if _may_merge_repeatedly(experiment):
+        return experiment.replace(gossip={"consensus_step": SMALLEST_STEP})
+    network = network_of(experiment)
+    compressor = experiment.training.compression
+    largest_share = 1 - float(network.matrix(0).diagonal().min())
+    stable_share = _stable_directed_share(compressor) if _is_directed(network) else _stable_share(compressor)
     step = max(SMALLEST_STEP, round(stable_share / largest_share, 2)) if largest_share > stable_share else 1.0
     return experiment.replace(gossip={"consensus_step": step})
+
+
+def _may_merge_repeatedly(experiment: Experiment) -> bool:
+    """Return whether a peer may merge often between two of its messages. Its copy stays, so these steps add up."""
+    settings = experiment.virtual_time
+    shortest, longest = settings.training_ticks
+    speeds_may_differ = experiment.timed or settings.stragglers > 0 or longest > 2 * shortest
+    return experiment.gossip.clock == "events" and (speeds_may_differ or settings.inbox < 1)
+
+
+def _is_directed(network: GossipNetwork) -> bool:
+    """Return whether an edge lacks its reverse edge, or the user has given the two different weights."""
+    if isinstance(network.mixing_in(0), GivenMixing):
+        weights = network.matrix(0)
+        return bool(abs(weights - weights.T).max() > SYMMETRY_TOLERANCE)
+    return not network.graph(0).symmetric
+
+
+def _stable_directed_share(compressor: Choice) -> float:
+    """Return the counterpart of `_stable_share` for a directed graph, around whose cycles errors travel and grow.
+
+    A directed ring whose copies lag by t rounds is stable up to 1 / (1 + 2 t). For QSGD, t is its variance bound.
+    """
+    if compressor.name != "qsgd":
+        return 0.0
+    coarseness = compressor.params["bucket"] / compressor.params["levels"] ** 2
+    lag: float = min(coarseness, coarseness**0.5)
+    return 1 / (1 + 2 * lag)
 
 
 def _stable_share(compressor: Choice) -> float:

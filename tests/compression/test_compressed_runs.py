@@ -26,6 +26,8 @@ Run = Callable[..., Result]
 TOP = {"name": "top_k", "fraction": 0.02}
 K, TOP_BYTES, DENSE_BYTES = 13, 4 * 13 + 17, 4 * 650
 GOSSIP: dict[str, Any] = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}
+DIRECTED_RING = {"name": "file", "directed": True, "edges": [[peer, (peer + 1) % 12] for peer in range(12)]}
+SHIFT = np.roll(np.eye(12), 1, axis=1)
 COMPRESSORS = [name for name in registry.members("compression") if name != "none"]
 
 
@@ -52,11 +54,24 @@ def test_only_what_clients_and_peers_send_is_compressed(tiny: Tiny, run_in: Run)
         ({"name": "qsgd", "levels": 1}, {}, 0.2),
         ({"name": "top_k", "fraction": 0.1}, {}, 0.4),
         ("power_sgd", {}, 0.2),
+        ("qsgd", {"topology": DIRECTED_RING}, 0.27),
+        ("sign", {"topology": DIRECTED_RING}, 0.2),
+        ({"name": "qsgd", "levels": 63}, {"topology": DIRECTED_RING}, 1),
+        ("qsgd", {"topology": 0.5 * np.eye(12) + 0.45 * SHIFT + 0.05 * SHIFT.T}, 0.27),
+        ("qsgd", {"topology": 0.5 * np.eye(12) + 0.25 * SHIFT + 0.25 * SHIFT.T}, 1),
+        ("qsgd", {"clock": "events"}, 1),
     ],
 )
 def test_the_default_consensus_step_follows_the_compressor_and_the_mixing(compression, gossip, step, tiny):
     experiment = tiny(training={"compression": compression}, **GOSSIP).replace(gossip=gossip)
     assert Federation(experiment).experiment.gossip.consensus_step == step
+
+
+@pytest.mark.parametrize("timing", [{"stragglers": 0.25}, {"inbox": 0.5}, {"training_ticks": [1, 9]}, {"step_s": 1}])
+def test_the_default_consensus_step_is_small_if_peers_may_merge_more_often_than_they_send(timing, tiny):
+    experiment = tiny(training={"compression": "qsgd"}, **GOSSIP)
+    asynchronous = experiment.replace(gossip={"clock": "events"}, virtual_time=timing)
+    assert Federation(asynchronous).experiment.gossip.consensus_step == 0.2
 
 
 def test_a_neighbour_that_missed_a_message_gets_the_next_one_uncompressed(tiny: Tiny, run_in: Run) -> None:
