@@ -8,7 +8,7 @@ from time import monotonic
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.study.capacity import Capacity, RunSize, follow_cluster
-from fedgen.server.study.processes import PoolProcess, Question
+from fedgen.server.study.processes import PoolProcess, ProcessCall
 
 INTERVAL_S = 1.0
 
@@ -35,7 +35,7 @@ class ClusterWatch:
             self._is_asking = False
             self._answered_at = monotonic()
         elif not self._is_asking and monotonic() - self._answered_at > INTERVAL_S:
-            self.process.send(Question(partial(self._follow, unfinished)))
+            self.process.send(ProcessCall(partial(self._follow, unfinished)))
             self._is_asking = True
 
     def await_first_answer(self, unfinished: int, interrupt: Interrupt) -> None:

@@ -78,7 +78,7 @@ class RunJob:
 
 
 @dataclass(frozen=True)
-class Question:
+class ProcessCall:
     """Asks a process for the result of a function, in the project of a `job`. The answer is None if that fails."""
 
     function: Callable[[], object]
@@ -191,11 +191,11 @@ def _prepare(job: RunJob) -> None:
         install_for_next_run(job.project)
 
 
-def _answer(question: Question) -> object:
+def _answer(call: ProcessCall) -> object:
     with suppress_unless_bug():  # each run reports it
-        if question.job is not None:
-            _prepare(question.job)
-        return question.function()
+        if call.job is not None:
+            _prepare(call.job)
+        return call.function()
     return None
 
 
@@ -254,18 +254,18 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
 def main(descriptor: int) -> None:
     """Execute the runs that arrive over the connection, until None arrives."""
     connection = Connection(descriptor)
-    jobs: SimpleQueue[RunJob | Question | None] = SimpleQueue()
+    jobs: SimpleQueue[RunJob | ProcessCall | None] = SimpleQueue()
     Thread(target=_receive, args=(connection, jobs), daemon=True).start()
     with reusing_data(), workers_kept():
         while (job := jobs.get()) is not None:
             connection.send(run_job(job, connection) if isinstance(job, RunJob) else _answer(job))
 
 
-def _receive(connection: Connection, jobs: SimpleQueue[RunJob | Question | None]) -> None:
+def _receive(connection: Connection, jobs: SimpleQueue[RunJob | ProcessCall | None]) -> None:
     """Forward what arrives; end this process at once if the study has ended, as nobody waits for the run."""
     while True:
         try:
-            message: RunJob | Question | Share | None = connection.recv()
+            message: RunJob | ProcessCall | Share | None = connection.recv()
         except (EOFError, OSError):
             os.kill(os.getpid(), signal.SIGKILL)
         if isinstance(message, Share):
@@ -324,7 +324,7 @@ class PoolProcess:
             self.process = start_process(theirs, log, threads, None if gpu is None else showing_only(gpu), may_fork)
         self.watch = ForkWatch(self.process.pid, listeners=1) if is_fork else None  # the thread of `_receive`
 
-    def send(self, message: RunJob | Question | Share | None) -> None:
+    def send(self, message: RunJob | ProcessCall | Share | None) -> None:
         with suppress(OSError):  # the process has died, which `receive` notices
             self.connection.send(message)
 
@@ -340,7 +340,7 @@ class PoolProcess:
         return report
 
     def receive_answer(self) -> Any:
-        """Return the answer to a `Question`, or None if the process has died."""
+        """Return the answer to a `ProcessCall`, or None if the process has died."""
         with suppress(EOFError, OSError):
             return self.connection.recv()
         return None

@@ -23,7 +23,7 @@ from fedgen.server.pools.verification.trial import TrialRequest, TrialResult
 from fedgen.server.study.broken_forks import ForkExaminer
 from fedgen.server.study.capacity import measure_run
 from fedgen.server.study.cluster_watch import DEMAND_NOTE, ClusterWatch
-from fedgen.server.study.processes import Ended, PoolProcess, Question, Report, RunJob, TerminalMessage
+from fedgen.server.study.processes import Ended, PoolProcess, ProcessCall, Report, RunJob, TerminalMessage
 
 MAX_ATTEMPTS = 2
 """The number of attempts for a run whose process dies."""
@@ -83,13 +83,13 @@ class RunPool:
         """From now on, have a process for each run like the `largest` for which cluster and head have room."""
         measure = partial(measure_run, largest.experiment)
         member = self.members[0]
-        member.send(Question(measure, _with_snapshot(largest, member)))
+        member.send(ProcessCall(measure, _with_snapshot(largest, member)))
         while not member.connection.poll(TICK_S):
             if interrupt.requested:
                 member.process.send_signal(signal.SIGKILL)
             elif self._is_stuck(member, largest, interrupt):
                 member = self._replace_fork(member, largest)
-                member.send(Question(measure, _with_snapshot(largest, member)))
+                member.send(ProcessCall(measure, _with_snapshot(largest, member)))
         if size := member.receive_answer():
             self._cluster = ClusterWatch(self._start(None), largest.cluster, size)
             self._cluster.await_first_answer(len(self.waiting), interrupt)
@@ -215,7 +215,7 @@ class RunPool:
         sent = _with_snapshot(job, member)
 
         def try_there(request: TrialRequest) -> TrialResult:
-            member.send(Question(partial(try_here, job.experiment, request), sent))
+            member.send(ProcessCall(partial(try_here, job.experiment, request), sent))
             while not member.connection.poll(TICK_S):
                 if self._interrupt.requested:
                     member.process.send_signal(signal.SIGKILL)
