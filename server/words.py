@@ -120,6 +120,10 @@ def round_name(round: int) -> str:
     return "before training" if round < 0 else f"round {round}"
 
 
+def in_round(round: int) -> str:
+    return round_name(round) if round < 0 else f"in {round_name(round)}"
+
+
 def after_rounds(count: int) -> str:
     return f"after {format_count(count, 'round')}" if count > 0 else "before training"
 

@@ -23,6 +23,7 @@ from fedgen.server.words import (
     human_count,
     human_metric,
     human_seconds,
+    in_round,
     metric_words,
     plain_value,
     printable,
@@ -60,7 +61,8 @@ def chosen_words(run: RunFolder) -> str:
 
 def broken_sentence(run: RunFolder) -> str:
     metrics = [
-        run.with_round(metric_words(name), rounds[0])
+        metric_words(name)
+        + ("" if run.without_rounds else f" {in_round(rounds[0])}")
         + (f" and {format_count(len(rounds) - 1, 'later one', 'later ones')}" if len(rounds) > 1 else "")
         for name, rounds in run.broken.items()
     ]
