@@ -40,7 +40,7 @@ from fedgen.server.pools.ray_workers import (
     disconnect,
     end_idle_workers,
     failed_node,
-    has_node,
+    has_process,
     in_short,
     keep_worker,
     take_idle_worker,
@@ -407,7 +407,7 @@ class RaySupervisor:
             return False
         for slot in self._slots:
             slot.since = now
-        if now > self._report_wait_at and not any(has_node(self._ray, slot.actor) for slot in self._slots):
+        if now > self._report_wait_at and not any(has_process(self._ray, slot.actor) for slot in self._slots):
             self._report_wait_at = inf
             self._reported_workers = 0
             reason = f"{WAITING}, whose resources are in use: {self._room.describe_resources()}"

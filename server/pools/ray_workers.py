@@ -75,12 +75,11 @@ def failed_node(ray: ModuleType, error: Exception) -> str:
     return str(found[0]["NodeID"]) if len(found) == 1 else ""
 
 
-def has_node(ray: ModuleType, actor: Ref) -> bool:
-    """Return whether Ray has given a starting actor its resources. The Ray client cannot tell."""
+def has_process(ray: ModuleType, actor: Ref) -> bool:
+    """Return whether Ray has given a starting actor its resources and a process. The Ray client cannot tell."""
     if ray.util.client.ray.is_connected():
         return False
-    entry = ray._private.state.actors(actor._actor_id.hex())
-    return entry.get("Address", {}).get("NodeID") in {node["NodeID"] for node in ray.nodes()}
+    return bool(ray._private.state.actors(actor._actor_id.hex()).get("Pid"))
 
 
 def address_of(ray: ModuleType, node: str) -> str:

@@ -248,7 +248,8 @@ def test_outputs_that_cannot_be_interpreted_are_refused(which, model, facts, exp
 
 def test_a_run_from_before_the_trial_keeps_its_second_softmax(experiment, run_in):
     old = experiment("three", outputs=3, end="softmax", output_kind="logits")
-    short, whole = run_in(old, "short"), run_in(old.replace(federation={"rounds": 3}), "whole")
+    short = run_in(old.replace(model={"output_kind": "legacy"}), "short")
+    whole = run_in(old.replace(federation={"rounds": 3}), "whole")
     resolved = short.folder / "resolved.toml"
     resolved.write_text(re.sub("output_kind = .*\n", "", resolved.read_text()))
     assert fedgen.resume(short.folder, rounds=3).sha256 == whole.sha256

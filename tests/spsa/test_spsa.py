@@ -261,7 +261,8 @@ def test_settings_without_effect_are_refused(changes: dict[str, Any], message: s
 
 
 def test_faults_with_a_server_are_only_for_replicated_methods() -> None:
-    for key in ("loss", "late", "churn"):
+    assert build_experiment(faults={"churn": 0.5})  # which all methods have
+    for key in ("loss", "late"):
         assert build_experiment(faults={key: 0.5})
         with pytest.raises(SettingError, match=f"faults.{key} = 0.5 has no effect outside gossip"):
             build_experiment(training={"method": "sgd"}, faults={key: 0.5})
