@@ -31,6 +31,7 @@ EXEMPT = {
     "server/pools/rank.py": "it passes the error on",
     "server/pools/rank_pool.py": "it passes the error on",
     "server/pools/ray_cluster.py": "it passes the error on",
+    "server/pools/verification/isolation.py": "it passes the error on",
     "server/run/runner.py": "the run fails, and raises a bug",
     "server/doctor/workflows.py": "the process fails",
 }

@@ -25,7 +25,11 @@ from fedgen.server.store.journal import read_lines
 LOOPS: dict[str, dict[str, dict[str, Any]]] = {
     "star": {},
     "gossip": {"federation": {"mode": "gossip"}},
-    "virtual time": {"federation": {"mode": "gossip"}, "gossip": {"clock": "events"}},
+    "virtual time": {
+        "federation": {"mode": "gossip"},
+        "gossip": {"clock": "events"},
+        "virtual_time": {"training_ticks": [1, 1]},
+    },
 }
 
 
