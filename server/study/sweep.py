@@ -13,7 +13,7 @@ from typing import Any, Literal, Never
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.notes import WarningNote, reworded
+from fedgen.basics.notes import Topic, WarningNote, reworded, topic_of
 from fedgen.custom.naming import by_name
 from fedgen.custom.objects import Held, references_in
 from fedgen.errors import SettingError
@@ -447,7 +447,9 @@ def _on_report(view: StudyView, refused: dict[str, str], report: Report) -> None
 
 def _show_message(view: StudyView, message: TerminalMessage) -> None:
     """Show the lines after the name of their run."""
-    show = view.alert if message.is_note else view.on_output
+    show: Callable[[str], None] = view.on_output
+    if message.is_note:
+        show = view.note if topic_of(message.text) == Topic.COMMON else view.alert
     for line in message.text.splitlines():
         show(reworded(message.text, f"{message.name}: {line}"))
 
