@@ -14,6 +14,7 @@ from pathlib import Path
 from pathspec import GitIgnoreSpec
 
 from fedgen.clients.project.files import CONFIGURATION
+from fedgen.custom.origin import is_user_code
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.layout import ProjectLayout, is_general_folder
 from fedgen.server.pools.project.mentions import Mentions
@@ -30,6 +31,9 @@ UNNAMED = "your code does not name it"
 
 MAX_VISITED = 20_000
 """The number of entries after which a search for code ends, as a project may hold millions of samples."""
+
+MAX_NAMED_MODULES = 100
+"""Of the modules that only strings name, so many are searched for the names of files."""
 
 LISTS = (*CONFIGURATION, ".csv", ".txt")
 MAX_LIST_BYTES = 256 << 10
@@ -96,15 +100,15 @@ class FileSelection:
         tops = [top for top in dict.fromkeys([*layout.import_folders, layout.root]) if not is_general_folder(top)]
         code = [path for top in tops for path in top.glob("*.py") if not self._is_excluded(path)]
         if layout.root in tops:
-            code += _code_below(layout.root, self._is_excluded)
+            code += _code_below(layout.root, lambda path: self._is_excluded(path) or _is_library_folder(path))
         folders = set(layout.code_folders)
         read: set[Path] = set()
         while True:
-            modules = list(mentions.named_modules(code))
+            modules = list(islice(mentions.named_modules(code), MAX_NAMED_MODULES))
             self._add(modules, has_limit=True)
             folders.update(path.parent for path in modules)
             self._add_named(folders, layout.folders_up_to_root - folders, mentions)
-            unread = {path for path in self.files if path.suffix in LISTS or path in modules} - read
+            unread = ({path for path in self.files if path.suffix in LISTS} | (self.files.keys() & modules)) - read
             if not unread:
                 break
             read |= unread
@@ -194,7 +198,8 @@ class FileSelection:
         """Return whether a file or folder is no part of the project, and record the reason if a user may miss it."""
         if path in self.files:
             return False
-        if path.name == "__pycache__" or any(os.path.exists(path / marker) for marker in NO_PROJECT):
+        is_marked = os.path.isdir(path) and any(os.path.exists(path / marker) for marker in NO_PROJECT)
+        if is_marked or path.name == "__pycache__":
             return True
         if path.name.startswith("."):
             self.left_out[path] = "it is hidden"
@@ -230,6 +235,11 @@ def named_files_below(folder: Path, mentions: Mentions, is_excluded: Callable[[P
     for entry in entries_of(folder):
         if mentions.names(entry, exactly=True) and not is_excluded(entry):
             yield from named_files_below(entry, mentions, is_excluded) if os.path.isdir(entry) else [entry]
+
+
+def _is_library_folder(path: Path) -> bool:
+    """Return whether this is an installed package within the project, such as fedgen in its own repository."""
+    return path.suffix != ".py" and not is_user_code(str(path))
 
 
 def _code_below(top: Path, is_excluded: Callable[[Path], bool]) -> Iterator[Path]:

@@ -8,6 +8,7 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from fnmatch import translate
 from itertools import pairwise
 from pathlib import Path
 
@@ -36,7 +37,7 @@ class Mentions:
         self.literals: set[str] = set()
         self.strings: set[str] = set()
         self._names: set[str] = set()
-        self._patterns: set[str] = set()
+        self._patterns: dict[str, re.Pattern[str]] = {}
         self._imported: set[str] = set()
 
     def add_strings(self, strings: Iterable[str]) -> None:
@@ -52,7 +53,8 @@ class Mentions:
             strings = list(_strings_in_code(ast.parse(source)))
             self.literals.update(strings)
             self.add_strings(strings)
-            self._patterns.update(filter(None, map(_pattern_in, strings)))
+            for pattern in filter(None, map(_pattern_in, set(strings))):
+                self._patterns[pattern] = re.compile(translate(pattern.rpartition("/")[2]))
 
     def add_text(self, contents: bytes, only_paths: bool = False) -> None:
         """Add the words of a configuration file, or `only_paths` of what may be a list of files."""
@@ -64,8 +66,9 @@ class Mentions:
         """Return whether a file or folder is named. Unless `exactly`, a pattern such as "*.csv" is enough."""
         if path.name in self._names or (path.suffix in CONFIGURATION and path.stem in self._names):
             return True
-        patterns = (pattern for pattern in self._patterns if not (exactly and pattern.startswith("*")))
-        return any(path.match(pattern) for pattern in patterns)
+        name = path.name
+        candidates = (pattern for pattern, last_part in self._patterns.items() if last_part.match(name))
+        return any(path.match(pattern) for pattern in candidates if not (exactly and pattern.startswith("*")))
 
     def add_named_module(self, source: bytes) -> None:
         """Add the strings of a module that only a string names. The modules that it imports count as named too."""
