@@ -278,7 +278,9 @@ GGEUR = {
     "ggeur, client effects": case(ggeur(client_effects=True, start="ridge"), model={"name": "logistic"}, in_ci=""),
     "ggeur, own encoder": case(ggeur(), data={"encoder": "dcgan:plain_encoder"}, in_ci=""),
     "ggeur in gossip": case(ggeur(mode="code", minimum_count=1), RING),
-    "ggeur in ticks": case(ggeur(minimum_count=1), RING, gossip={"clock": "events"}),
+    "ggeur in ticks": case(
+        ggeur(minimum_count=1), RING, gossip={"clock": "events"}, virtual_time={"training_ticks": [1, 1]}
+    ),
 }
 
 

@@ -16,8 +16,16 @@ from fedgen.federation import Federation
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.store.checkpoint import load_newest
 
-QUICK = {("ditto", "serial"), ("gossip, corrected", "serial"), ("mean under none", "ray")}
-"""The cases that `make test` runs."""
+QUICK = {
+    ("ditto", "serial"),
+    ("fedsyn, LoRA", "serial"),
+    ("ggeur, bounded, flag", "serial"),
+    ("gossip, corrected", "serial"),
+    ("median under sign_flip", "serial"),
+    ("shared spsa", "serial"),
+    ("mean under none", "ray"),
+}
+"""The cases that `make test` runs: each of the five methods, an attack, and Ray."""
 
 HELPERS = [str(ROOT / "tests" / "helpers")]
 """The folder in which Ray's workers find the custom components of the cases."""
@@ -27,7 +35,9 @@ def parameters():
     for name, case in CASES.items():
         for backend in dict.fromkeys(["serial", "processes", "ray", *case.in_ci.split()]):
             marks = [pytest.mark.ray] if backend in ("ray", "collective") else []
-            if (name, backend) not in QUICK:
+            if (name, backend) in QUICK:
+                marks.append(pytest.mark.quick)
+            else:
                 marks.append(pytest.mark.extra if backend in case.in_ci.split() else pytest.mark.slow)
             yield pytest.param(name, backend, marks=marks)
 
