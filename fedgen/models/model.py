@@ -409,7 +409,8 @@ class Model:
     def initial(self, streams: Streams, replica: int, out: Tensor | None = None) -> Tensor:
         """Initialise row[d] for this experiment and replica, by torch or Xavier's scheme, optionally into `out`."""
         seed = streams.seed_for("initial_model", replica)
-        is_at_hand = self.settled and not self.xavier and seed == self.seed
+        spares_gpu = out is not None and out.device == HOST != self.device
+        is_at_hand = self.settled and not self.xavier and seed == self.seed and not spares_gpu
         row = self.row_of(self.module if is_at_hand else self._initial_module(seed))
         return row.to(self.device) if out is None else out.copy_(row)
 

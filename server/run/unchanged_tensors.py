@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.moving import cuda_as_host
 from fedgen.diagnostics.module_notes import list_names
 from fedgen.federation import Federation
-from fedgen.machine.device import on_host
+from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.store.checkpoint import RunState
@@ -61,7 +62,7 @@ def _find_unchanged(federation: Federation, row: Tensor) -> list[str]:
     if row.shape != (layout.size,):  # a custom method may keep something else
         return []
     with cuda_as_host(federation.only_workers_have_gpus):
-        initial = model.layout.view(on_host(model.initial(federation.run_info.streams, 0)))
+        initial = model.layout.view(_initial_row(federation, 0))
     final = layout.view(on_host(row))
     tolerance = ROUNDING if federation.run_info.gossip or federation.declared.traits.replicated else 0.0
     trained = [name for name in model.parameters.shapes if initial[name].numel()]
@@ -79,9 +80,15 @@ def _find_only_averaged(federation: Federation, final: Tensors, suspects: set[st
     if not suspects or peers * model.layout.size > MAX_WEIGHTS:
         return set()
     with cuda_as_host(federation.only_workers_have_gpus):
-        rows = (on_host(model.initial(federation.run_info.streams, peer)) for peer in range(peers))
+        rows = (_initial_row(federation, peer) for peer in range(peers))
         mean = model.layout.view(sum(rows, start=next(rows)) / peers)
     return {name for name in suspects if _is_close(mean[name], final[name], MIXING_ROUNDING)}
+
+
+def _initial_row(federation: Federation, replica: int) -> Tensor:
+    """Build the initial weights [d] on the host, as the GPU may have no room for another model."""
+    model = federation.learner.model
+    return model.initial(federation.run_info.streams, replica, out=torch.empty(model.layout.size, device=HOST))
 
 
 def _is_close(initial: Tensor, final: Tensor, tolerance: float) -> bool:
