@@ -109,7 +109,7 @@ MARKERS := (extra or slow or cluster or notebook or prometheus or site or track 
 extras: $(EXTRAS)/.installed $(JOBS)/.installed $(FLOWER)/.installed
 
 flowertest: $(FLOWER)/.installed ## repeat the tests of Flower apps and of sites with the newest supported flwr
-	$(FLOWER)/bin/python -m pytest -k 'not example' tests/flower tests/methods/test_flower_clients.py tests/sites/superlink/test_envelope.py
+	$(FLOWER)/bin/python -m pytest -m 'not slow and not ray' -k 'not example' tests/flower tests/methods/test_flower_clients.py tests/sites/superlink/test_envelope.py
 	$(FLOWER)/bin/python -m pytest -m 'not participants' tests/sites/superlink/test_superlink.py
 
 extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
