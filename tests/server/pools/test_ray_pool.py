@@ -352,7 +352,7 @@ def test_a_slow_start_and_a_file_that_no_machine_has_are_no_faults_of_a_node(
     monkeypatch.setattr("fedgen.server.pools.ray_supervisor.SUPERVISE_S", 0.1)
     reads = "[(time.sleep(0.1), __import__('fedgen').files.progress.count_sample()) for _ in range(60)]"
     with pool_of(1, in_first_worker(tmp_path, reads, monkeypatch), tmp_path) as (pool, messages):
-        assert started == [pool._slots[0]] * 3, "one worker has named its node, compared its variables and greeted"
+        assert started == [pool._slots[0]] * 2, "one worker has named its node and greeted"
         with pytest.raises(FileNotFoundError):
             list(pool.map(read_file, [str(tmp_path / "nowhere")], None))
     assert not [line for line in messages if line.startswith("node_avoided")]

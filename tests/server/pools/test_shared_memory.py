@@ -82,7 +82,7 @@ GOSSIP: dict[str, dict[str, Any]] = {
     "attack": {"aggregation": {"rule": "median"}, "byzantine": {"attack": "sign_flip", "clients": 2}},
     "attack that knows all": {"byzantine": {"attack": "alie", "clients": 2}},
     "faults": {"faults": {"loss": 0.2, "late": 0.2}},
-    "virtual time": {"gossip": {"clock": "events"}},
+    "virtual time": {"gossip": {"clock": "events"}, "virtual_time": {"training_ticks": [1, 1]}},
 }
 
 
