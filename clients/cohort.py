@@ -37,6 +37,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
+from fedgen.training.root_steps import match_client_steps
 
 
 @dataclass(frozen=True)
@@ -296,6 +297,8 @@ def train_root(federation: Federation, inputs: ExchangeInputs, block_clients: Bl
     """Compute the server's own update on its trusted (root) samples, as FLTrust needs. It is never attacked."""
     broadcast = inputs.broadcast
     block = federation.block(block_clients.clients, broadcast.start, block_clients.client_state, inputs.round)
+    if inputs.round >= 0 and federation.declared.traits.gradients:
+        block = match_client_steps(block, federation.learner.trainer, federation.client_split.counts)
     update = federation.method.client_update(broadcast, block)
     check_update(update, broadcast.reply_layout, 1)
     (row,) = as_sent(update.rows, broadcast.reply_layout.dtype)

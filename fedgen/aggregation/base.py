@@ -6,7 +6,7 @@ import warnings
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -24,7 +24,13 @@ from fedgen.settings.explain import validate_params
 
 
 class BaseRule(Rule):
-    """A rule that validates its parameters, and by default needs an honest majority."""
+    """A rule that validates its parameters, and by default needs an honest majority.
+
+    Attributes:
+        without_f: What is left of the defence if f is 0: only the "mean", only a wrapper's "inner" rule, or "itself".
+    """
+
+    without_f: ClassVar[Literal["mean", "inner", "itself"]] = "itself"
 
     def __post_init__(self) -> None:
         model = parameters(type(self))

@@ -35,6 +35,7 @@ class Bulyan(BaseRule):
     """
 
     display_name = "Bulyan"
+    without_f = "mean"
     classification = Classification("robust")
     impaired_by = ("sparse_updates",)
 

@@ -31,6 +31,7 @@ class CovarianceFilter(GramRule):
     """
 
     display_name = "CAF"
+    without_f = "mean"
     classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:

@@ -29,6 +29,7 @@ class ComparativeElimination(GramRule):
     """
 
     display_name = "CGE"
+    without_f = "mean"
     classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:

@@ -31,6 +31,7 @@ class ClippedSum(BatchedGramRule):
     """
 
     display_name = "CS+"
+    without_f = "mean"
     classification = Classification("robust")
 
     def weigh_batch(self, grams: Array, context: Context) -> Weighing:

@@ -43,6 +43,7 @@ class DivideAndConquer(GramRule):
     ] = None
 
     display_name = "DnC"
+    without_f = "mean"
     classification = Classification("robust", free=("share", "steps"))
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:

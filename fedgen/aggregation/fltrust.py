@@ -26,7 +26,8 @@ class FLTrust(GramRule):
 
     With g_0 = context.root, which the server trained on `root_samples` samples of its own, t_i = max(0, cos(g_i, g_0))
     is the value of row i;  aggregate = |g_0| sum_i t_i g_i / |g_i| / sum_i t_i, zeros where no row agrees with g_0 or
-    g_0 is not finite.  Any f < n: it relies on the root data instead.
+    g_0 is not finite.  Any f < n: it relies on the root data instead. The server takes as many local steps as the
+    clients do on average.
 
     >>> FLTrust()([[2.0, 0.0], [0.0, 5.0], [-1e9, 0.0]], f=1, root=torch.tensor([1.0, 0.0])).aggregate.tolist()
     [1.0, 0.0]

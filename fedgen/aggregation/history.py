@@ -102,6 +102,7 @@ class History(ExcludingWrapper):
         Historical(),
     ] = False
 
+    without_f = "inner"
     classification = Classification("robust", free=("threshold", "window", "group", "tolerance", "earlier_form"))
     prefix = PREFIX
 

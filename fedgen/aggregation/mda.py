@@ -32,6 +32,7 @@ class MinimumDiameter(GramRule):
     """
 
     display_name = "MDA"
+    without_f = "mean"
     classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:

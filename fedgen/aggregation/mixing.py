@@ -103,6 +103,7 @@ class NearestNeighbourMixing(MixingWrapper):
     inner: Rule
 
     display_name = "NNM"
+    without_f = "mean"
     classification = Classification("robust")
 
     def minimum(self, f: int) -> int:
@@ -132,6 +133,7 @@ class Bucketing(MixingWrapper):
     inner: Rule
     size: Annotated[int, Field(ge=1, description="number of updates per bucket")] = 2
 
+    without_f = "inner"
     classification = Classification("robust", free=("size",))
 
     def minimum(self, f: int) -> int:
@@ -195,6 +197,7 @@ class AdaptiveClipping(Clipping):
     inner: Rule
 
     display_name = "ARC"
+    without_f = "inner"
     classification = Classification("robust")
 
     def mixing(self, gram: Array, context: Context) -> Array:

@@ -30,6 +30,7 @@ class NearestNeighbours(GramRule):
     """
 
     display_name = "MoNNA"
+    without_f = "mean"
     classification = Classification("robust")
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:

@@ -29,6 +29,7 @@ class MeaMed(BaseRule):
     """
 
     display_name = "MeaMed"
+    without_f = "mean"
     classification = Classification("robust")
     impaired_by = ("trimming_sparse_updates",)
 
@@ -51,6 +52,7 @@ class Phocas(BaseRule):
     """
 
     display_name = "Phocas"
+    without_f = "mean"
     classification = Classification("robust")
     impaired_by = ("trimming_sparse_updates",)
 

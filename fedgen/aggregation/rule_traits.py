@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedgen import registry
+from fedgen.aggregation.base import RuleWrapper
+from fedgen.contracts import Rule
 
 if TYPE_CHECKING:
     from fedgen.settings.sections import AggregationSection
@@ -22,6 +24,14 @@ def is_robust(aggregation: AggregationSection) -> bool:
     # The wrappers that merge running statistics themselves, such as variance correction, only improve gossip merges.
     is_plain_mean = rule_class.linear and all(wrapper.merges_statistics for wrapper in wrapper_classes)
     return aggregation.scope == "all" and not is_plain_mean
+
+
+def is_mean_without_f(rule: Rule) -> bool:
+    """Return whether a rule that is meant as a defence only averages all updates if f is 0."""
+    behaviour = vars(type(rule)).get("without_f")  # a subclass may behave differently
+    if behaviour == "inner" and isinstance(rule, RuleWrapper):
+        return is_mean_without_f(rule.inner) or (rule.inner.linear and not rule.merges_statistics)
+    return bool(behaviour == "mean")
 
 
 def _find_classes(aggregation: AggregationSection) -> tuple[Any, list[Any]]:

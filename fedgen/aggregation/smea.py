@@ -37,6 +37,7 @@ class SmallestMaximumEigenvalue(GramRule):
     subsets: Annotated[int, Field(ge=1, description="maximum number of subsets for an exhaustive search")] = 100_000
 
     display_name = "SMEA"
+    without_f = "mean"
     classification = Classification("robust", free=("subsets",))
 
     def weigh(self, gram: Array, weights: Array, context: Context) -> Weighing:

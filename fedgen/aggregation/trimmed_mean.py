@@ -27,6 +27,7 @@ class TrimmedMean(BaseRule):
     (2018), definition 2, with beta = f / n.
     """
 
+    without_f = "mean"
     classification = Classification("robust")
     impaired_by = ("trimming_sparse_updates",)
 

@@ -99,6 +99,7 @@ class VarianceCorrection(RuleWrapper):
     ] = True
     merges_statistics: ClassVar[bool] = True  # this rule also sets the running statistics of the merged model
 
+    without_f = "inner"
     classification = Classification("robust", free=("policy", "tolerance", "limit", "norms_by_name"))
 
     @property

@@ -58,6 +58,7 @@ class ConstrainedBackdoor(SearchingAttack, Backdoor):
         bool, Field(description="instead, search for the values that get most of the backdoor past the chosen rule")
     ] = False
     omniscient: ClassVar[bool] = True
+    min_honest: ClassVar[int] = 2
     label: ClassVar[str] = "constrained_backdoor"
 
     classification = Classification(

@@ -41,6 +41,7 @@ class Drift(BaseAttack):
     ] = 1.0
     window: Annotated[int, Field(ge=1, description="number of rounds over which the honest mean is averaged")] = 30
     omniscient: ClassVar[bool] = True
+    min_honest: ClassVar[int] = 2
 
     classification = Classification("omniscient", free=("strength", "window"))
 

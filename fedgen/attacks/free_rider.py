@@ -50,6 +50,7 @@ class FreeRider(BaseAttack):
     noise: Annotated[float, Field(ge=0, description="standard deviation of the noise in round 0")] = 0.0
     decay: Annotated[float, Field(ge=0, description="exponent with which the noise decays over the rounds")] = 0.0
     omniscient: ClassVar[bool] = True
+    min_honest: ClassVar[int] = 0
 
     classification = Classification("omniscient", free=("update", "noise", "decay"))
 

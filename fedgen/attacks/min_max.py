@@ -18,6 +18,7 @@ from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, ChunkFunction, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
+from fedgen.settings.history import Since
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,6 +33,7 @@ class BoundedAttack(BaseAttack):
         ),
     ] = "std"
     omniscient: ClassVar[bool] = True
+    min_honest: ClassVar[int] = 2
 
     @abstractmethod
     def gamma(self, excess: Tensor, linear_terms: Tensor, square: float, distances: Tensor) -> float:
@@ -109,6 +111,9 @@ class MinSum(BoundedAttack):
     p ("perturbation"): -mean / |mean| ("unit"), std ("std") or -sign(mean) ("sign") of the honest rows, std with 1 / h;
     the papers' -std is of gradients, whose negatives updates are.  Without honest rows nothing is changed.
 
+    The authors' code has min_j in place of max_j, which bound = "code" follows. Its perturbation is shorter, and so
+    harder to detect.
+
     >>> MinSum(perturbation="sign")([[1.0], [3.0], [9.0]], byzantine=[2])
     tensor([[1.],
             [3.],
@@ -118,9 +123,17 @@ class MinSum(BoundedAttack):
     for federated learning, NDSS 2021, AGR-agnostic min-sum; gamma in closed form, as for min_max.
     """
 
+    bound: Annotated[
+        Literal["paper", "code"],
+        Field(description="the largest honest sum of distances, as in the paper, or the smallest, as in its code"),
+        Since("0.5", before="paper"),
+    ] = "paper"
+
     display_name = "Min-Sum"
-    classification = Classification("omniscient", free=("perturbation",))
+    classification = Classification("omniscient", free=("perturbation", "bound"))
 
     def gamma(self, excess: Tensor, linear_terms: Tensor, square: float, distances: Tensor) -> float:
-        room = float(distances.sum(1).max() - excess.sum())
+        sums = distances.sum(1)
+        limit = sums.max() if self.bound == "paper" else sums.min()
+        room = float(limit - excess.sum())
         return sqrt(max(room, 0.0) / (len(excess) * square))  # the linear terms sum to 0

@@ -57,6 +57,7 @@ class NeuronBackdoor(Backdoor):
         float, Field(gt=0, description="change of the unit's outgoing weights, in median honest deviations")
     ] = 1.0
     omniscient: ClassVar[bool] = True
+    min_honest: ClassVar[int] = 2
     label: ClassVar[str] = "neuron_backdoor"
 
     classification = Classification("omniscient", free=(*Backdoor.classification.free, "boost"))

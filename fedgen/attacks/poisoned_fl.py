@@ -45,6 +45,7 @@ class PoisonedFL(BaseAttack):
     scale: Annotated[float, Field(gt=0, description="initial norm c, relative to the last change of the model")] = 8.0
     window: Annotated[int, Field(ge=1, description="rounds between two tests of the attack's success")] = 50
     omniscient: ClassVar[bool] = True
+    min_honest: ClassVar[int] = 0
 
     display_name = "PoisonedFL"
     classification = Classification("omniscient", free=("scale", "window"))

@@ -14,9 +14,12 @@ from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Replace, ToUpdates
 from fedgen.attacks.omniscient import Along
 from fedgen.basics.classification import Classification
+from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.parameters import Tensors
 from fedgen.registry import register
+from fedgen.settings import conditions
+from fedgen.settings.history import Since
 
 
 @register("attack", "pgd_backdoor")
@@ -48,10 +51,13 @@ class ProjectedBackdoor(Backdoor):
         changes = without_statistics(updates.map(ToUpdates(attack_context.start)), attack_context.context.layout)
         allowed = self.allowed_columns(changes, attack_context)
         norms = (changes if allowed is None else changes.map(Masked(attack_context.byzantine, allowed))).norms()
-        radius = self.radius or (float(norms[honest].quantile(0.5)) if honest.any() else torch.inf)
+        radius = self.radius or self.default_radius(norms[honest])
         factors = torch.where(self.boost * norms > radius, radius / norms, self.boost)
         replacement = Projected(attack_context.start, factors, allowed)
         return updates.map(Replace.of(attack_context, replacement)), attack_context.weights, attack_context.memory
+
+    def default_radius(self, honest_norms: Tensor) -> float:
+        return float(honest_norms.quantile(0.5)) if len(honest_norms) else torch.inf
 
     def allowed_columns(self, updates: Rows, attack_context: AttackContext) -> Tensor | None:
         """Return bool[d], the coordinates that the attackers may change, or None for all."""
@@ -63,8 +69,10 @@ class ProjectedBackdoor(Backdoor):
 class Neurotoxin(ProjectedBackdoor):
     """Neurotoxin: a durable backdoor that avoids the coordinates which honest clients change most.
 
-    g_ij <- 0 for the fraction `avoided` of coordinates j with the largest |mean of the honest g_j|; then as
-    `pgd_backdoor`
+    g_ij <- 0 for the fraction `avoided` of coordinates j with the largest |mean of the honest g_j|
+
+    As in the authors' code for images, the attackers do not limit their norm. With `radius` or `median_radius`, they do
+    so like `pgd_backdoor`.
 
     The paper takes these coordinates from the previous round's aggregate, and its code from a gradient on clean data.
     Both project in every local step. Here they come from the round's honest mean, and the finished update is
@@ -73,11 +81,26 @@ class Neurotoxin(ProjectedBackdoor):
     Source: Z. Zhang et al., Neurotoxin: Durable backdoors in federated learning, arXiv 2206.10341 (2022), algorithm 1.
     """
 
+    ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
+        *ProjectedBackdoor.ignored_settings,
+        NoEffect(("median_radius",), ", as {radius}", when=lambda values: values["radius"]),
+    )
+    radius: Annotated[float | None, Field(gt=0, description="largest L2 norm of an update; default: no limit")] = None
+    median_radius: Annotated[
+        bool,
+        Field(description="limit the norm of an update to the honest median"),
+        Since("0.5", before=True, where=conditions.leaves_radius_unset),
+    ] = False
     avoided: Annotated[float, Field(gt=0, lt=1, description="fraction of the coordinates that are left alone")] = 0.05
     label: ClassVar[str] = "neurotoxin"
 
     display_name = "Neurotoxin"
-    classification = Classification("omniscient", free=(*Backdoor.classification.free, "boost", "radius", "avoided"))
+    classification = Classification(
+        "omniscient", free=(*Backdoor.classification.free, "boost", "radius", "median_radius", "avoided")
+    )
+
+    def default_radius(self, honest_norms: Tensor) -> float:
+        return super().default_radius(honest_norms) if self.median_radius else torch.inf
 
     def allowed_columns(self, updates: Rows, attack_context: AttackContext) -> Tensor | None:
         honest, layout = ~attack_context.byzantine, attack_context.context.layout

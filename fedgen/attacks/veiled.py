@@ -53,6 +53,7 @@ class Veiled(SearchingAttack):
         bool, Field(description="instead, search for the values that displace the aggregate of the chosen rule most")
     ] = False
     omniscient: ClassVar[bool] = True
+    min_honest: ClassVar[int] = 2
 
     classification = Classification("omniscient", free=("strength", "shared", "optimize", "full_search"))
 

@@ -15,6 +15,7 @@ class Topic(StrEnum):
     BOUND_BROKEN = "bound_broken"
     COMMON = "common"  # information that a study shows once for all its runs
     DEGRADED = "degraded"
+    DISARMED = "disarmed"
     DIVERGED = "diverged"
     EXCLUDED = "excluded"
     LIMITED = "limited"

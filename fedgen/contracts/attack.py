@@ -71,11 +71,13 @@ class Attack:
 
     Attributes:
         omniscient: Whether the attack sees all rows of the round. Otherwise it sees one block at a time.
+        min_honest: The number of honest rows that an omniscient attack needs; 2 if it measures their spread.
         target_types: The kinds of targets that the attack supports.
         success_metric: The name of the metric for the accuracy on the samples of `triggered`.
     """
 
     omniscient: ClassVar[bool] = False
+    min_honest: ClassVar[int] = 1
     target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
     success_metric: ClassVar[str] = "backdoor_rate"
 
@@ -127,6 +129,24 @@ class Attack:
             empty if the attack sees one block at a time.
         """
         return updates, attack_context.weights, attack_context.memory
+
+    def why_disarmed(self, honest: int, byzantine: int) -> str:
+        """Say why the attack cannot act on a set of rows. A run warns of the first such set.
+
+        Args:
+            honest: The number of honest rows.
+            byzantine: The number of Byzantine rows, at least 1.
+
+        Returns:
+            The reason and a remedy, or "" if it can act.
+        """
+        if not self.omniscient or honest >= self.min_honest:
+            return ""
+        needed = "an honest update" if self.min_honest == 1 else f"{self.min_honest} honest updates"
+        return (
+            f"it needs {needed} in the same round, buffer or inbox; aggregate more updates at a time, or choose an "
+            "attack that needs none, such as 'sign_flip'"
+        )
 
     def forger(self) -> Callable[[bytes], bytes] | None:
         """Provide a function that tampers with the encoded message of a Byzantine client.

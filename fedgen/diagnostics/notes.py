@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from math import ceil, inf, log10, sqrt
+from math import inf, log10
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -16,31 +15,29 @@ from fedgen.basics.debugging import is_debugging
 from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy_samples import chunks, is_random
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Note, Topic, WarningNote
 from fedgen.contracts import Attack
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.hub import display_name, has_weights
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
+from fedgen.diagnostics.bound_notes import derived_f_note, insufficient_f_note
 from fedgen.diagnostics.cohort_note import idle_selection_note, small_cohort_note
 from fedgen.diagnostics.finetuning_notes import finetuning_notes
 from fedgen.diagnostics.function_notes import function_notes
 from fedgen.diagnostics.module_notes import module_notes
 from fedgen.federation import Federation
 from fedgen.federation.auto_rule import describe_auto
-from fedgen.federation.components import Components
 from fedgen.federation.gossip_notes import gossip_notes
 from fedgen.federation.input_trial import has_custom_networks
 from fedgen.federation.output_trial import output_notes
 from fedgen.models.kept import IN_MEMORY
 from fedgen.models.task_modules import Pretrained
-from fedgen.parameters import Array
 from fedgen.settings.choice import within
 from fedgen.settings.completion import historical_notes
 from fedgen.settings.conflicts import combination_notes
 from fedgen.settings.idle import without_effect
-from fedgen.topology.graph import Matrix, by_row
 from fedgen.training.schedules import standstill
 
 
@@ -59,7 +56,9 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         _defence_note,
         _schedule,
         _client_test_note,
-        low_f_note,
+        derived_f_note,
+        insufficient_f_note,
+        _flag_note,
         _cache_note,
         _without_weights,
         _unused_aggregate,
@@ -220,6 +219,17 @@ def _auto_rule_note(federation: Federation) -> str:
     return (
         f'aggregation.rule = "auto" is {meaning}; it limits untargeted attacks, but with non-IID data or unequal '
         f"clients it can be less accurate than the mean, and {backdoors}"
+    )
+
+
+def _flag_note(federation: Federation) -> str:
+    rule, section = federation.experiment.aggregation.rule, federation.experiment.byzantine
+    if rule.name != "flag" or rule.params["form"] != "unit" or not section.clients or section.attack.name == "none":
+        return ""
+    return Note(
+        "aggregation.rule 'flag' counts an attacker as much as an honest client, as its authors' code does; "
+        'its form = "weighted", which is fedgen\'s own, down-weights attackers',
+        Topic.COMMON,
     )
 
 
@@ -463,80 +473,4 @@ def _large_targets(federation: Federation) -> str:
         f"data.dataset {dataset.name!r}: {which} are of size {size:,.0f}, and the default learning rates are for "
         f"targets of about size one; divide them by {unit:,}, or subtract their mean and divide by their standard "
         "deviation"
-    )
-
-
-def is_f_relevant(federation: Components) -> bool:
-    """Return whether f matters: there is an attack, and the rule's minimum number of rows grows with f."""
-    rule = federation.rule
-    attacked = federation.experiment.byzantine.attack.name != "none"
-    return attacked and not rule.linear and rule.minimum(federation.experiment.data.clients) > rule.minimum(0)
-
-
-def byzantine_exposure(federation: Components, received: Matrix, senders: Tensor, round: int) -> Array:
-    """Count the Byzantine messages int64[k] of each honest peer. received csr[N, m] has the messages of senders[m]."""
-    peers = received.shape[0]
-    byzantine = federation.byzantine_among(senders, round).numpy()
-    counts = np.bincount(by_row(received, np.arange(peers)), byzantine[received.indices], peers).astype(np.int64)
-    of_honest: Array = counts[~federation.participants.is_compromised(torch.arange(peers), max(round, 0)).numpy()]
-    return of_honest
-
-
-def low_f_note(federation: Components) -> str:
-    """Return the warning for more Byzantine participants than `aggregation.f`, or "" if the bound holds."""
-    experiment = federation.experiment
-    named = experiment.byzantine.clients
-    byzantine = len(set(named)) if isinstance(named, list) else named
-    if not byzantine or experiment.byzantine.start >= experiment.federation.rounds or not is_f_relevant(federation):
-        return ""
-    if federation.declared.traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
-        return ""
-    return _in_inboxes(federation) if experiment.merges_models else _in_cohorts(federation, byzantine)
-
-
-def _in_cohorts(federation: Components, byzantine: int) -> str:
-    clients = federation.experiment.data.clients
-    cohort = federation.experiment.cohort_size
-    fixed = federation.experiment.byzantine.per_cohort
-    expected = byzantine * cohort / clients if fixed is None else fixed
-    if expected <= federation.tolerated[1]:
-        return ""
-    if fixed is not None:
-        return _describe_excess(federation, f"byzantine.per_cohort = {fixed}", fixed, cohort)
-    if cohort == clients:
-        return _describe_excess(federation, f"{byzantine} of {clients} clients are Byzantine", byzantine, cohort)
-    # Few cohorts have more than two standard deviations of the hypergeometric distribution above its mean.
-    spread = sqrt(expected * (1 - byzantine / clients) * (clients - cohort) / (clients - 1))
-    most = min(byzantine, cohort, ceil(expected + 2 * spread))
-    who = f"{byzantine} of {clients} clients are Byzantine, about {expected:.3g} in a cohort of {cohort}"
-    return _describe_excess(federation, who, most, cohort)
-
-
-def _in_inboxes(federation: Components) -> str:
-    """Check the bound f on the first attacked graph, if peers wait for all their neighbours."""
-    experiment = federation.experiment
-    start = experiment.byzantine.start
-    if experiment.gossip.clock == "events" and experiment.virtual_time.inbox < 1:
-        return ""
-    graph = federation.network.graph(start)
-    counts = byzantine_exposure(federation, graph.in_weights, torch.arange(graph.peers), start)
-    hit = int((counts > federation.tolerated[1]).sum())
-    if not hit:
-        return ""
-    most = int(counts.max())
-    who = f"{hit} honest peers have more Byzantine neighbours than that, up to {most}"
-    return _describe_excess(federation, who, most, int(graph.degrees.max()))
-
-
-def _describe_excess(federation: Components, who: str, most: int, rows: int) -> str:
-    """Word the warning for up to `most` Byzantine rows among `rows`."""
-    aggregation = federation.experiment.aggregation
-    rule = within(aggregation.rule, aggregation.wrappers)
-    possible = next((f for f in range(most, 0, -1) if federation.rule.minimum(f) <= rows), 0)
-    setting, f = federation.tolerated
-    remedy = f"set {setting} = {most}"
-    if possible < most:
-        remedy = f"of {rows} updates it withstands {possible or 'none'}; lower byzantine.clients or choose another rule"
-    return WarningNote(
-        f"{setting} = {f} is all that {rule} is configured to tolerate, but {who}; {remedy}", Topic.UNDEFENDED
     )

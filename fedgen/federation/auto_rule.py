@@ -30,7 +30,7 @@ def apply_defence(experiment: Experiment) -> Experiment:
         aggregation={
             "rule": rule,
             "wrappers": [*section.wrappers, *([history] if gains_by_history(experiment) else [])],
-            "f": section.f or (0 if experiment.merges_models else (experiment.cohort_size - 1) // 4),
+            **({} if experiment.merges_models else {"f": section.f or (experiment.cohort_size - 1) // 4}),
         },
     )
 

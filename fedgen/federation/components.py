@@ -47,6 +47,7 @@ from fedgen.data.texts import Embedded
 from fedgen.data.token_format import infer_token_format
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation.blocks import ClientCost
+from fedgen.federation.byzantine_bound import with_byzantine_bound
 from fedgen.federation.custom_parts import custom_parts
 from fedgen.federation.custom_training import with_functions
 from fedgen.federation.function_setup import function_setup
@@ -190,6 +191,7 @@ class Components:
         aggregation = unresolved.aggregation
         self.inner_rule: Rule = self._build("rule", aggregation.rule, function_setup=self.function_setup)
         self.rule: Rule = _wrap(self.inner_rule, "rule_wrapper", aggregation.wrappers, {"run_info": self.run_info})
+        self.experiment = with_byzantine_bound(self.experiment, self.rule, self.participants, lambda: self.network)
 
         self.privacy_mechanism = build_privacy_mechanism(
             unresolved, self.run_info, self.method, self.learner, self.participants

@@ -102,6 +102,7 @@ class Federation(Components):
 
         # 1. The samples, and their division among the clients.
         data, client_split = self._load_samples(experiment, data, client_split)
+        self.owners = client_split.owners
 
         # 2. The model, the method and the other components.
         if on_host is None:
@@ -114,7 +115,6 @@ class Federation(Components):
         self.shards = client_split.shards
         self.client_tests = client_split.client_tests
         self.training = client_split.training
-        self.owners = client_split.owners
 
         # 3. The server's held-out samples serve the rule, unlearning and validation, in this order.
         has_server_samples = client_split.serves  # false at a site

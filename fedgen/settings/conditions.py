@@ -101,6 +101,25 @@ def optimises_attack(tables: Tables) -> bool:
     return bool(get(tables, "byzantine.attack.optimize"))
 
 
+def leaves_z_unset(tables: Tables) -> bool:
+    return get(tables, "byzantine.attack.z") is None and not optimises_attack(tables)
+
+
+def leaves_radius_unset(tables: Tables) -> bool:
+    return get(tables, "byzantine.attack.radius") is None
+
+
+def derives_f(tables: Tables) -> bool:
+    """Return whether an unset f follows the declared attackers.
+
+    The rule "auto" chooses its own f unless peers merge models, and the cohorts of a Flower app are unknown.
+    """
+    merges_models = is_gossip(tables) and not uses_spsa(tables)
+    chooses_f = get(tables, "aggregation.rule.name") == "auto" and not merges_models
+    is_app = get(tables, "data.dataset.name") == "app"
+    return bool(get(tables, "byzantine.clients")) and has_defence(tables) and not (chooses_f or is_app)
+
+
 def deals_domains_evenly(tables: Tables) -> bool:
     return get(tables, "data.partition.beta") is None
 

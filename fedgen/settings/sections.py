@@ -6,7 +6,15 @@ import re
 from math import inf
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import Field, field_serializer, field_validator, model_validator
+from pydantic import (
+    Field,
+    PlainSerializer,
+    WithJsonSchema,
+    WrapValidator,
+    field_serializer,
+    field_validator,
+    model_validator,
+)
 from pydantic_core import PydanticCustomError
 
 from fedgen.basics.idle import NoEffect
@@ -639,6 +647,19 @@ class FaultsSection(Section):
         return self
 
 
+class UnsetBound(int):
+    """The 0 that `aggregation.f = "auto"` reads as until a run resolves it. Files keep "auto"."""
+
+
+BoundOrAuto = Annotated[
+    int,
+    Field(ge=0),
+    WrapValidator(lambda value, validate: UnsetBound() if value == "auto" else int(validate(value))),
+    PlainSerializer(lambda value: "auto" if isinstance(value, UnsetBound) else value),
+    WithJsonSchema({"anyOf": [{"type": "integer", "minimum": 0}, {"const": "auto"}]}),
+]
+
+
 class AggregationSection(Section):
     """The aggregation rule, the limits for admitting updates, and backdoor unlearning."""
 
@@ -647,8 +668,11 @@ class AggregationSection(Section):
     wrappers: Annotated[tuple[Annotated[Choice, PartKind("rule_wrapper")], ...], Field(strict=False)] = Field(
         (), description="rule wrappers, such as pre-aggregation, innermost first"
     )
-    f: int = Field(
-        0, ge=0, description="number of Byzantine updates to tolerate in each aggregated set (cohort or inbox)"
+    f: Annotated[BoundOrAuto, DefaultChanged("0.5", before=0, where=conditions.derives_f)] = Field(
+        "auto",
+        validate_default=True,
+        description="number of Byzantine updates to tolerate in each cohort or inbox; auto: the declared attackers "
+        "in it, as far as the rule allows",
     )
     weights: Literal["samples", "equal"] | None = Field(
         None,
@@ -684,6 +708,10 @@ class AggregationSection(Section):
         False,
         description="limit the class statistics of GGEUR and FedSyn by medians alone, as earlier versions did",
     )
+
+    @property
+    def has_default_f(self) -> bool:
+        return isinstance(self.f, UnsetBound)
 
 
 class ByzantineSection(Section):

@@ -169,6 +169,18 @@ def _describe_component(peers: Sequence[int]) -> str:
     return f"{len(peers)} peers {listed}"
 
 
+ROUNDING_TOLERANCE = 1e-9
+"""Keeps a product that should be a whole number, such as 0.28 * 25, from being rounded up to the next one."""
+
+
+def count_awaited_messages(experiment: Experiment, neighbours: Array) -> Array:
+    """Return how many messages int64[N] each peer waits for before it merges, given its number of neighbours[N].
+
+    This is the fraction `virtual_time.inbox` of them, rounded up; in synchronous gossip, all.
+    """
+    return np.ceil(experiment.virtual_time.inbox * neighbours - ROUNDING_TOLERANCE).astype(np.int64)
+
+
 def network_of(experiment: Experiment, client_names: Sequence[str] = ()) -> GossipNetwork:
     gossip = experiment.gossip
     faults = experiment.faults

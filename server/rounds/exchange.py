@@ -51,6 +51,7 @@ from fedgen.server.rounds.derived import (
     note_rejected,
     with_privacy_mechanism,
 )
+from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
 from fedgen.server.rounds.loop import PendingState, Session, commit_clients
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import round_name
@@ -279,6 +280,7 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
     attack_context = build_attack_context(federation, replace(context, f=effective_f), weights, memory=attack_memory)
     is_attacked = federation.attack.omniscient and bool(attack_context.byzantine.any())
     if is_attacked:
+        warn_if_disarmed(session, attack_context.byzantine)
         rows, weights, attack_memory = apply_attack(federation, rows, attack_context)
         rows, crafted_sizes = encode_attacked_rows(session, broadcast, results, rows, attack_context.byzantine)
 

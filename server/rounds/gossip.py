@@ -52,6 +52,7 @@ from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import format_count
 from fedgen.settings.choice import within
+from fedgen.topology.network import count_awaited_messages
 from fedgen.tracking.record import RoundRecord, Traffic
 
 HAS_MERGED = "has_merged"
@@ -59,9 +60,6 @@ HAS_MERGED = "has_merged"
 
 CHECKED_ROUNDS = 20
 """The number of rounds in which a changing graph must let at least one peer merge."""
-
-ROUNDING_TOLERANCE = 1e-9
-"""Keeps a product that should be a whole number, such as 0.28 * 25, from being rounded up to the next one."""
 
 
 class Gossip(Loop):
@@ -362,28 +360,20 @@ def run_setup_exchange(
     return simulated_clock.commit(record)
 
 
-def count_awaited_messages(federation: Federation, neighbours: Array) -> Array:
-    """Return how many messages int64[N] each peer waits for before it merges, given its number of neighbours[N].
-
-    This is the fraction `virtual_time.inbox` of them, rounded up; in synchronous gossip, all.
-    """
-    return np.ceil(federation.experiment.virtual_time.inbox * neighbours - ROUNDING_TOLERANCE).astype(np.int64)
-
-
 def _check_inbox_sizes(federation: Federation) -> None:
     """Refuse a static graph in which any peer cannot merge, and a changing graph in which none can at first."""
     experiment = federation.experiment
     network = federation.network
     quorum = federation.quorum(rows=0)  # for its `needed` and f, which do not depend on the rows
     if network.static:
-        sizes = count_awaited_messages(federation, network.graph(0).degrees)
+        sizes = count_awaited_messages(experiment, network.graph(0).degrees)
         short_peers = np.flatnonzero(sizes < quorum.needed)
         if not len(short_peers):
             return
         shortage = f"peer {short_peers[0]} merges only {sizes[short_peers[0]]}"
     else:
         rounds = max(1, min(experiment.federation.rounds, CHECKED_ROUNDS))
-        largest = max(count_awaited_messages(federation, network.graph(round).degrees).max() for round in range(rounds))
+        largest = max(count_awaited_messages(experiment, network.graph(round).degrees).max() for round in range(rounds))
         if largest >= quorum.needed:
             return
         shortage = f"no peer merges more than {largest} in the first {format_count(rounds, 'round')}"

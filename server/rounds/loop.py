@@ -53,6 +53,7 @@ class Session:
         ahead: (client, model version) -> an update that an asynchronous server has computed before it is due.
         make_transport: Builds the transport of the pool.
         reading: The sum of the workers' reports on reading samples.
+        was_attack_disarmed: Whether this process has warned that the attack could not act.
     """
 
     federation: Federation
@@ -67,6 +68,7 @@ class Session:
     ahead: dict[tuple[int, int], StaleUpdate] = field(default_factory=dict)
     make_transport: Callable[[Pool], Transport] = Transport
     reading: ReadingReport = field(default_factory=ReadingReport)
+    was_attack_disarmed: bool = False
 
     @lazy_property
     def transport(self) -> Transport:

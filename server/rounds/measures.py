@@ -27,10 +27,11 @@ from fedgen.clients.remote import Remote
 from fedgen.contracts import Aggregation, Columns, Diagnostics
 from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.contracts.method import CLIENT
-from fedgen.diagnostics.notes import byzantine_exposure, is_f_relevant
+from fedgen.diagnostics.bound_notes import is_f_relevant
 from fedgen.evaluation.measure import BLOCK, finish_metric, tally_of
 from fedgen.evaluation.metric_names import in_words
 from fedgen.federation import Federation
+from fedgen.federation.byzantine_bound import byzantine_exposure
 from fedgen.federation.components import Components
 from fedgen.federation.samples import Evaluation, with_domain_means
 from fedgen.machine.device import on_host
@@ -38,6 +39,7 @@ from fedgen.parameters import Array, Tensors
 from fedgen.rows import columns_of, inside
 from fedgen.server.metric_directions import directions, spread
 from fedgen.server.pools.pool import Placed
+from fedgen.server.rounds.disarmed_attack import warn_if_disarmed_in_inboxes
 from fedgen.server.rounds.loop import PendingState, Session, state_after
 from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.store.client_store import PIECE_BYTES
@@ -345,12 +347,13 @@ def note_cohort(session: Session, blocks: list[Tensor]) -> None:
 
 
 def note_inboxes(session: Session, received: Matrix, senders: Array) -> None:
-    """Log honest peers with more than f Byzantine messages; received csr[N, m] holds the messages of senders[m]."""
+    """Log inboxes that exceed f or disarm the attack; received csr[N, m] holds the messages of senders[m]."""
     federation = session.federation
     round = session.run_state.round
+    warn_if_disarmed_in_inboxes(session, received, senders)
     if not is_f_relevant(federation):
         return
-    counts = byzantine_exposure(federation, received, torch.from_numpy(senders), round)
+    counts = byzantine_exposure(federation.participants, received, torch.from_numpy(senders), round)
     setting, f = federation.tolerated
     if len(counts) and counts.max() > f:
         most, hit = int(counts.max()), int((counts > f).sum())

@@ -16,6 +16,7 @@ from fedgen.clients.compressing import PUBLIC, ROWS, Resend, resent_sizes
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.compression.channel import DecodedRows
 from fedgen.parameters import Array, Layout, Tensors
+from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peers import extend_to_messages
 
@@ -63,6 +64,7 @@ def attack_all_messages(
         memory=run_state.attack_memory,
         start=extend_to_messages(storage, start, trained_peers, layout.size),
     )
+    warn_if_disarmed(session, attack_context.byzantine)
     rows, claimed_weights, memory = apply_attack(federation, storage.to_rows(messages, trained_peers), attack_context)
     models = storage.to_table(rows.map(AsSent(layout.dtype)), trained_peers)
     weights = weights.copy()

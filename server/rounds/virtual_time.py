@@ -24,7 +24,6 @@ from fedgen.server.rounds.gossip import (
     Gossip,
     MessageCounts,
     broadcast_after_pulls,
-    count_awaited_messages,
     finish_gossip_round,
     run_setup_exchange,
 )
@@ -48,6 +47,7 @@ from fedgen.server.rounds.tick_state import (
     upgrade_tick_state,
 )
 from fedgen.topology.graph import Matrix
+from fedgen.topology.network import count_awaited_messages
 from fedgen.tracking.record import RoundRecord, Traffic
 
 
@@ -254,7 +254,7 @@ def _count_needed_messages(federation: Federation, tick: int, is_sending: Array)
     neighbours = np.asarray(network.graph(tick).in_weights @ is_sending.astype(np.float64))
     # On a changing graph, a peer with too few neighbours for the rule waits for those of later ticks.
     fewest = 1 if network.static else federation.quorum(rows=0).needed
-    return count_awaited_messages(federation, neighbours).clip(min=fewest)
+    return count_awaited_messages(federation.experiment, neighbours).clip(min=fewest)
 
 
 def _weigh_deliveries(federation: Federation, deliveries: Array, weights: Array, messages: int, tick: int) -> Matrix:

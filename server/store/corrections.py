@@ -191,6 +191,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         "if a graph's nodes had names such as client_2 and client_10, they were sorted as text",
         _may_name_nodes,
     ),
+    Correction(
+        "root_steps",
+        "the server took another number of steps on its root samples than the clients, which scaled FLTrust's updates",
+        lambda run: _has_any(run, "aggregation", "rule.root_samples") and _has_any(run, "training", "epochs"),
+    ),
 )
 """All corrections, oldest first."""
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from math import ceil
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,6 +17,7 @@ from fedgen.data.hub import planning
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
+from fedgen.federation.byzantine_bound import attackers_per_round
 from fedgen.federation.checks import check_targets
 from fedgen.machine.process import process_kept
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
@@ -28,7 +28,7 @@ from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment, experiment_of
 from fedgen.settings.sections import AggregationSection
 
-VERSION = 2
+VERSION = 3
 """The version of the suite. Any change to `SUITE`, to `QUICK_ROUNDS` or to the two baselines needs a new one."""
 
 WHOLE_SUITE = "suite"
@@ -93,8 +93,7 @@ class Threat:
         section, everyone = experiment.byzantine, experiment.data.clients
         cohort = experiment.cohort_size if schedule is None else schedule.cohort
         if section.clients:
-            count = len(set(section.clients)) if isinstance(section.clients, list) else section.clients
-            return cls(section.clients, section.per_cohort or ceil(count * cohort / everyone), section.per_cohort)
+            return cls(section.clients, attackers_per_round(experiment, cohort), section.per_cohort)
         if cohort < 3:
             raise SettingError(f"a stress test needs at least 3 clients in a round, not {cohort}; raise the cohort")
         per_round = experiment.aggregation.f or max(1, cohort // 5)

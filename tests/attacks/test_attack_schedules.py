@@ -7,7 +7,7 @@ import re
 import pytest
 import torch
 
-from fedgen.diagnostics.notes import low_f_note
+from fedgen.diagnostics.bound_notes import low_f_note
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.rounds.measures import honest_participants

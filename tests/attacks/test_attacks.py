@@ -136,7 +136,7 @@ def test_alie_against_the_reference(n: int, d: int, attackers: list[int], z: flo
         z = max(torch.special.ndtri(torch.tensor(1 - supporters / (n - len(attackers))).double()).item(), 0)
         sent = ALittleIsEnough()(rows, attackers)
     else:
-        sent = ALittleIsEnough(z=z)(rows, attackers)
+        sent = ALittleIsEnough(z=z, formula=z is None)(rows, attackers)
     expected = honest.mean(0) + z * (honest - honest.mean(0)).square().mean(0).sqrt()
     torch.testing.assert_close(sent[attackers].double(), expected.expand(len(attackers), -1), rtol=1e-5, atol=1e-5)
 

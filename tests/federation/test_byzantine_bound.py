@@ -1,4 +1,4 @@
-"""Before the run, a note says that more participants are Byzantine than `aggregation.f`."""
+"""An unset `aggregation.f` follows the attackers, and a warning says if f is too low."""
 
 from __future__ import annotations
 
@@ -6,10 +6,15 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+import torch
 
-from fedgen import Experiment
-from fedgen.diagnostics.notes import low_f_note, notes
+from fedgen import Experiment, registry
+from fedgen.aggregation.rule_traits import is_mean_without_f
+from fedgen.diagnostics.bound_notes import insufficient_f_note, low_f_note
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.server import experiment_file
+from fedgen.settings.experiment import parse_experiment
 
 ALL = {"cohort": 12}
 RING = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}
@@ -19,11 +24,11 @@ RING = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}
     ("tables", "told"),
     [
         (
-            {"federation": ALL, "aggregation": {"rule": "multi_krum"}},
+            {"federation": ALL, "aggregation": {"rule": "multi_krum", "f": 0}},
             "aggregation.f = 0 is all that 'multi_krum' is configured to tolerate, but 4 of 12 clients are Byzantine; "
             "set aggregation.f = 4",
         ),
-        ({"federation": ALL, "aggregation": {"wrappers": ["nnm"]}}, "'mean' in 'nnm' is configured"),
+        ({"federation": ALL, "aggregation": {"wrappers": ["nnm"], "f": 0}}, "'mean' in 'nnm' is configured"),
         ({"federation": ALL, "aggregation": {"rule": "multi_krum", "f": 4}}, ""),
         ({"federation": ALL, "aggregation": {"rule": "bulyan", "f": 1}}, "of 12 updates it withstands 2; lower"),
         ({"federation": ALL}, ""),  # the mean withstands none, whatever f is
@@ -51,8 +56,77 @@ def test_a_bound_that_is_too_low_is_noted(tables: dict[str, Any], told: str, tin
 
 
 def test_the_low_f_note_appears_before_a_run(tiny: Callable[..., Experiment]) -> None:
-    attacked = {"federation": ALL, "aggregation": {"rule": "krum"}, "byzantine": {"attack": "ipm", "clients": [1, 2]}}
+    attacked = {
+        "federation": ALL,
+        "aggregation": {"rule": "krum", "f": 0},
+        "byzantine": {"attack": "ipm", "clients": [1, 2]},
+    }
     [note] = notes(Federation(tiny(**attacked)))
     assert note.endswith("2 of 12 clients are Byzantine; set aggregation.f = 2")
     late = attacked | {"byzantine": {"attack": "ipm", "clients": 2, "start": 2}}
     assert low_f_note(Federation(tiny(**late))) == ""
+
+
+COMPLETE = RING | {"gossip": {"topology": "complete"}}
+
+
+@pytest.mark.parametrize(
+    ("tables", "f"),
+    [
+        ({}, 4),
+        ({"aggregation": {"rule": "trimmed_mean", "f": 0}}, 0),
+        ({"aggregation": {"rule": "mean"}}, 0),
+        ({"aggregation": {"rule": "auto"}}, 2),
+        ({"aggregation": {"rule": "bulyan"}}, 2),
+        ({"aggregation": {"rule": "median", "wrappers": ["bucketing"]}}, 2),
+        ({"aggregation": {"wrappers": ["nnm"]}}, 4),
+        ({"aggregation": {"rule": "fltrust"}, "byzantine": {"clients": 8}}, 8),
+        ({"aggregation": {"rule": "foolsgold"}, "byzantine": {"clients": 8}}, 5),
+        ({"byzantine": {}}, 0),
+        ({"federation": {"cohort": 7}}, 3),
+        ({"federation": {"buffer": 6, "concurrency": 12}}, 2),
+        ({"federation": {"cohort": 7}, "byzantine": {"attack": "ipm", "clients": 4, "per_cohort": 1}}, 1),
+        (RING, 0),
+        (COMPLETE, 4),
+        (COMPLETE | {"aggregation": {"rule": "auto"}}, 4),
+        (RING | {"gossip": {"topology": "exponential"}}, 1),
+    ],
+    ids=str,
+)
+def test_an_unset_bound_follows_the_attackers(tables, f, tiny):
+    usual = {"federation": ALL, "aggregation": {"rule": "trimmed_mean"}, "byzantine": {"attack": "ipm", "clients": 4}}
+    federation = Federation(parse_experiment(experiment_file.dump(tiny(**usual | tables))))
+    assert federation.experiment.model_dump()["aggregation"]["f"] == f
+    assert not f or any(f"f = {f}" in note for note in notes(federation))
+
+
+def test_an_unset_bound_reads_as_zero_and_stays_unset():
+    section = Experiment().replace(aggregation={"rule": "krum"}).aggregation
+    assert (section.f, section.model_dump()["f"]) == (0, "auto")
+
+
+@pytest.mark.parametrize("name", sorted(set(registry.places("rule")) - {"mean", "foolsgold"}))  # which ignore f
+def test_the_rules_that_are_a_mean_without_f_declare_it(name):
+    rule = registry.build("rule", name, {})
+    rows = torch.randn(8, 50, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    rows[0] *= 100
+    aggregate = rule(rows, root=rows[1], model=rows[2]).aggregate
+    is_mean = bool(torch.cosine_similarity(aggregate, rows.mean(0), dim=0) > 1 - 1e-9)
+    assert is_mean_without_f(rule) == is_mean
+
+
+@pytest.mark.parametrize(
+    ("aggregation", "warns"),
+    [
+        ({"rule": "trimmed_mean"}, True),
+        ({"rule": "trimmed_mean", "f": 1}, False),
+        ({"rule": "trimmed_mean", "wrappers": ["clip"]}, False),
+        ({"rule": "median"}, False),
+        ({"rule": "median", "wrappers": ["nnm"]}, True),
+        ({"wrappers": ["arc"]}, True),
+        ({}, False),
+    ],
+    ids=str,
+)
+def test_a_rule_that_is_a_mean_warns_without_attackers(aggregation, warns, tiny):
+    assert bool(insufficient_f_note(Federation(tiny(aggregation=aggregation)))) == warns

@@ -73,9 +73,9 @@ CASES = {
     "fedbuff": case(
         federation={"buffer": 2, "concurrency": 4, "server_optimizer": "adam"}, virtual_time={"step_s": "log_normal"}
     ),
-    "krum under alie": case(attacked("alie", "krum"), training={"wrappers": ["worker_momentum"]}),
+    "krum under alie": case(attacked({"name": "alie", "z": 1.5}, "krum"), training={"wrappers": ["worker_momentum"]}),
     "trimmed mean under label flipping": case(attacked("label_flip", "trimmed_mean", "nnm")),
-    "auto under alie": case(attacked("alie", "auto"), federation={"rounds": 8, "cohort": 1.0}),
+    "auto under alie": case(attacked({"name": "alie", "z": 1.5}, "auto"), federation={"rounds": 8, "cohort": 1.0}),
     "auto under a backdoor": case(attacked("backdoor", "auto"), EPOCH, federation={"rounds": 6}),
     "flag under ipm": case(attacked("ipm", "flag")),
     "fltrust under a backdoor": case(attacked("backdoor", {"name": "fltrust", "root_samples": 40})),

@@ -27,6 +27,7 @@ from fedgen.flower.server.outputs import ServerOutputs
 from fedgen.flower.server.reply_kind import ReplyKind, bypasses_arrays
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
+from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import note_cohort, note_trust
 from fedgen.settings.conflicts import check_situation
@@ -283,6 +284,7 @@ class Screening:
             federation, replace(context, f=federation.quorum(len(rows)).f), weights, memory=state.attack_memory
         )
         self._has_attacked = True
+        warn_if_disarmed(self.session, attack_context.byzantine)
         attacked, claimed, state.attack_memory = apply_attack(
             federation, LocalRows(rows, federation.slice_width), attack_context
         )

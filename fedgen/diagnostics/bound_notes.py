@@ -1,0 +1,105 @@
+"""Notes on the bound `aggregation.f`: where it comes from, and whether it is too low."""
+
+from __future__ import annotations
+
+from math import ceil, sqrt
+
+import torch
+
+from fedgen.aggregation.rule_traits import is_mean_without_f
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.federation import Federation
+from fedgen.federation.byzantine_bound import byzantine_exposure
+from fedgen.federation.components import Components
+from fedgen.settings.choice import within
+
+
+def derived_f_note(federation: Federation) -> str:
+    """Show the f that the run has derived. The rule "auto" has a note of its own."""
+    asked, f = federation.unresolved.aggregation, federation.experiment.aggregation.f
+    if not f or not asked.has_default_f or asked.rule.name == "auto":
+        return ""
+    where = "among a peer's neighbours" if federation.experiment.merges_models else "in a round"
+    return f"aggregation.f = {f}, derived from the declared attackers {where} and from what the rule can tolerate"
+
+
+def insufficient_f_note(federation: Components) -> str:
+    """Warn if the attackers exceed f, or if the rule is a plain mean for want of f."""
+    section = federation.experiment.aggregation
+    excess = low_f_note(federation)
+    if section.f or not is_mean_without_f(federation.rule):
+        return excess
+    if excess:
+        return WarningNote(f"{excess}. With f = 0, the rule is a plain mean", Topic.UNDEFENDED)
+    return WarningNote(
+        f"with aggregation.f = 0, {within(section.rule, section.wrappers)} is a plain mean; set aggregation.f to the "
+        "number of Byzantine updates that it should tolerate",
+        Topic.UNDEFENDED,
+    )
+
+
+def is_f_relevant(federation: Components) -> bool:
+    """Return whether f matters: there is an attack, and the rule's minimum number of rows grows with f."""
+    rule = federation.rule
+    attacked = federation.experiment.byzantine.attack.name != "none"
+    return attacked and not rule.linear and rule.minimum(federation.experiment.data.clients) > rule.minimum(0)
+
+
+def low_f_note(federation: Components) -> str:
+    """Return the warning for more Byzantine participants than `aggregation.f`, or "" if the bound holds."""
+    experiment = federation.experiment
+    named = experiment.byzantine.clients
+    byzantine = len(set(named)) if isinstance(named, list) else named
+    if not byzantine or experiment.byzantine.start >= experiment.federation.rounds or not is_f_relevant(federation):
+        return ""
+    if federation.declared.traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
+        return ""
+    return _in_inboxes(federation) if experiment.merges_models else _in_cohorts(federation, byzantine)
+
+
+def _in_cohorts(federation: Components, byzantine: int) -> str:
+    clients = federation.experiment.data.clients
+    cohort = federation.experiment.cohort_size
+    fixed = federation.experiment.byzantine.per_cohort
+    expected = byzantine * cohort / clients if fixed is None else fixed
+    if expected <= federation.tolerated[1]:
+        return ""
+    if fixed is not None:
+        return _describe_excess(federation, f"byzantine.per_cohort = {fixed}", fixed, cohort)
+    if cohort == clients:
+        return _describe_excess(federation, f"{byzantine} of {clients} clients are Byzantine", byzantine, cohort)
+    # Few cohorts have more than two standard deviations of the hypergeometric distribution above its mean.
+    spread = sqrt(expected * (1 - byzantine / clients) * (clients - cohort) / (clients - 1))
+    most = min(byzantine, cohort, ceil(expected + 2 * spread))
+    who = f"{byzantine} of {clients} clients are Byzantine, about {expected:.3g} in a cohort of {cohort}"
+    return _describe_excess(federation, who, most, cohort)
+
+
+def _in_inboxes(federation: Components) -> str:
+    """Check the bound f on the first attacked graph, if peers wait for all their neighbours."""
+    experiment = federation.experiment
+    start = experiment.byzantine.start
+    if experiment.gossip.clock == "events" and experiment.virtual_time.inbox < 1:
+        return ""
+    graph = federation.network.graph(start)
+    counts = byzantine_exposure(federation.participants, graph.in_weights, torch.arange(graph.peers), start)
+    hit = int((counts > federation.tolerated[1]).sum())
+    if not hit:
+        return ""
+    most = int(counts.max())
+    who = f"{hit} honest peers have more Byzantine neighbours than that, up to {most}"
+    return _describe_excess(federation, who, most, int(graph.degrees.max()))
+
+
+def _describe_excess(federation: Components, who: str, most: int, rows: int) -> str:
+    """Word the warning for up to `most` Byzantine rows among `rows`."""
+    aggregation = federation.experiment.aggregation
+    rule = within(aggregation.rule, aggregation.wrappers)
+    possible = next((f for f in range(most, 0, -1) if federation.rule.minimum(f) <= rows), 0)
+    setting, f = federation.tolerated
+    remedy = f"set {setting} = {most}"
+    if possible < most:
+        remedy = f"of {rows} updates it withstands {possible or 'none'}; lower byzantine.clients or choose another rule"
+    return WarningNote(
+        f"{setting} = {f} is all that {rule} is configured to tolerate, but {who}; {remedy}", Topic.UNDEFENDED
+    )

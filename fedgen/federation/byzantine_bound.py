@@ -1,0 +1,83 @@
+"""Derives an unset `aggregation.f` from the declared attackers, within what the rule can tolerate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import ceil
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.contracts import Rule
+from fedgen.federation.participants import Participants
+from fedgen.parameters import Array
+from fedgen.settings.conditions import derives_f
+from fedgen.settings.experiment import Experiment
+from fedgen.topology.graph import Matrix, by_row
+from fedgen.topology.network import GossipNetwork, count_awaited_messages
+
+EXAMINED_ROUNDS = 10
+"""The number of attacked rounds that decide f, if the graph or the attackers change."""
+
+SHORT_INBOXES = 0.25
+"""The largest share of a changing graph's inboxes that may be too small for f, as some are even empty."""
+
+
+def with_byzantine_bound(
+    experiment: Experiment, rule: Rule, participants: Participants, get_network: Callable[[], GossipNetwork]
+) -> Experiment:
+    """Return the experiment with a number as `aggregation.f`."""
+    if not experiment.aggregation.has_default_f:
+        return experiment
+    if rule.linear or not derives_f(experiment.model_dump()):
+        f = 0
+    elif experiment.merges_models:
+        f = _largest_bound(experiment, rule, *_examine_inboxes(experiment, participants, get_network()))
+    else:
+        cohort = experiment.cohort_size
+        f = _largest_bound(experiment, rule, attackers_per_round(experiment, cohort), cohort)
+    return experiment.model_copy(update={"aggregation": experiment.aggregation.model_copy(update={"f": f})})
+
+
+def attackers_per_round(experiment: Experiment, cohort: int) -> int:
+    """Return the number of declared attackers that a cohort of this size has on average, rounded up."""
+    section = experiment.byzantine
+    count = len(set(section.clients)) if isinstance(section.clients, list) else section.clients
+    return section.per_cohort or ceil(count * cohort / experiment.data.clients)
+
+
+def byzantine_exposure(participants: Participants, received: Matrix, senders: Tensor, round: int) -> Array:
+    """Count the Byzantine messages int64[k] of each honest peer. received csr[N, m] has the messages of senders[m]."""
+    peers = received.shape[0]
+    byzantine = participants.byzantine_among(senders, round).numpy()
+    counts = np.bincount(by_row(received, np.arange(peers)), byzantine[received.indices], peers).astype(np.int64)
+    of_honest: Array = counts[~participants.is_compromised(torch.arange(peers), max(round, 0)).numpy()]
+    return of_honest
+
+
+def _largest_bound(experiment: Experiment, rule: Rule, attackers: int, updates: int) -> int:
+    """Return the largest f, up to `attackers`, for which so many updates are enough."""
+    is_star = experiment.federation.mode == "star"
+    if is_star and "root_samples" not in experiment.aggregation.rule.params:
+        attackers = min(attackers, (updates - 1) // 2)
+    may_stay_silent = not is_star and not experiment.merges_models  # flooding must go on without the f attackers
+    for f in range(attackers, 0, -1):
+        if rule.minimum(f) <= (updates - f if may_stay_silent else updates):
+            return f
+    return 0
+
+
+def _examine_inboxes(experiment: Experiment, participants: Participants, network: GossipNetwork) -> tuple[int, int]:
+    """Return the largest number of Byzantine neighbours of an honest peer, and the size of a small inbox."""
+    schedule = experiment.byzantine
+    attackers, sizes = 0, []
+    for index in range(1 if network.static and not schedule.redraw else EXAMINED_ROUNDS):
+        round = schedule.start + index * schedule.every
+        if index and round >= experiment.federation.rounds:
+            break
+        graph = network.graph(round)
+        exposure = byzantine_exposure(participants, graph.in_weights, torch.arange(graph.peers), round)
+        attackers = max(attackers, int(exposure.max()))
+        sizes.append(count_awaited_messages(experiment, graph.degrees))
+    return attackers, int(np.quantile(sizes, 0 if network.static else SHORT_INBOXES, method="lower"))

@@ -1,0 +1,41 @@
+"""Warns if an attack cannot act on the updates that it sees, as its run would pass for a defended one."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.federation.byzantine_bound import byzantine_exposure
+from fedgen.parameters import Array
+from fedgen.server.rounds.loop import Session
+from fedgen.topology.graph import Matrix
+
+
+def warn_if_disarmed(session: Session, is_byzantine: Tensor) -> None:
+    """Check the attack on one set of updates, of which is_byzantine[n] marks the attackers'."""
+    byzantine = int(is_byzantine.sum())
+    _warn_once(session, len(is_byzantine) - byzantine, byzantine)
+
+
+def warn_if_disarmed_in_inboxes(session: Session, received: Matrix, senders: Array) -> None:
+    """Check an attack on the single inboxes of honest peers; received csr[N, m] holds the messages of senders[m]."""
+    federation, round = session.federation, session.run_state.round
+    if not federation.attacks_inboxes("train"):
+        return
+    byzantine = byzantine_exposure(federation.participants, received, torch.from_numpy(senders), round)
+    is_compromised = federation.participants.is_compromised(torch.arange(received.shape[0]), max(round, 0))
+    honest = np.diff(received.indptr)[~is_compromised.numpy()] - byzantine
+    for counts in sorted(set(zip(honest.tolist(), byzantine.tolist(), strict=True))):
+        _warn_once(session, *counts)
+
+
+def _warn_once(session: Session, honest: int, byzantine: int) -> None:
+    if session.was_attack_disarmed or not byzantine:
+        return
+    if reason := session.federation.attack.why_disarmed(honest, byzantine):
+        session.was_attack_disarmed = True
+        name = session.federation.experiment.byzantine.attack.name
+        text = f"byzantine.attack {name!r} could not act at least once, so the result understates it: {reason}"
+        session.journal.event("note", session.run_state.round, reason=WarningNote(text, Topic.DISARMED))
