@@ -130,17 +130,13 @@ class Stopping:
 
     def after_record(self, record: RoundRecord) -> Stopping:
         """Count a finished round, with its metrics and its rejected updates."""
-        after = self.after(record.round, record.metrics)
+        # The metrics of such a record may be from after the decision, such as those of the model after unlearning.
+        after = self.after(record.round, {} if record.ending == "early_stopping" else record.metrics)
         if self.on_rejections and record.all_rejected and record.round >= 0:
             updates = self.rejected_updates + (record.honest_rejected or 0)
             return replace(after, rejected_rounds=self.rejected_rounds + 1, rejected_updates=updates)
         has_admitted = record.clients.admitted if record.messages is None else record.messages
         return replace(after, rejected_rounds=0, rejected_updates=0) if has_admitted and self.rejected_rounds else after
-
-    @property
-    def may_give_up(self) -> bool:
-        """Whether rejections may end the run after the next round, which must therefore be evaluated."""
-        return self.rejected_rounds + 1 >= REJECTED_ROUNDS
 
     @property
     def gives_up(self) -> bool:

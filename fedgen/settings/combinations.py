@@ -437,9 +437,6 @@ TABLE: tuple[Combination, ...] = (
         (f.UNLEARNING, f.EPSILON | f.RELEASE,
          "it trains on held-out samples of the clients without noise, which no guarantee covers",
          "remove [privacy], or leave {them} out"),
-        (f.UNLEARNING, f.EARLY_STOPPING | any_set("privacy.epsilon_budget"),
-         "it acts in the last planned round, which a run may not reach",
-         "remove federation.stop and epsilon_budget, or leave {them} out"),
         (f.UNLEARNING, f.NO_ROUNDS, "it acts in the last round", "set federation.rounds to at least 1"),
     ),
     *_rows(

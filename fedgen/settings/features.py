@@ -184,7 +184,6 @@ NO_SIMULATION = feature("outside simulations", lambda s: s["runtime.sites"] is n
 SITES = feature("`--sites`", lambda s: s.experiment.cross_silo)
 ROUNDS = feature("`federation.rounds` above 0", lambda s: s["federation.rounds"], "federation.rounds")
 NO_ROUNDS = feature("`federation.rounds = 0`", lambda s: not s["federation.rounds"])
-EARLY_STOPPING = feature("`federation.stop`", lambda s: s["federation.stop.on"])
 CHANGING_GRAPH = feature("a changing `gossip.topology`", lambda s: not s.built("network").static, "gossip.topology")
 OWN_SELF_WEIGHTS = feature(
     "a `gossip.mixing` other than `uniform`", lambda s: s["gossip.mixing"] != "uniform", "gossip.mixing"

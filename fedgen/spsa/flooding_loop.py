@@ -11,7 +11,7 @@ messages through the simulated network. A `Flood` (`flooding.py`) holds the m me
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -110,17 +110,17 @@ class Flooding(Gossip):
         training_metrics = own_metrics(session, outcome.reports, weighted=True)
         stopwatch.lap("aggregate")
 
-        # 4. The peers are evaluated. If the run ends here, all remaining messages are delivered first.
-        evaluation, is_last = _evaluate_unless_last(session, state, counted, training_metrics, evaluate)
-        if is_last:
-            drained_flood = network.drain(flood)
-            state = _apply_messages(session, state, before=flood, after=drained_flood)
-            flood = drained_flood
-            evaluation = _evaluate(session, state, counted)
-            report_traffic(session, flood)
-            warn_near_limit(session, method, state)
+        def deliver_remaining(result: RoundResult) -> RoundResult:
+            nonlocal final_flood
+            final_flood = network.drain(flood)
+            final_state = _apply_messages(session, result.state, before=flood, after=final_flood)
+            report_traffic(session, final_flood)
+            warn_near_limit(session, method, final_state)
+            return replace(result, state=final_state)
 
-        # 5. The round is logged and committed, with the messages that are still in flight.
+        # 4. The round is logged, evaluated and committed, with the messages that are still in flight. If the run ends
+        # here, these are delivered first.
+        final_flood = flood
         has_step = bool(len(logged_messages.clients))
         if has_step:
             _append_to_update_log(session, state)
@@ -132,21 +132,28 @@ class Flooding(Gossip):
             reports=outcome.reports,
             counts=outcome.counts,
             metrics=training_metrics,
-            commit=partial(_commit, federation, outcome, flood, presence),
+            commit=lambda run_state: _commit(federation, outcome, final_flood, presence, run_state),
         )
-        newly_known_count = int(flood.known.sum() - previous_flood.known.sum())
         record = finish_round(
             session,
             result,
-            _defer(evaluation),
+            partial(_evaluate, session, counted),
             stopwatch,
+            is_due=evaluate,
+            conclude=deliver_remaining,
             skipped=method.shared and not has_step,
             aggregation=rule_metrics,
-            bytes=_count_traffic(before=previous_flood, after=flood),
-            messages=newly_known_count,
+            bytes=Traffic(),
+            messages=_count_arrivals(before=previous_flood, after=flood),
             members=presence.count_members(counted),
         )
-        if not flood.arrived.any():
+        traffic = _count_traffic(before=previous_flood, after=final_flood)
+        record = replace(
+            record,
+            bytes=replace(traffic, down=traffic.down + record.bytes.down),
+            messages=_count_arrivals(before=previous_flood, after=final_flood),
+        )
+        if not final_flood.arrived.any():
             note_isolation(session, record)
         return clock.commit(record)
 
@@ -279,35 +286,19 @@ def _read_grid(state: Tensors) -> Grid:
     return Grid(float(state["unit"]))
 
 
-def _evaluate_unless_last(
-    session: Session, state: Tensors, counted: Tensor, training_metrics: Metrics, is_due: bool
-) -> tuple[PeerEvaluation | None, bool]:
-    """Return the evaluation if one is due, and whether this is the last round, whose evaluation has to come later."""
-    round = session.run_state.round
-    if round + 1 == session.federation.experiment.federation.rounds:
-        return None, True
-    if not is_due:
-        return None, session.is_last(round, training_metrics)
-    metrics, metrics_by_peer = _evaluate(session, state, counted)  # early stopping needs this to decide
-    return (metrics, metrics_by_peer), session.is_last(round, metrics | training_metrics)
-
-
-def _evaluate(session: Session, state: Tensors, counted: Tensor) -> PeerEvaluation:
+def _evaluate(session: Session, counted: Tensor, state: Tensors) -> PeerEvaluation:
     metrics_by_peer = evaluate_all_peers(session, state, counted)
     return summarise_peers(session, state, metrics_by_peer, counted, kept=()), metrics_by_peer  # SPSA keeps no state
-
-
-def _defer(evaluation: PeerEvaluation | None) -> Callable[[], PeerEvaluation] | None:
-    """Wrap a finished evaluation for `finish_round`, which expects a function that carries it out."""
-    if evaluation is None:
-        return None
-    return lambda: evaluation
 
 
 def _append_to_update_log(session: Session, state: Tensors) -> None:
     build_entry = _get_spsa(session.federation).log().added
     header, entry = build_entry(state)
     session.journal.update(header, entry)
+
+
+def _count_arrivals(before: Flood, after: Flood) -> int:
+    return int(after.known.sum() - before.known.sum())
 
 
 def _count_traffic(before: Flood, after: Flood) -> Traffic:

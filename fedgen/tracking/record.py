@@ -6,7 +6,7 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Literal, TypeAlias, get_args
 
 from fedgen.basics.json_types import Json as Json
 from fedgen.basics.notes import WarningNote
@@ -19,6 +19,9 @@ NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 
 Metrics: TypeAlias = dict[str, float | None]
 """{metric: its mean}; None, undefined, where there is nothing to take a mean of."""
+
+Ending: TypeAlias = Literal["early_stopping", "rejections", "privacy_budget"]
+"""The reasons for which a run ends before its last planned round."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +74,7 @@ class RoundRecord:
         all_rejected: True if there are such clients, and no update was admitted; otherwise None.
         members: In simulated gossip, the number of honest peers that the held-out metrics cover: those that have
             trained and are not away. It is 0 until one has trained, and the metrics are then of the initial models.
+        ending: Why the run has ended early with this round: "early_stopping", "rejections" or "privacy_budget".
     """
 
     round: int
@@ -94,6 +98,7 @@ class RoundRecord:
     honest_rejected: int | None = None
     all_rejected: bool | None = None
     members: int | None = None
+    ending: Ending | None = None
 
     def to_json(self) -> dict[str, Json]:
         """Convert the record to its line of metrics.jsonl.
@@ -148,6 +153,7 @@ class RoundRecord:
             honest_rejected=_count("honest_rejected", fields.get("honest_rejected")),
             all_rejected=_truth("all_rejected", fields.get("all_rejected", False)) or None,
             members=_count("members", fields.get("members")),
+            ending=next((ending for ending in get_args(Ending) if ending == fields.get("ending")), None),
         )
 
 

@@ -28,7 +28,7 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
     federation, run_state = session.federation, session.run_state
     context = ReportContext(
         round=record.round,
-        last=session.is_last(record.round, record.metrics),
+        last=session.is_last(record),
         honest=counted_participants(federation, run_state),
         members="peers" if federation.experiment.federation.mode == "gossip" else "clients",
         dataset=federation.dataset,

@@ -1,4 +1,8 @@
-"""The end of a round, which all loops share: evaluation, privacy accounting, the commit and the record."""
+"""The end of a round, which all loops share: evaluation, privacy accounting, the commit and the record.
+
+This is also the one place that decides whether a round is the last. Whatever the reason, the loop then concludes its
+work, and the state that the run will save is evaluated.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,13 @@ from fedgen.basics.used_settings import mark_used
 from fedgen.clients.cohort import BlockReport
 from fedgen.contracts import Broadcast, Inbox
 from fedgen.parameters import Tensors
+from fedgen.privacy.ledger import Ledger
 from fedgen.server.rounds.loop import Session, Stopwatch
 from fedgen.server.rounds.measures import Metrics, note_not_finite
-from fedgen.server.rounds.spending import ledger_after
+from fedgen.server.rounds.rejections import with_rejections
+from fedgen.server.rounds.spending import ledger_after, overspent
 from fedgen.server.store.checkpoint import RunState
-from fedgen.tracking.record import Outcomes, RoundRecord
+from fedgen.tracking.record import Ending, Outcomes, RoundRecord
 
 
 @dataclass(frozen=True)
@@ -47,8 +53,11 @@ class RoundResult:
 def finish_round(
     session: Session,
     result: RoundResult,
-    evaluate: Callable[[], tuple[Metrics, Tensors]] | None,
+    evaluate: Callable[[Tensors], tuple[Metrics, Tensors]] | None,
     clock: Stopwatch,
+    *,
+    is_due: bool = True,
+    conclude: Callable[[RoundResult], RoundResult] | None = None,
     skipped: bool = False,
     **details: Any,
 ) -> RoundRecord:
@@ -57,48 +66,68 @@ def finish_round(
     Args:
         session: The running federation, whose run state advances by one round.
         result: The uncommitted result of the round.
-        evaluate: Returns the held-out metrics, and {metric: float64[N]} of all peers. None skips the evaluation.
+        evaluate: Given a state, returns its held-out metrics, and {metric: float64[N]} of all peers. None if the loop
+            cannot evaluate.
         clock: The stopwatch of the round's phases.
+        is_due: Whether an evaluation is scheduled. The last round is evaluated in any case.
+        conclude: The work of the last round alone, such as unlearning or delivering all messages.
         skipped: Whether too few updates were admitted, so that the state is unchanged.
         **details: Further fields of the record, such as `bytes`.
     """
     run_state = session.run_state
     round = run_state.round
     _collect_worker_reports(session, result.reports)
+    generator_bytes = session.federation.download_bytes(round) * session.federation.run_info.clients
+    if generator_bytes:
+        details["bytes"] = replace(details["bytes"], down=details["bytes"].down + generator_bytes)
+    record = RoundRecord(
+        round, evaluated=False, metrics={}, clients=Outcomes(**result.counts), skipped=skipped, seconds={}, **details
+    )
+    record = with_rejections(session.federation, record, session.journal.pending)
 
-    # 1. Evaluation and accounting, which can fail, come first, so that an interrupted round leaves no trace.
+    # 1. Does the run end early? All that can fail comes before the commit, so an interrupted round leaves no trace.
+    ledger = ledger_after(session, result.broadcast, result.inbox, result.asked, result.reports)
     held_out_metrics: Metrics = {}
     by_peer: Tensors = {}
-    if evaluate is not None:
-        held_out_metrics, by_peer = evaluate()
+    evaluated_state = None
+    if not session.is_last(record):
+        if evaluate is not None and is_due:
+            held_out_metrics, by_peer = evaluate(result.state)
+            evaluated_state = result.state
+        record = replace(record, metrics=held_out_metrics | result.metrics)
+        record = replace(record, ending=_find_early_ending(session, record, ledger))
+
+    # 2. The end of the run. Only its last record lists the metrics of every peer.
+    if session.is_last(record):
+        if conclude is not None:
+            result = conclude(result)
+        if evaluate is not None and evaluated_state is not result.state:
+            held_out_metrics, by_peer = evaluate(result.state)
+            evaluated_state = result.state
+        record = replace(record, peers={name: values.tolist() for name, values in by_peer.items()})
     note_not_finite(session, held_out_metrics)
-    metrics = held_out_metrics | result.metrics
-    ledger = ledger_after(session, result.broadcast, result.inbox, result.asked, result.reports)
     clock.lap("evaluate")
 
-    # 2. The commit.
+    # 3. The commit.
     result.commit(run_state)
     run_state.state = result.state
     run_state.ledger = ledger
     run_state.round = round + 1
+    metrics = held_out_metrics | result.metrics
+    return replace(record, evaluated=evaluated_state is not None, metrics=metrics, seconds=clock.laps)
 
-    # 3. The record. Only that of the last round lists the metrics of every peer.
-    generator_bytes = session.federation.download_bytes(round) * session.federation.run_info.clients
-    if generator_bytes:
-        details["bytes"] = replace(details["bytes"], down=details["bytes"].down + generator_bytes)
-    peer_metrics = {}
-    if by_peer and session.is_last(round, metrics):
-        peer_metrics = {name: values.tolist() for name, values in by_peer.items()}
-    return RoundRecord(
-        round=round,
-        evaluated=evaluate is not None,
-        metrics=metrics,
-        clients=Outcomes(**result.counts),
-        skipped=skipped,
-        seconds=clock.laps,
-        peers=peer_metrics,
-        **details,
-    )
+
+def _find_early_ending(session: Session, record: RoundRecord, ledger: Ledger) -> Ending | None:
+    """Return why no round follows this one, although more are planned; None if the run continues."""
+    stopping = session.stopping.after_record(record)
+    if stopping.gives_up:
+        return "rejections"
+    if stopping.reason:
+        return "early_stopping"
+    if overspent(session.federation, ledger, record.round + 1):
+        return "privacy_budget"
+    session.affordable_round = record.round + 1
+    return None
 
 
 def _collect_worker_reports(session: Session, reports: Sequence[BlockReport]) -> None:

@@ -38,6 +38,7 @@ from fedgen.server.rounds.measures import (
     honest_participants,
     mean_of,
     mean_row,
+    mean_variances,
     note_inboxes,
     own_metrics,
     summary,
@@ -258,13 +259,14 @@ def finish_gossip_round(
     # Checkpoints up to version 0.4 lack this flag.
     has_merged = message_counts.merged > 0 or bool(session.run_state.schedule.get(HAS_MERGED, round > 0))
     client_metrics = own_metrics(session, trained.reports, weighted=False)
-    evaluated_models = state["model"] if evaluate else None
-    # The rule's diagnostics, such as the factors of variance correction, and the variances of the models.
-    means = honest_means(session.peer_storage, counted, evaluated_models, merged.diagnostics)
+    # The rule's diagnostics, such as the factors of variance correction.
+    means = honest_means(session.peer_storage, counted, merged.diagnostics)
     # With compression, the next round has to know which receivers have missed a message.
     link_state = message_counts.links.state(session, is_away)
+    variances: Metrics = {}
 
-    def measure() -> tuple[Metrics, Tensors]:
+    def measure(state: Tensors) -> tuple[Metrics, Tensors]:
+        variances.update(mean_variances(session.peer_storage, counted, state["model"]))
         by_peer = evaluate_all_peers(session, state, counted, trained.kept) | assess_peers(session, state, trained.kept)
         return summarise_peers(session, state, by_peer, counted, trained.kept), by_peer
 
@@ -288,25 +290,25 @@ def finish_gossip_round(
     record = finish_round(
         session,
         result,
-        measure if evaluate else None,
+        measure,
         stopwatch,
+        is_due=evaluate,
         bytes=message_counts.traffic,
         members=presence.count_members(counted),
         messages=message_counts.merged,
         alone=len(merged.alone),
         aggregation=means.aggregation,
         factor=means.factor,
-        variance=means.variance,
         by_weight=means.by_weight,
     )
     if not has_merged:
         note_isolation(session, record)
-    return record
+    return replace(record, variance=variances)
 
 
 def note_isolation(session: Session, record: RoundRecord) -> None:
     """Degrade a run that ends with this record, although no peer has used a message of another."""
-    if session.federation.run_info.clients > 1 and session.is_last(record.round, record.metrics):
+    if session.federation.run_info.clients > 1 and session.is_last(record):
         reason = "no peer has learned from another; check [faults] and [virtual_time], or raise federation.rounds"
         session.journal.event("isolated", record.round, reason=reason)
 
@@ -334,7 +336,7 @@ def run_setup_exchange(
         state = shard_state(federation, state)
     stopwatch.lap("aggregate")
 
-    def measure() -> tuple[Metrics, Tensors]:
+    def measure(state: Tensors) -> tuple[Metrics, Tensors]:
         honest = honest_participants(federation, run_state.round)
         metrics = summary(session, evaluate_all_peers(session, state, honest, outcome.kept), honest)
         return metrics | evaluate_clients(session, state, outcome.kept), {}
@@ -354,7 +356,7 @@ def run_setup_exchange(
     replies = outcome.counts["admitted"] + outcome.counts["rejected"]
     messages = replies * federation.network.graph(0).in_weights.nnz
     traffic = Traffic(up=reply_bytes * messages, down=reply_bytes * messages)
-    record = finish_round(session, result, measure if evaluate else None, stopwatch, bytes=traffic, messages=messages)
+    record = finish_round(session, result, measure, stopwatch, is_due=evaluate, bytes=traffic, messages=messages)
     simulated_clock = PeerClock(session)
     simulated_clock.wait_for_setup(reply_bytes * replies)
     return simulated_clock.commit(record)

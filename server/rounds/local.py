@@ -23,9 +23,7 @@ from fedgen.server.store.checkpoint import RunState
 class LocalLoop(StarLoop):
     """Server-based rounds whose held-out metrics are statistics over the clients' models, as in gossip."""
 
-    def evaluate_state(
-        self, session: Session, state: Tensors, kept: Sequence[PendingState], reported: Metrics
-    ) -> Metrics:
+    def evaluate_state(self, session: Session, state: Tensors, kept: Sequence[PendingState]) -> Metrics:
         """Evaluate the clients' models on the workers. `kept` is this round's client state, not yet committed."""
         federation = session.federation
         scored_clients = without_absent(federation, federation.cross_evaluated, session.run_state.round)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from time import perf_counter
@@ -50,6 +50,7 @@ class Session:
         given_up: (round, block) -> the reason why an earlier process of this run could not compute the block.
         tallies: {metric: tally} of the last evaluation, for the exhibits of metrics.
         tries: The number of attempts of the current exchange, each with new noise.
+        affordable_round: The round whose first attempt is known to stay within the privacy budget.
         ahead: (client, model version) -> an update that an asynchronous server has computed before it is due.
         make_transport: Builds the transport of the pool.
         reading: The sum of the workers' reports on reading samples.
@@ -65,6 +66,7 @@ class Session:
     stopping: Stopping = field(default_factory=Stopping)
     tallies: Tensors = field(default_factory=dict)
     tries: int = 1
+    affordable_round: int | None = None
     ahead: dict[tuple[int, int], StaleUpdate] = field(default_factory=dict)
     make_transport: Callable[[Pool], Transport] = Transport
     reading: ReadingReport = field(default_factory=ReadingReport)
@@ -74,10 +76,9 @@ class Session:
     def transport(self) -> Transport:
         return self.make_transport(self.pool)
 
-    def is_last(self, round: int, metrics: Mapping[str, float | None]) -> bool:
-        """Whether the run ends after this round, by its number or, with these metrics, early."""
-        planned = round + 1 == self.federation.experiment.federation.rounds
-        return planned or bool(self.stopping.after(round, metrics).reason)
+    def is_last(self, record: RoundRecord) -> bool:
+        """Return whether the run ends with this round, as planned or early."""
+        return record.ending is not None or record.round + 1 == self.federation.experiment.federation.rounds
 
     @lazy_property
     def held_out(self) -> Tensor:

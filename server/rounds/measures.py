@@ -299,34 +299,34 @@ def _variances(components: Components, peers: Tensor, models: Tensor) -> Tensors
     return {VARIANCE: torch.from_numpy(measure_variances(models, components.method.layout))}
 
 
+def mean_variances(storage: PeerStorage, peers: Tensor, models: Tensor) -> Metrics:
+    """Return {weight tensor: its variance in models[N, d]}, averaged over these peers."""
+    variances = storage.summarise(_variances, torch.arange(len(models)), models)[VARIANCE]
+    means = variances[peers].numpy().mean(0).tolist()
+    return dict(zip(storage.components.method.layout.weights, means, strict=True))
+
+
 @dataclass(frozen=True)
 class HonestMeans:
-    """Means over the honest peers: the rule's scalars and, per weight tensor, its diagnostics and the variance."""
+    """Means over the honest peers: the rule's scalars and, per weight tensor, its diagnostics."""
 
     aggregation: Metrics
     factor: Metrics
     by_weight: dict[str, Metrics]
-    variance: Metrics
 
 
-def honest_means(storage: PeerStorage, peers: Tensor, models: Tensor | None, diagnostics: Diagnostics) -> HonestMeans:
-    """Average the diagnostics, and the variances of models[N, d] if given, over these honest peers."""
+def honest_means(storage: PeerStorage, peers: Tensor, diagnostics: Diagnostics) -> HonestMeans:
+    """Average the diagnostics over these honest peers."""
     layout = storage.components.method.layout
     # NaN marks peers that did not merge; a mean over no peers is None.
     by_weight = {
         name: dict(zip(layout.weights, map(_none_if_nan, value[peers].nanmean(0).tolist()), strict=True))
         for name, value in diagnostics.by_weight.items()
     }
-    variance: Metrics = {}
-    if models is not None:
-        of_all = storage.summarise(_variances, torch.arange(len(models)), models)[VARIANCE]
-        measured = of_all[peers].numpy().mean(0).tolist()
-        variance = dict(zip(layout.weights, measured, strict=True))
     return HonestMeans(
         aggregation={name: _none_if_nan(float(value[peers].nanmean())) for name, value in diagnostics.scalars.items()},
         factor=by_weight.pop(FACTOR, {}),
         by_weight=by_weight,
-        variance=variance,
     )
 
 

@@ -44,7 +44,7 @@ from fedgen.server.rounds.checksums import compute_checksums
 from fedgen.server.rounds.loop import Loop, Session
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import ClientStore
-from fedgen.tracking.record import RoundRecord
+from fedgen.tracking.record import Event, RoundRecord
 
 JournalCalls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
 """(method of `Journal`, arguments, keyword arguments) of each call."""
@@ -71,6 +71,11 @@ class RankJournal:
 
     def event(self, *arguments: object, **details: object) -> None:
         self.calls.append(("event", arguments, details))
+
+    @property
+    def pending(self) -> list[Event]:
+        """The events of the current round."""
+        return [Event(*arguments, details=details) for name, arguments, details in self.calls if name == "event"]  # type: ignore[misc]
 
     def exhibit(self, record: Mapping[str, object]) -> None:
         self.calls.append(("exhibit", (record,), {}))

@@ -35,7 +35,10 @@ def ledger_after(
     aggregates = derived + (inbox.outcome is not None)
     _check_charged(session, inbox, reports, aggregates)
     steps = max((report.noisy_steps for report in reports), default=0)
-    return _charge_ledger(session, spent, payers, aggregates, steps)
+    run_state = session.run_state
+    return _charge_ledger(
+        session.federation, run_state.ledger, run_state.round, session.tries, spent, payers, aggregates, steps
+    )
 
 
 def _check_charged(session: Session, inbox: Inbox, reports: Sequence[BlockReport], aggregates: int) -> None:
@@ -63,32 +66,30 @@ def _check_charged(session: Session, inbox: Inbox, reports: Sequence[BlockReport
         )
 
 
-def ledger_expected(session: Session) -> Ledger:
-    """Return the ledger after the next exchange, assuming that no client fails."""
-    federation = session.federation
+def _expected_ledger(federation: Federation, ledger: Ledger, round: int, tries: int) -> Ledger:
+    """Return the ledger after so many attempts of an exchange, assuming that no client fails."""
     method = federation.method
-    round = session.run_state.round
-    asked = torch.cat(
-        [NO_CLIENTS, *federation.cohort(round, everyone=round < 0 or bool(federation.experiment.resampled_by))]
-    )
-    return _charge_ledger(session, method.planned(round), asked, method.aggregates, federation.dp_sgd_steps_per_round)
+    blocks = federation.cohort(round, everyone=round < 0 or bool(federation.experiment.resampled_by))
+    asked = torch.cat([NO_CLIENTS, *blocks])
+    steps = federation.dp_sgd_steps_per_round
+    return _charge_ledger(federation, ledger, round, tries, method.planned(round), asked, method.aggregates, steps)
 
 
-def overspent(session: Session) -> str:
-    """Return a message if the next exchange would exceed the privacy budget, else ""."""
-    section = session.federation.experiment.privacy
+def overspent(federation: Federation, ledger: Ledger, round: int, tries: int = 1) -> str:
+    """Return a message if so many attempts of the next exchange would exceed the privacy budget, else ""."""
+    section = federation.experiment.privacy
     if section.budget == inf:
         return ""
-    expected = ledger_expected(session)
+    expected = _expected_ledger(federation, ledger, round, tries)
     alone = section.epsilon is None and all(kind.unit == "sample" for kind in expected.paid)
     unit = "sample" if alone else section.unit  # sample-level noise gives no client-level guarantee
     after = expected.epsilon(section.delta, unit)
     if after <= section.budget * (1 + ROUNDED):
         return ""
-    before = session.run_state.ledger.epsilon(section.delta, unit)
+    before = ledger.epsilon(section.delta, unit)
     key = "epsilon" if section.epsilon_budget is None else "epsilon_budget"
     return (
-        f"{round_name(session.run_state.round)} would bring epsilon from {before:.3g} to {after:.3g} for every {unit}, "
+        f"{round_name(round)} would bring epsilon from {before:.3g} to {after:.3g} for every {unit}, "
         f"and privacy.{key} = {section.budget:g}; a larger privacy.epsilon_budget lets `fedgen resume` continue"
     )
 
@@ -103,17 +104,23 @@ def draws_noise(federation: Federation, round: int) -> bool:
 
 
 def _charge_ledger(
-    session: Session, by_method: Sequence[PrivacyCost], payers: Tensor, aggregates: int, steps: int
+    federation: Federation,
+    ledger: Ledger,
+    round: int,
+    tries: int,
+    by_method: Sequence[PrivacyCost],
+    payers: Tensor,
+    aggregates: int,
+    steps: int,
 ) -> Ledger:
     """Add the costs of the method's noise and of the privacy mechanism, once for each attempt of the exchange."""
-    federation, run_state = session.federation, session.run_state
     release = federation.privacy_mechanism
     if not by_method and type(release) is PrivacyMechanism:
-        return run_state.ledger
+        return ledger
     plain = torch.ones(len(payers), dtype=torch.float64)
-    context: MechanismContext = federation.mechanism_context(payers, plain, federation.method.layout, run_state.round)
-    context = replace(context, aggregates=aggregates, steps=steps if run_state.round >= 0 else 0)
+    context: MechanismContext = federation.mechanism_context(payers, plain, federation.method.layout, round)
+    context = replace(context, aggregates=aggregates, steps=steps if round >= 0 else 0)
     spent = [*by_method, *check_return_type(release.spent(context), tuple, release, "spent")]
     if release.fixed_divisor is not None:  # Poisson sampling is secret, so every client is charged
         payers = torch.arange(federation.run_info.clients)
-    return run_state.ledger.with_charges([replace(each, times=each.times * session.tries) for each in spent], payers)
+    return ledger.with_charges([replace(each, times=each.times * tries) for each in spent], payers)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -24,7 +26,7 @@ from fedgen.server.rounds.exchange import Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Loop, PendingState, Session, Stopwatch
 from fedgen.server.rounds.measures import Metrics, assess, evaluate_server, note_cohort, note_trust, own_metrics
-from fedgen.server.rounds.unlearning import unlearn_if_due
+from fedgen.server.rounds.unlearning import unlearn_if_wanted
 from fedgen.server.rounds.update_log import admit_newcomers, append_to_log
 from fedgen.server.store.checkpoint import RunState
 from fedgen.settings.choice import within
@@ -76,15 +78,14 @@ class StarLoop(Loop):
         logged_bytes = 0 if is_skipped else self.log_update(session, state)
         traffic = _count_traffic(session, broadcast, plan.receivers, outcome, logged_bytes)
         rule_summary = note_trust(session, outcome.inbox.clients, outcome.aggregation) | outcome.deviation
-        state = self.after_update(session, state)
         stopwatch.lap("aggregate")
 
         # 5. The new state is evaluated and committed.
         client_metrics = self.training_metrics(session, outcome.reports) | outcome.inbox.metrics
+        client_states = [] if is_skipped else outcome.kept
 
-        def measure() -> tuple[Metrics, Tensors]:
-            client_states = [] if is_skipped else outcome.kept
-            return self.evaluate_state(session, state, client_states, client_metrics), {}
+        def measure(state: Tensors) -> tuple[Metrics, Tensors]:
+            return self.evaluate_state(session, state, client_states), {}
 
         def commit(run_state: RunState) -> None:
             if not is_skipped:
@@ -101,9 +102,16 @@ class StarLoop(Loop):
             metrics=client_metrics,
             commit=commit,
         )
-        evaluation = measure if evaluate else None
         record = finish_round(
-            session, result, evaluation, stopwatch, is_skipped, bytes=traffic, aggregation=rule_summary
+            session,
+            result,
+            measure,
+            stopwatch,
+            is_due=evaluate,
+            conclude=partial(self.conclude, session, client_states),
+            skipped=is_skipped,
+            bytes=traffic,
+            aggregation=rule_summary,
         )
         return plan.extend_record(record)
 
@@ -141,18 +149,16 @@ class StarLoop(Loop):
         """Append the round to the method's update log, as SPSA has one. Return the number of bytes."""
         return append_to_log(session, state)
 
-    def after_update(self, session: Session, state: Tensors) -> Tensors:
-        """Return the state to evaluate and commit. After the last round, the server may unlearn backdoors."""
-        return unlearn_if_due(session, state)
-
     def training_metrics(self, session: Session, reports: Sequence[BlockReport]) -> Metrics:
         return own_metrics(session, reports, weighted=True)
 
-    def evaluate_state(
-        self, session: Session, state: Tensors, kept: Sequence[PendingState], reported: Metrics
-    ) -> Metrics:
-        """Evaluate a state that is not committed yet, with the client state and the metrics of its round."""
+    def evaluate_state(self, session: Session, state: Tensors, kept: Sequence[PendingState]) -> Metrics:
+        """Evaluate a state that is not committed yet, with the client state of its round."""
         return evaluate_server(session, state) | assess(session, state, kept) | evaluate_clients(session, state, kept)
+
+    def conclude(self, session: Session, kept: Sequence[PendingState], result: RoundResult) -> RoundResult:
+        """Complete the last round of a run, in which the server may unlearn backdoors."""
+        return replace(result, state=unlearn_if_wanted(session, result.state))
 
 
 def _plan_round(session: Session, broadcast: Broadcast) -> Round:

@@ -12,10 +12,10 @@ from fedgen.server.words import round_name
 from fedgen.training.unlearning import unlearn_backdoors
 
 
-def unlearn_if_due(session: Session, state: Tensors) -> Tensors:
-    """Return the state after backdoor unlearning, if that is due. It comes last, so that no attacker can undo it."""
+def unlearn_if_wanted(session: Session, state: Tensors) -> Tensors:
+    """Return the state after backdoor unlearning, if the run has any. It comes last, so no attacker can undo it."""
     experiment, round = session.federation.experiment, session.run_state.round
-    if not experiment.aggregation.unlearning_samples or round + 1 != experiment.federation.rounds:
+    if not experiment.aggregation.unlearning_samples:
         return state
     results = session.pool.map(_unlearn, [round], {"model": state["model"]})
     (model,) = results_of(results, f"{round_name(round)}: the server could not unlearn backdoors")

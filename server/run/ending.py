@@ -51,7 +51,7 @@ def note_end(journal: Journal, federation: Federation, record: RoundRecord, stop
     """Log why the run ends with this round, if it ends early, and whether generator or model learned nothing."""
     if stopping.reason:
         journal.event("ended_early", None, reason=stopping.reason, **({"degrades": True} if stopping.gives_up else {}))
-    last = bool(stopping.reason) or record.round + 1 == federation.experiment.federation.rounds
+    last = record.ending is not None or record.round + 1 == federation.experiment.federation.rounds
     if last and _is_informative(federation, record):
         for event, verdict in learning_verdicts(federation, record).items():
             if verdict.fails:

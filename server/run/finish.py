@@ -15,12 +15,12 @@ from fedgen.federation import Federation
 from fedgen.federation.input_trial import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
 from fedgen.machine.device import on_host
+from fedgen.server.rounds.rejections import describe_limited_attackers, describe_rejections
 from fedgen.server.run.ending import broken_bound_warnings, client_sha256, closing_remarks, how_to_resume, try_report
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.raw_check import MISMATCH
 from fedgen.server.run.recorded import record_of
 from fedgen.server.run.recovery import Recovery
-from fedgen.server.run.rejections import describe_limited_attackers, describe_rejections
 from fedgen.server.run.result import Result, State
 from fedgen.server.run.scoring import Scorer, is_scored, read_initial_metrics, scores_rows, with_saved_metrics
 from fedgen.server.run.unchanged_tensors import describe_unchanged

@@ -52,7 +52,6 @@ from fedgen.server.run.opening import Opening
 from fedgen.server.run.pool_factory import PoolFactory
 from fedgen.server.run.recorded import record_of, tries_before, write_privacy
 from fedgen.server.run.recovery import Recovery
-from fedgen.server.run.rejections import with_rejections
 from fedgen.server.run.result import BUDGET_SPENT, Result, RunFailed, RunStopped, State, verdict
 from fedgen.server.run.scoring import INITIAL_METRICS, Scorer, read_initial_metrics, score_initial_weights
 from fedgen.server.run.tracebacks import Tracebacks
@@ -288,8 +287,8 @@ class Runner:
             )
             # Most loops only call `control.run_rounds`. A Flower app drives its rounds itself, and publishes each.
             self.loop.run(session, control)
-            if not self._count_rounds_left(run_state):
-                self._log_final_notes(run_state, journal)
+            self._log_final_notes(run_state, journal)
+            if not self._count_rounds_left(run_state):  # after a spent privacy budget, the sites may yet continue
                 self._deliver_model(lambda: pool, run_state, journal)
         finally:
             self._stop_pool(pool, run_state, journal, backend)
@@ -372,7 +371,10 @@ class Runner:
                 f"{round_name(run_state.round)} was sent before the run ended, and is sent with new noise: both count, "
                 "and epsilon is larger than planned",
             )
-        if reason := overspent(session):
+        is_affordable = session.tries == 1 and session.affordable_round == run_state.round
+        if not is_affordable and (
+            reason := overspent(self.federation, run_state.ledger, run_state.round, session.tries)
+        ):
             self._log_event(session.journal, BUDGET_SPENT, reason)
             self.recovery.save(run_state, session.journal)
             return False
@@ -397,10 +399,8 @@ class Runner:
         experiment = self.federation.experiment
         round = session.run_state.round
         is_scheduled = (round + 1) % self.federation.evaluate_every == 0
-        is_last = round + 1 == experiment.federation.rounds
         ends_attack = round == experiment.byzantine.stop  # the durability of a backdoor is counted from there
-        may_end_now = session.stopping.may_give_up  # after many rounds in which all updates were rejected
-        return is_scheduled or is_last or ends_attack or may_end_now
+        return is_scheduled or ends_attack
 
     def _attempt_round(self, session: Session, evaluate: bool) -> RoundRecord:
         """Let the loop compute a round. It is attempted again if a GPU kernel turns out not to be deterministic."""
@@ -418,7 +418,7 @@ class Runner:
     def _publish_round(self, session: Session, record: RoundRecord, must_save: bool = False) -> None:
         """Log a round, write a checkpoint if one is due or `must_save`, and report the round to the observers."""
         self._log_notes(session.journal, take_gpu_notes())
-        record = self._complete_record(record, session.journal)
+        record = self._add_worker_times(record)
         with self.interrupt.postpone():
             session.run_state.clients.settle(self._pool_factory.free_bytes)  # moves large client state to files
             self._log_report_items(session, record)
@@ -431,11 +431,11 @@ class Runner:
             self._last_reported_round = record.round
             self.observers.round(record)
 
-    def _complete_record(self, record: RoundRecord, journal: Journal) -> RoundRecord:
-        """Add how the workers have spent the round, and the number of honest updates that were rejected."""
+    def _add_worker_times(self, record: RoundRecord) -> RoundRecord:
+        """Add how the workers have spent the round."""
         if worker_seconds := self._usage.split(sum(record.seconds.values())):
             record = replace(record, worker_seconds=worker_seconds)
-        return with_rejections(self.federation, record, journal.pending)
+        return record
 
     def _log_report_items(self, session: Session, record: RoundRecord) -> None:
         has_report = self.federation.experiment.tracking.report
@@ -449,7 +449,7 @@ class Runner:
         note_end(session.journal, self.federation, record, stopping)  # logs the reason if the run ends here
 
     def _log_round(self, session: Session, record: RoundRecord) -> None:
-        is_last = not self._count_rounds_left(session.run_state)
+        is_last = session.is_last(record)
         self._log_notes(session.journal, self._unused_settings.notes_after(record, is_last))
         self._log_notes(session.journal, self._reading_notes.after(session.reading, is_last))
         session.journal.commit(record)

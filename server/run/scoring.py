@@ -119,6 +119,8 @@ def with_saved_metrics(result: Result, federation: Federation, scorer: Scorer) -
     Also return the `mismatch` of the user's module, if there is one.
     """
     saved, check = score_saved_model(result.folder, federation, scorer)
+    if result.records and not result.records[-1].evaluated:  # a resume has found the privacy budget spent
+        result = replace(result, metrics=saved)
     best = result.best
     if best is not None and differing(saved, result.metrics):  # else the logs describe the best model too
         is_last = best.round == result.records[-1].round

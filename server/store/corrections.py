@@ -196,6 +196,15 @@ CORRECTIONS: tuple[Correction, ...] = (
         "the server took another number of steps on its root samples than the clients, which scaled FLTrust's updates",
         lambda run: _has_any(run, "aggregation", "rule.root_samples") and _has_any(run, "training", "epochs"),
     ),
+    Correction(
+        "spsa_early_stopping",
+        "SPSA's peers could get all messages in flight when early stopping was near, and continue from there",
+        lambda run: (
+            is_gossip(run.config)
+            and get(run.config, "training.method.name") == "spsa"
+            and _has_any(run, "federation", "stop.on")
+        ),
+    ),
 )
 """All corrections, oldest first."""
 

@@ -200,7 +200,6 @@ def test_the_baselines_of_a_stress_test_do_not_unlearn(tiny: Tiny) -> None:
         ({"training": {"method": "ditto"}}, "one global classifier"),
         ({"training": {"method": "spsa", "steps": None}}, "one global classifier"),
         ({"model": {"name": "mlp", "trained": "head"}}, "some are frozen"),
-        ({"federation": {"stop": {"on": "validation_loss"}}}, "remove federation.stop"),
         ({"privacy": {"epsilon": 3.0}}, "without noise"),
     ],
 )

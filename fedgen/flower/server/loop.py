@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from time import perf_counter
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -279,9 +279,9 @@ class RoundRecorder:
         asked, nothing = torch.tensor(admitted), Broadcast(torch.empty(0), session.federation.method.layout)
         result = RoundResult(state | digest, nothing, inbox_of_all(asked), asked, (), counts, metrics, lambda _: None)
         no_more: tuple[Metrics, Tensors] = {}, {}  # the app has evaluated already
-        by_app = (lambda: no_more) if evaluated or not self._has_evaluated else None
-        details = {"bytes": Traffic(**current.traffic), "aggregation": screened.diagnostics}
-        record = finish_round(session, result, by_app, Stopwatch(), bool(screened.skipped), **details)
+        by_app = (lambda _: no_more) if evaluated or not self._has_evaluated else None
+        details: dict[str, Any] = {"bytes": Traffic(**current.traffic), "aggregation": screened.diagnostics}
+        record = finish_round(session, result, by_app, Stopwatch(), skipped=bool(screened.skipped), **details)
         self._control.commit(replace(record, seconds=dict(current.seconds)))
         self._round = AppRound()
 

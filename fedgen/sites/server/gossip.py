@@ -96,8 +96,9 @@ class EncryptedGossip(Gossip):
         return finish_round(
             session,
             result,
-            (lambda: (evaluate_clients(session, state, kept, may_be_undefined=True), {})) if evaluate else None,
+            lambda state: (evaluate_clients(session, state, kept, may_be_undefined=True), {}),
             clock,
+            is_due=evaluate,
             bytes=Traffic(up=sum(model.body.numel() for model in models.values()), down=relayed_bytes),
             messages=sum(len(model.keys) for model in models.values()),
         )

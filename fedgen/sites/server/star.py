@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import torch
 
@@ -10,6 +11,7 @@ from fedgen.clients.cohort import BlockReport
 from fedgen.evaluation.metric_names import ALL_CLIENTS, MetricName
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.client_tests import evaluate_blocks, evaluate_clients, summarise_clients
+from fedgen.server.rounds.finish import RoundResult
 from fedgen.server.rounds.loop import PendingState, Session
 from fedgen.server.rounds.measures import Metrics, assess, evaluate_server, own_metrics
 from fedgen.server.rounds.star import StarLoop
@@ -25,9 +27,7 @@ class SiteStar(StarLoop):
     def training_metrics(self, session: Session, reports: Sequence[BlockReport]) -> Metrics:
         return own_metrics(session, reports, weighted=True, trusted=False)
 
-    def evaluate_state(
-        self, session: Session, state: Tensors, kept: Sequence[PendingState], reported: Metrics
-    ) -> Metrics:
+    def evaluate_state(self, session: Session, state: Tensors, kept: Sequence[PendingState]) -> Metrics:
         """Evaluate the state. Secure aggregation asks the sites only after the last round, and reveals only means."""
         federation = session.federation
         metrics = evaluate_server(session, state) | (
@@ -35,12 +35,17 @@ class SiteStar(StarLoop):
         )
         if federation.experiment.privacy.sums != "secure":
             return metrics | evaluate_clients(session, state, kept, may_be_undefined=True)
-        last = session.is_last(session.run_state.round, metrics | reported)
-        if not last or federation.run_info.private or not session.held_out.any():
-            return metrics
-        values = evaluate_blocks(session, state, kept, [torch.arange(federation.run_info.clients)])
-        return metrics | {
+        return metrics
+
+    def conclude(self, session: Session, kept: Sequence[PendingState], result: RoundResult) -> RoundResult:
+        """Under secure aggregation, add the means over the sites' local test sets."""
+        federation = session.federation
+        if federation.experiment.privacy.sums != "secure" or federation.run_info.private or not session.held_out.any():
+            return result
+        values = evaluate_blocks(session, result.state, kept, [torch.arange(federation.run_info.clients)])
+        means = {
             name: value
             for name, value in summarise_clients(federation, values, session.held_out, may_be_undefined=True).items()
             if name == ALL_CLIENTS or MetricName.of(name).statistic in ("client", "client_judged")
         }
+        return replace(result, metrics=means | result.metrics)

@@ -52,6 +52,7 @@ def run_rounds(case, folder):
                 checkpoint.save(folder, session.run_state, checkpoint.CheckpointInfo({}, "drawn", 0.0), keep=1)
                 session = Session(federation, pool, checkpoint.load_newest(folder)[0], journal)
             records.append(loop.run_round(session, evaluate=False))
+    assert [record.evaluated for record in records] == [False] * (case.rounds - 1) + [True]
     return session, records
 
 
