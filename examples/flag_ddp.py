@@ -14,7 +14,13 @@ RANKS = 5
 def flag_hook(f, bucket):
     gradients = [torch.empty_like(bucket.buffer()) for _ in range(dist.get_world_size())]
     gathered = dist.all_gather(gradients, bucket.buffer(), async_op=True).get_future()
-    return gathered.then(lambda _: fedgen.aggregate(gradients, "flag", f=f, start=0).aggregate)
+
+    def combine(_):
+        if sum(not gradient.isfinite().all() for gradient in gradients) > f:
+            return sum(gradients)  # an honest rank has overflowed, so GradScaler must skip the step on every rank
+        return fedgen.aggregate(gradients, "flag", f=f, start=0).aggregate
+
+    return gathered.then(combine)
 
 
 def train(rank, folder):

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from fedgen import conformity, registry
+from fedgen.aggregation.array_admission import WithoutRejected, find_invalid
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.function import FunctionRule
 from fedgen.aggregation.rare_inputs import FEWEST_CLIENTS, examined_layers
@@ -36,9 +37,14 @@ class Aggregates(Protocol):
 
 @dataclass(frozen=True)
 class Aggregated(Aggregation):
-    """An Aggregation whose aggregate has the form of the updates: [d], a state dict, a list of arrays, or an array."""
+    """An Aggregation whose aggregate has the form of the updates: [d], a state dict, a list of arrays, or an array.
+
+    Attributes:
+        rejected: The positions of the updates that were left out, because they are huge or not finite.
+    """
 
     aggregate: Any
+    rejected: tuple[int, ...] = ()
 
 
 @with_old_names
@@ -63,7 +69,8 @@ def aggregate(
             counts as zeros, and the running_... tensors of a state dict do not influence the rule.
         rule: A registered name, "module:Class", a table of name and parameters as in the experiment file, a rule
             object, or a function (updates[n, d], f) -> [d].
-        f: The number of Byzantine updates to tolerate.
+        f: The number of Byzantine updates to tolerate. As in a run, so many may be huge or not finite, and are then
+            left out before the rule. The mean keeps huge ones.
         weights: [n], the weights of the updates. Default: all 1.
         wrappers: Rule wrappers as names or tables, innermost first.
         memory: The memory from the previous call, for stateful rules.
@@ -106,13 +113,18 @@ def aggregate(
         rows = rows - origin
         root = None if root is None else _like_row(root, origin, "root") - origin
         model = origin if model is None else model
+    rejected = find_invalid(part, rows, flat.layout, f)
+    guarded = WithoutRejected(part, rejected) if rejected and len(rows) >= part.minimum(f) else part
     result: Aggregation = BaseRule.__call__(
-        part, rows, f=f, weights=weights, memory=memory, layout=flat.layout, root=root, model=model
+        guarded, rows, f=f, weights=weights, memory=memory, layout=flat.layout, root=root, model=model
     )
+    if rejected:
+        rows = rows[[position for position in range(len(rows)) if position not in rejected]]
+        f -= len(rejected)
     if not has_start and (warning := _warning_about_start(part, rows, f, root, model)):
         warnings.warn(warning, stacklevel=2)
     row = result.aggregate if origin is None else result.aggregate + origin
-    return Aggregated(**{**vars(result), "aggregate": flat.restored(row)})
+    return Aggregated(**{**vars(result), "aggregate": flat.restored(row), "rejected": rejected})
 
 
 def _origin_of(flat: Updates, start: object) -> Tensor | None:

@@ -6,7 +6,7 @@ import warnings
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from torch import Tensor
 from fedgen.aggregation.running_statistics import apply_rule
 from fedgen.basics.forwarding import forward_to_inner
 from fedgen.contracts import Aggregation, Context, Diagnostics, GramWeights, Rows, Rule
+from fedgen.custom.origin import is_custom
 from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import parameters
@@ -31,6 +32,14 @@ class BaseRule(Rule):
     """
 
     without_f: ClassVar[Literal["mean", "inner", "itself"]] = "itself"
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        """Switch off the inherited shortcuts that would bypass a custom subclass's own computation."""
+        super().__init_subclass__(**keywords)
+        if is_custom(cls):
+            for shortcut in ("linear", "batched"):
+                if _overrides_computation_of(cls, shortcut):
+                    setattr(cls, shortcut, vars(Rule)[shortcut])
 
     def __post_init__(self) -> None:
         model = parameters(type(self))
@@ -91,6 +100,15 @@ class BaseRule(Rule):
         return result
 
 
+def _overrides_computation_of(rule: type, shortcut: str) -> bool:
+    """Return whether a rule inherits a shortcut from a class whose computation it has replaced."""
+    owner = next(base for base in rule.__mro__ if shortcut in vars(base))
+    if owner is Rule or not issubclass(owner, Rule):
+        return False
+    subclasses = rule.__mro__[: rule.__mro__.index(owner)]
+    return any("aggregate" in vars(each) or "weigh" in vars(each) for each in subclasses)
+
+
 def _as_row(values: ArrayLike | Tensor, rows: Tensor, what: str) -> Tensor:
     row = torch.as_tensor(values).detach().to(rows)
     if row.shape != rows.shape[1:]:
@@ -108,8 +126,7 @@ class RuleWrapper(BaseRule):
     @property
     def has_memory(self) -> bool:
         """Whether `aggregate` may update a memory, as custom code may, so that `gram_weights` cannot replace it."""
-        is_custom = not self.inner.aggregate.__module__.startswith("fedgen.")
-        return is_custom or (isinstance(self.inner, RuleWrapper) and self.inner.has_memory)
+        return is_custom(self.inner.aggregate) or (isinstance(self.inner, RuleWrapper) and self.inner.has_memory)
 
 
 def check_finite(finite: Array) -> None:

@@ -19,6 +19,7 @@ from fedgen.aggregation.base import BatchedGramRule, Weighing, equal_shares, res
 from fedgen.aggregation.distance_bounds import DistanceBounds, bound_distances, least_of
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
+from fedgen.custom.origin import is_custom
 from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -43,8 +44,7 @@ class ByScore(BatchedGramRule):
 
     def needs_gram(self, size: int) -> bool:
         """Use exact inner products for short rows, and for a subclass that weighs rows in its own way."""
-        overrides_weigh = type(self).weigh is not ByScore.weigh
-        return size <= SLICE or overrides_weigh
+        return size <= SLICE or is_custom(self.weigh) or is_custom(self.weigh_batch)
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         if self.needs_gram(updates.size):

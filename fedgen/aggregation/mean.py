@@ -11,6 +11,7 @@ from torch import Tensor
 from fedgen.aggregation.base import GramRule, Weighing
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
+from fedgen.custom.origin import is_custom
 from fedgen.machine.device import to_device_of
 from fedgen.parameters import Array
 from fedgen.registry import register
@@ -43,6 +44,8 @@ class Mean(GramRule):
         return Weighing(weights / weights.sum())
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        if is_custom(self.weigh):
+            return super().aggregate(updates, weights, context)
         coefficients = weights.double() / weights.double().sum()
         return Aggregation(updates.map(Combine(coefficients[None])).collect()[0], coefficients)
 

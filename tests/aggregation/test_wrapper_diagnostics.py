@@ -11,8 +11,6 @@ from fedgen.aggregation.delta_sum import with_delta
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.krum import MultiKrum
 from fedgen.aggregation.mean import Mean
-from fedgen.diagnostics.notes import notes
-from fedgen.federation import Federation
 from fedgen.parameters import Layout
 
 WRAPPERS = sorted(registry.members("rule_wrapper"))
@@ -78,13 +76,10 @@ class Halved(Mean):
         return result.with_aggregate(result.aggregate / 2)
 
 
-@pytest.mark.parametrize(("mode", "remedy"), [("star", "set linear = False"), ("gossip", "define batched()")])
-def test_an_aggregate_method_that_is_bypassed_is_named(mode, remedy, tiny):
-    def notes_for(rule, *wrappers):
-        return " ".join(
-            notes(Federation(tiny(federation={"mode": mode}, aggregation={"rule": rule, "wrappers": wrappers})))
-        )
+@pytest.mark.parametrize(("mode", "wrappers"), [("star", []), ("gossip", []), ("gossip", ["variance_correction"])])
+def test_no_shortcut_bypasses_the_aggregate_method_of_a_subclass(mode, wrappers, tiny, run_in):
+    def loss(rule, name):
+        experiment = tiny(federation={"mode": mode, "rounds": 1}, aggregation={"rule": rule, "wrappers": wrappers})
+        return run_in(experiment, name).metrics["loss"]
 
-    assert remedy in notes_for(Halved)
-    assert ("bypassed" in notes_for(Halved, "variance_correction")) == (mode == "gossip")
-    assert "bypassed" not in notes_for("mean") + notes_for(Counting)
+    assert loss(Halved, "halved") != pytest.approx(loss("mean", "mean"), abs=1e-5)
