@@ -15,6 +15,7 @@ from fedgen.basics.debugging import raise_if_debugging
 from fedgen.basics.leaves import with_leaves
 from fedgen.contracts import Block, Broadcast, Method, Update
 from fedgen.contracts.exchange import NOT_REPORTED
+from fedgen.contracts.reply import to_private_form
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.returns import check_return_type
 from fedgen.custom.tracebacks import format_exception
@@ -24,7 +25,7 @@ from fedgen.federation.poisoning import poison_mixes_clients
 from fedgen.machine.device import HOST, gpu_errors, on_host
 from fedgen.machine.faults import check_machine
 from fedgen.parameters import Tensors
-from fedgen.privacy.release import apply_to_sent
+from fedgen.privacy.release import apply_to_sent, private_parts
 
 
 def train_survivors(
@@ -93,7 +94,8 @@ def _compute_update(federation: Federation, broadcast: Broadcast, block: Block) 
     mechanism_context = federation.mechanism_context(
         block.clients, weights, broadcast.reply_layout, block.round, broadcast.everyone, broadcast.reduce
     )
-    update = replace(update, rows=apply_to_sent(federation.privacy_mechanism, update.rows, mechanism_context))
+    rows = to_private_form(update.rows, private_parts(broadcast, federation.run_info, federation.method.layout))
+    update = replace(update, rows=apply_to_sent(federation.privacy_mechanism, rows, mechanism_context))
     if block.start.device == HOST:
         return update
     with federation.readers.training():  # this copy waits for the GPU, which counts as training time

@@ -28,14 +28,16 @@ from fedgen.basics.sample_loading import ReadingReport, take_reading_report
 from fedgen.basics.used_settings import used_settings
 from fedgen.clients.attacking import apply_byte_forgery, attack_block_rows
 from fedgen.clients.client_failures import train_survivors
-from fedgen.clients.compressing import upload
+from fedgen.clients.compressing import settle_increments, upload
 from fedgen.clients.reduction import KeepRows, Reduction, Sum
 from fedgen.contracts import Block, Broadcast
+from fedgen.contracts.reply import to_private_form
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
+from fedgen.privacy.release import private_parts
 from fedgen.rows import columns_of
 from fedgen.training.root_steps import match_client_steps
 
@@ -214,7 +216,7 @@ def compute_updates(federation: Federation, inputs: ExchangeInputs, block_client
         uploaded = upload(federation, compression_channel, block, rows, weights)
         rows = uploaded.rows
         malformed = uploaded.malformed
-        client_state = client_state | uploaded.state
+        client_state = settle_increments(broadcast, client_state | uploaded.state)
         message_sizes = uploaded.sizes
     else:
         rows, weights, malformed = apply_byte_forgery(federation, layout, inputs.round, block.clients, rows, weights)
@@ -301,5 +303,6 @@ def train_root(federation: Federation, inputs: ExchangeInputs, block_clients: Bl
         block = match_client_steps(block, federation.learner.trainer, federation.client_split.counts)
     update = federation.method.client_update(broadcast, block)
     check_update(update, broadcast.reply_layout, 1)
-    (row,) = as_sent(update.rows, broadcast.reply_layout.dtype)
+    rows = to_private_form(update.rows, private_parts(broadcast, federation.run_info, federation.method.layout))
+    (row,) = as_sent(rows, broadcast.reply_layout.dtype)
     return RootUpdate(client=block_clients.clients, row=row, client_state=update.client_state)

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedgen.basics.wire import decode, encode, unpack_message
 from fedgen.compression.channel import PREFIX, Channel, DecodedRows
-from fedgen.contracts import Block, Columns
+from fedgen.contracts import Block, Broadcast, Columns
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host, place_rows, rows_at
 from fedgen.parameters import Layout, Tensors
@@ -38,6 +38,21 @@ def upload(components: Components, channel: Channel, block: Block, rows: Tensor,
     corrected = rows + block.stored(ERROR, rows)
     received = _send_rows(components, channel, block, corrected, weights)
     return replace(received, state={**received.state, ERROR: corrected - received.rows})
+
+
+def settle_increments(broadcast: Broadcast, client_state: Tensors) -> Tensors:
+    """Move the compression error of `broadcast.increments` from the error feedback into the state that they change.
+
+    That state is then the sum of the changes that the server has decoded, as in EF21 (arXiv 2106.05203).
+    """
+    if ERROR not in client_state or not broadcast.increments:
+        return client_state
+    settled = {**client_state, ERROR: client_state[ERROR].clone()}
+    errors = broadcast.reply_layout.view(settled[ERROR])
+    for name in sorted(broadcast.increments & client_state.keys()):  # there is no state if all clients have failed
+        settled[name] = client_state[name] - errors[name]
+        errors[name].zero_()
+    return settled
 
 
 def publish(

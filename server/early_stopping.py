@@ -127,16 +127,24 @@ class Stopping:
     on_rejections: bool = False
     rejected_rounds: int = 0
     rejected_updates: int = 0
+    failures_in_a_row: int = 0
+    has_had_replies: bool = False
 
     def after_record(self, record: RoundRecord) -> Stopping:
         """Count a finished round, with its metrics and its rejected updates."""
         # The metrics of such a record may be from after the decision, such as those of the model after unlearning.
         after = self.after(record.round, {} if record.ending == "early_stopping" else record.metrics)
+        after = after._count_failures(record)
         if self.on_rejections and record.all_rejected and record.round >= 0:
             updates = self.rejected_updates + (record.honest_rejected or 0)
             return replace(after, rejected_rounds=self.rejected_rounds + 1, rejected_updates=updates)
         has_admitted = record.clients.admitted if record.messages is None else record.messages
         return replace(after, rejected_rounds=0, rejected_updates=0) if has_admitted and self.rejected_rounds else after
+
+    def _count_failures(self, record: RoundRecord) -> Stopping:
+        if record.clients.admitted or record.clients.rejected:
+            return replace(self, failures_in_a_row=0, has_had_replies=record.round >= 0)
+        return replace(self, failures_in_a_row=self.failures_in_a_row + record.clients.failed)
 
     @property
     def gives_up(self) -> bool:

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from fedgen.basics.wire import Malformed
 from fedgen.compression.base import Coding, Compressor, Dense
+from fedgen.contracts.reply import reply_parts
 from fedgen.custom.returns import check_return_type
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
@@ -68,17 +69,15 @@ class Channel:
     ) -> None:
         self.feedback = feedback
         self._streams = streams
-        names = [name for name, size in zip(sent.shapes, sent.sizes, strict=True) if size and name not in local]
-        parameters = Layout(
-            {name: sent.shapes[name] for name in names if name in model.shapes.keys() - sent.statistics}
-        )
-        statistics = Layout({name: sent.shapes[name] for name in names if name in sent.statistics})
+        parts = reply_parts(sent, model, local)
+        parameters = Layout({part.name: sent.shapes[part.name] for part in parts if part.kind == "update"})
+        statistics = Layout({part.name: sent.shapes[part.name] for part in parts if part.kind == "statistic"})
         self._segments = [
             Segment(name, [sent.columns[each][0] for each in layout.shapes], layout, coder)
             for name, layout, coder in (("statistics", statistics, Dense()), ("model", parameters, compressor))
             if layout.size
         ]
-        for name in (name for name in names if name not in model.shapes and name not in sent.statistics):
+        for name in (part.name for part in parts if part.kind == "state"):
             layout = parameters if sent.shapes[name] == (parameters.size,) else Layout({name: sent.shapes[name]})
             self._segments.append(Segment(name, [sent.columns[name][0]], layout, compressor))
         self._size = sent.size

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.reply import ReplyPart, reply_parts
 from fedgen.contracts.samples import Samples
 from fedgen.old_names import old_functions, with_old_members
 from fedgen.parameters import Layout, Tensors
@@ -49,10 +50,15 @@ class Broadcast:
         screened: Whether the method itself bounds the influence of each row that it sums or gathers. Under a robust
             rule, such an exchange is refused otherwise.
         local: The names in `reply_layout` that stay with each client. They are neither compressed nor counted as
-            traffic.
+            traffic. If updates get privacy noise, they are zero in the rows and in the aggregate.
         keeps_rows: Whether the server reads `Inbox.updates` besides the aggregate, so that workers must not add them.
         returning: In gossip, the peers that are back after an absence, whose rows of `start` may be models that they
             have pulled from their neighbours. The run sets it.
+        units: Name in `reply_layout` -> the value of that tensor that corresponds to a change of 1 in a parameter, such
+            as 1 / lr for a gradient. If updates get privacy noise, clients divide the tensor by it before clipping, and
+            the server multiplies `Inbox.aggregate` by it. It must depend on neither the round nor the data.
+        increments: The names in `reply_layout` that are changes of the client state of the same name. Error feedback
+            takes what was not sent out of that state, so that the server's sum of the changes stays exact.
     """
 
     start: Tensor
@@ -69,6 +75,19 @@ class Broadcast:
     local: frozenset[str] = frozenset()
     keeps_rows: bool = False
     returning: frozenset[int] = frozenset()
+    units: Mapping[str, float] = field(default_factory=dict)
+    increments: frozenset[str] = frozenset()
+
+    def parts(self, model: Layout) -> list[ReplyPart]:
+        """Describe the reply.
+
+        Args:
+            model: The layout of the model.
+
+        Returns:
+            The kind, columns and unit of each of its tensors.
+        """
+        return reply_parts(self.reply_layout, model, self.local, self.units)
 
     @property
     def changes(self) -> bool:

@@ -387,6 +387,7 @@ class RunInfo:
         robust: Whether the rule is a robust one, which nothing that a client sends may bypass.
         gossip: Whether the run is decentralised.
         noisy_updates: Whether a privacy mechanism clips the updates and adds noise to them or to their aggregate.
+        lossy_updates: Whether updates are compressed without error feedback, so that a sum of them drifts.
         legacy_pooling: Whether class statistics are pooled robustly as in version 0.3 (`aggregation.legacy_pooling`).
     """
 
@@ -410,6 +411,7 @@ class RunInfo:
     robust: bool = False
     gossip: bool = False
     noisy_updates: bool = False
+    lossy_updates: bool = False
     legacy_pooling: bool = False
 
     @property

@@ -45,7 +45,8 @@ class LocalPart(LocalSgd):
     """Local SGD in which some columns, and with `with_statistics` the running statistics, stay with each client.
 
     Row i is [w_i - w, 0 in the local columns | w_i - w in the local columns]. The simulation averages the local part
-    too, for evaluation and for newcomers, but as a statistic: it affects no rule and counts as no traffic.
+    too, for evaluation and for newcomers, but as a statistic: it affects no rule and counts as no traffic. If updates
+    get privacy noise, it is left out, and the global model keeps its initial values there.
     """
 
     modes: ClassVar[frozenset[str]] = frozenset({"star"})

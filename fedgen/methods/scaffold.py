@@ -6,12 +6,14 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
+from torch import Tensor
 
 from fedgen.contracts import Block, Broadcast, Inbox, Update
 from fedgen.contracts.method import Traits
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.registry import register
+from fedgen.training.learner import planned_steps
 from fedgen.training.server_optimizers import apply_server_optimizer
 
 CONTROL = "control"
@@ -28,8 +30,13 @@ class Scaffold(LocalSgd):
     K: steps of the client in this round, S: clients admitted, p_i: the weight of client i over that of all clients
     (run_info.weights).  c is state "control", c_i client state.  A client that was never admitted has c_i = 0.
 
-    Under a robust rule or with noisy updates, clients send c_i+ itself, and c <- c + sum of p_i over S * (aggregate -
-    c). A sum of changes would accumulate the noise, or the rule's error, which an attacker controls, without bound.
+    Under a robust rule, with noisy updates, and with compression that has no error feedback, clients send c_i+ itself,
+    and c <- c + sum of p_i over S * (aggregate - c). A sum of changes would accumulate these errors without bound. With
+    error feedback, a client adds to c_i the change that the server decodes.
+
+    A privacy mechanism clips K lr c_i+, which is about as long as the update. With `training.epochs`, K depends on the
+    client's private number of samples. The server's c is then a gradient per epoch, which each client spreads over its
+    own steps, so that clients with more steps weigh more, as in FedAvg.
 
     Source: S. P. Karimireddy et al., SCAFFOLD: Stochastic controlled averaging for federated learning, arXiv 1910.06378
     (2020), algorithm 1 with option II. There all clients weigh the same, p_i = 1 / N; here the experiment's weights and
@@ -43,7 +50,18 @@ class Scaffold(LocalSgd):
 
     @property
     def _sends_values(self) -> bool:
-        return self.run_info.robust or self.run_info.noisy_updates
+        return self.run_info.robust or self.run_info.noisy_updates or self.run_info.lossy_updates
+
+    @property
+    def _local_work(self) -> int:
+        """The number of local steps, or else of epochs."""
+        trainer = self.learner.trainer
+        return trainer.noisy_steps or trainer.steps or trainer.epochs or 1
+
+    def _steps_per_control(self, block: Block) -> Tensor:
+        """Return [n, 1], the number of each client's steps for which the server's control stands under privacy."""
+        steps = planned_steps(self.learner.trainer, block.counts)
+        return (steps / self._local_work)[:, None].to(block.start)
 
     def initial_state(self, replica: int) -> Tensors:
         state = super().initial_state(replica)
@@ -51,7 +69,14 @@ class Scaffold(LocalSgd):
 
     def broadcast(self, state: Tensors, round: int) -> Broadcast:
         reply_layout = self.layout.extended(**{CONTROL: state[CONTROL].shape[-1:]})
-        return Broadcast(state["model"], reply_layout, {CONTROL: state[CONTROL]})
+        update_per_gradient = self.learner.trainer.optimizer.lr * self._local_work
+        return Broadcast(
+            state["model"],
+            reply_layout,
+            {CONTROL: state[CONTROL]},
+            units={CONTROL: 1 / (update_per_gradient or 1)},
+            increments=frozenset() if self._sends_values else frozenset({CONTROL}),
+        )
 
     @property
     def kept_rows(self) -> float:
@@ -61,6 +86,8 @@ class Scaffold(LocalSgd):
         trainer = self.learner.trainer
         common = broadcast.tensors[CONTROL]
         control = block.stored(CONTROL, block.start[:, : len(common)])
+        if self.run_info.noisy_updates:
+            common = common / self._steps_per_control(block)
         correction = common - control
         trained = trainer.train(block, control=correction)
         moved = trained.rows.sub_(block.start)
@@ -68,9 +95,11 @@ class Scaffold(LocalSgd):
         if lr == 0:  # nothing moved, and nothing is known of the gradients
             change = torch.zeros_like(control)
         else:
-            change = -common - moved[:, : len(common)] / (lr * trained.steps.clamp_min(1))[:, None]
+            change = -common - moved[:, : control.shape[1]] / (lr * trained.steps.clamp_min(1))[:, None]
         state = {**trained.client_state, CONTROL: control + change}
         sent = state[CONTROL] if self._sends_values else change
+        if self.run_info.noisy_updates:
+            sent = sent * self._steps_per_control(block)
         return Update(torch.cat([moved, sent], 1), block.counts.double(), state, trained.metrics)
 
     def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:

@@ -36,6 +36,7 @@ from fedgen.contracts import Rows
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.rows import LocalRows
+from fedgen.server.early_stopping import REJECTED_UPDATES
 from fedgen.server.pools.pool import BlockFailure, Placed, Result, Shared
 from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.block_planner import BlockPlanner
@@ -46,6 +47,9 @@ from fedgen.server.words import round_name
 NO_CLIENTS = torch.empty(0, dtype=torch.int64)
 NO_WEIGHTS = torch.empty(0, dtype=torch.float64)
 """These begin a concatenation, which then also works in a round without any blocks."""
+
+SMALL_COHORT = 3
+"""So few clients may all fail by chance, although the others work."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +75,7 @@ class ExchangeResults:
 
 
 def collect_results(session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> ExchangeResults:
-    """Train the clients of `blocks`. Raises FedgenError if every client failed."""
+    """Train the clients of `blocks`. Raises FedgenError if they all fail, and not by chance."""
     row_size = inputs.broadcast.reply_layout.size
     stripe_width = session.transport.chunk_width(row_size, session.federation.slice_width)
     has_workers = bool(session.pool.nodes)
@@ -251,7 +255,10 @@ def note_failures(
     results: Sequence[BlockReport | BlockFailure],
     raise_if_all_fail: bool = True,
 ) -> int:
-    """Log failed and rejected clients, and count the failed ones. By default, raise FedgenError if all failed."""
+    """Log failed and rejected clients, and count the failed ones.
+
+    By default, raise FedgenError if all failed, unless that may be chance.
+    """
     journal = session.journal
     round = session.run_state.round
     failed: dict[int, str] = {}
@@ -265,7 +272,12 @@ def note_failures(
             journal.event("failed", round, client=client, reason=reason)
         for client, reason in result.rejected.items():
             journal.event("rejected", round, client=client, reason=reason)
-    if raise_if_all_fail and failed and len(failed) == sum(map(len, blocks)):
+    if (
+        raise_if_all_fail
+        and failed
+        and len(failed) == sum(map(len, blocks))
+        and not _may_be_chance(session, len(failed))
+    ):
         client, reason = next(iter(failed.items()))
         plural_noun = session.members  # "clients" or "peers"
         raise FedgenError(
@@ -273,3 +285,15 @@ def note_failures(
             f"{reason}{session.custom_code_hint(reason)}"
         )
     return len(failed)
+
+
+def _may_be_chance(session: Session, failed_count: int) -> bool:
+    """Return whether other clients may still work, although all of this round have failed."""
+    run_info = session.federation.run_info
+    stopping = session.stopping
+    round = session.run_state.round
+    if round < 0 or failed_count > SMALL_COHORT or failed_count == run_info.clients:
+        return False
+    if round + 1 == run_info.rounds and not stopping.has_had_replies:
+        return False
+    return stopping.failures_in_a_row + failed_count < REJECTED_UPDATES

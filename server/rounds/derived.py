@@ -16,9 +16,10 @@ from fedgen.basics.once import Collect, Result, run_once
 from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used
 from fedgen.clients.attacking import find_honest_mean
 from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Inbox, Rule
+from fedgen.contracts.reply import from_private_form
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
-from fedgen.privacy.release import MechanismContext, PrivacyMechanism, apply_to_sent
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism, apply_to_sent, private_parts
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.loop import Session
 
@@ -138,7 +139,9 @@ def with_privacy_mechanism(
         mark_used(*CENTRAL_NOISE, *(RULE if broadcast.uses_aggregator else ()))
         made = combine()
         mechanism_context = context_of(session, broadcast, clients, weights)
-        return replace(made, aggregate=session.federation.privacy_mechanism.combined(made.aggregate, mechanism_context))
+        parts = private_parts(broadcast, session.federation.run_info, session.federation.method.layout)
+        released = session.federation.privacy_mechanism.combined(made.aggregate, mechanism_context)
+        return replace(made, aggregate=from_private_form(released, parts))
 
     return used
 

@@ -156,6 +156,11 @@ def fednova_normaliser(case, client, round):
     return length
 
 
+def sends_control_change(case):
+    """Return whether SCAFFOLD's clients send the change of their control variate, rather than its value."""
+    return case.method == "scaffold" and case.rule == "mean"
+
+
 def honest_row(case, client, round, model, server_control, state):
     """Return what an honest client sends before compression: its update, and what its method appends."""
     control = state.get("control", np.zeros(SIZE))
@@ -163,7 +168,7 @@ def honest_row(case, client, round, model, server_control, state):
     if case.method == "scaffold":
         update = train(case, client, round, model, state, server_control - control)
         state["control"] = control - server_control - update / (steps_of(case, client) * rate_of(case, round))
-        appended = state["control"] - control if case.rule == "mean" else state["control"]
+        appended = state["control"] - control if sends_control_change(case) else state["control"]
     elif case.method == "feddyn":
         update = train(case, client, round, model, state, -control, FEDDYN_ALPHA)
         state["control"] = control - FEDDYN_ALPHA * update
@@ -188,6 +193,9 @@ def received_rows(case, round, answers, versions, states):
         wanted = row[alterable] + (state.get("error", 0) if case.error_feedback else 0)
         row[alterable] = compress(case, wanted)
         state["error"] = wanted - row[alterable]
+        if sends_control_change(case) and case.error_feedback:
+            state["control"] = state["control"] - state["error"][SIZE:]
+            state["error"][SIZE:] = 0
         row[:SIZE] *= (1 + round - version) ** -case.staleness_exponent
     honest = [row[alterable] for client, row in rows.items() if not attacks(case, client, round)]
     for client, row in rows.items():
@@ -213,7 +221,7 @@ def run_server(case, script):
         update, appended = np.split(aggregate(case, table, weights[admitted], f), [SIZE])
         share = weights[admitted].sum() / weights.sum()
         if case.method == "scaffold":
-            control = control + share * (appended if case.rule == "mean" else appended - control)
+            control = control + share * (appended if sends_control_change(case) else appended - control)
         elif case.method == "feddyn":
             control = control + share * (-FEDDYN_ALPHA * update if case.rule == "mean" else appended - control)
             update = update - control / FEDDYN_ALPHA

@@ -6,6 +6,7 @@ from itertools import product
 import numpy as np
 import plain_rounds
 import pytest
+import torch
 from drawn_rounds import BYTES_PER_SECOND, CLIENTS, draw_case, experiment_of
 
 from fedgen.federation import Federation
@@ -138,3 +139,13 @@ def test_every_asynchronous_message_is_merged_lost_replaced_or_in_flight(seed, t
     merged = sum(record.messages for record in records)
     assert sent == merged + lost + replaced + len(session.run_state.loop_state["deliveries"]) > 0
     assert_within_bandwidth(case, records)
+
+
+@pytest.mark.parametrize("seed", [seed for seed in range(200) if draw_case(seed).method == "scaffold"])
+def test_scaffolds_server_control_is_the_mean_of_the_clients_controls(seed, tmp_path):
+    case = draw_case(seed)
+    case.rule, case.f, case.attack, case.byzantine, case.error_feedback = "mean", 0, "none", [], True
+    run_state = run_rounds(case, tmp_path)[0].run_state
+    controls = run_state.clients.take(torch.arange(CLIENTS)).get("control", torch.zeros(CLIENTS, 1))
+    mean = np.average(controls.numpy(), axis=0, weights=plain_rounds.client_weights(case))
+    assert abs(run_state.state["control"].numpy() - mean).max() < 1e-5
