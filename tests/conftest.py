@@ -33,6 +33,7 @@ from fedgen.files.reading_day import reading_on
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.process import prepare_process
+from fedgen.server.pools import forks
 from fedgen.server.run import recorded
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run
@@ -329,11 +330,25 @@ def shared_ray(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.fixture(autouse=True)
-def without_progress_threads() -> None:
-    """End the thread that an earlier test's progress bar has left, with which workers are spawned instead of forked."""
+def without_earlier_threads(shared_ray: None) -> Iterator[None]:
+    """Let workers fork although an earlier test has left idle threads, as progress bars and killed trackers do."""
     for thread in threading.enumerate():
         if type(thread).__module__ == "tqdm._monitor":
             thread.exit()
+    left = [] if SHARED_RAY else [forks._package(thread) for thread in threading.enumerate()]
+    with patch.object(forks, "QUIET", (*forks.QUIET, *left)):
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_temporary_modules(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Forget the modules that a file's tests have written, which would hide later ones of the same name."""
+    before = set(sys.modules)
+    yield
+    for name in sys.modules.keys() - before:
+        file = getattr(sys.modules[name], "__dict__", {}).get("__file__")
+        if str(file).startswith(str(tmp_path_factory.getbasetemp())):
+            del sys.modules[name]
 
 
 @pytest.fixture
