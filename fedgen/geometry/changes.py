@@ -4,17 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import combinations_with_replacement
+from math import ceil
 
 import torch
 from torch import Tensor
 
 from fedgen.geometry.sampler import AugmentedSet
-from fedgen.geometry.shapes import Shape, shape_of, similarity
+from fedgen.geometry.shapes import shape_of
 from fedgen.geometry.statistics import Statistics, merge, statistics_of
 from fedgen.machine.cores import on_all_cores
 
 AXES = 5
 """The number of principal axes on which two covariances are compared."""
+
+COMPARED_CLASSES = 100
+"""The most classes whose covariances are compared, as the cost grows with their square."""
 
 DRAWN_CLIENTS, DRAWN_SAMPLES = 12, 40
 """The number of clients in the plots, and of real and of generated samples per client."""
@@ -66,7 +71,8 @@ def changes_of(clients: Iterable[tuple[AugmentedSet, Tensor | None]], classes: i
     shares = counts_of / counts_of.sum(2, keepdim=True).clamp_min(1)
     pooled = counts_of[0].sum(0) / sizes.sum()
     points, labels, generated = (torch.cat(parts) for parts in zip(*shown, strict=True))
-    alike, same, different = _compare_shapes([*on_all_cores(_shapes, [*map(holders.get, range(max(holders) + 1))])])
+    statistics = [holders.get(holder) for holder in range(max(holders) + 1)]
+    alike, same, different = _compare_axes([*on_all_cores(_principal_axes, statistics)])
     return AugmentationEffects(
         counts=counts_of,
         label_distance=(shares - pooled).abs().sum(2) / 2,
@@ -81,37 +87,37 @@ def changes_of(clients: Iterable[tuple[AugmentedSet, Tensor | None]], classes: i
 
 
 def _gather(holders: dict[int, Statistics], holder: Tensor, x: Tensor, y: Tensor, classes: int) -> None:
-    """Add the samples x[s, d], y[s] to the statistics of their holders holder[s]."""
+    """Add the samples x[s, d], y[s] of evenly spaced classes to the statistics of their holders holder[s]."""
+    step = ceil(classes / COMPARED_CLASSES)
     for each in holder.unique().tolist():
-        own = statistics_of(x[holder == each], y[holder == each], classes)
+        chosen = (holder == each) & (y % step == 0)
+        own = statistics_of(x[chosen], y[chosen] // step, ceil(classes / step))
         holders[each] = merge(holders[each], own) if each in holders else own
 
 
-def _shapes(statistics: Statistics | None) -> dict[int, Shape]:
+def _principal_axes(statistics: Statistics | None) -> dict[int, Tensor]:
+    """Return the first axes [AXES, d] of each class that has as many."""
     if statistics is None:
         return {}
-    each = {label: shape_of(statistics.scatter(label), count) for label, count in enumerate(statistics.counts.tolist())}
-    return {label: shape for label, shape in each.items() if len(shape.values) >= AXES}
+    shapes = (shape_of(statistics.scatter(label), count) for label, count in enumerate(statistics.counts.tolist()))
+    return {label: shape.axes[:AXES].clone() for label, shape in enumerate(shapes) if len(shape.values) >= AXES}
 
 
-def _compare_shapes(shapes: list[dict[int, Shape]]) -> tuple[Tensor, float, float]:
-    alike = torch.full((len(shapes), len(shapes)), torch.nan, dtype=torch.float64)
-    same: list[float] = []
-    different: list[float] = []
-    for one, its in enumerate(shapes):
-        for other, theirs in enumerate(shapes):
-            pairs = [(similarity(a, b, AXES) / AXES, i == j) for i, a in its.items() for j, b in theirs.items()]
-            equal = [value for value, is_same in pairs if is_same]
-            if equal:
-                alike[one, other] = sum(equal) / len(equal)
-            if one != other:
-                same += equal
-                different += [value for value, is_same in pairs if not is_same]
-    return alike, _mean(same), _mean(different)
-
-
-def _mean(values: list[float]) -> float:
-    return sum(values) / len(values) if values else float("nan")
+def _compare_axes(axes_by_holder: list[dict[int, Tensor]]) -> tuple[Tensor, float, float]:
+    """Return `similarity`, `same` and `different` of `AugmentationEffects`, by the measure `shapes.similarity`."""
+    matrix = torch.full((len(axes_by_holder),) * 2, torch.nan, dtype=torch.float64)
+    labels = [torch.tensor([*axes]) for axes in axes_by_holder]
+    stacked = {holder: torch.stack([*axes.values()], dim=1) for holder, axes in enumerate(axes_by_holder) if axes}
+    same = [matrix.new_empty(0)]
+    different = [matrix.new_empty(0)]
+    for one, other in combinations_with_replacement(stacked, 2):
+        similarities = (stacked[one] @ stacked[other].mT).abs().mean(0)
+        is_same_class = labels[one][:, None] == labels[other]
+        matrix[one, other] = matrix[other, one] = similarities[is_same_class].mean()
+        if one != other:
+            same.append(similarities[is_same_class])
+            different.append(similarities[~is_same_class])
+    return matrix, float(torch.cat(same).mean()), float(torch.cat(different).mean())
 
 
 def _some(client: AugmentedSet) -> tuple[Tensor, Tensor, Tensor]:
