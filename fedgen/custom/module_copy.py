@@ -9,8 +9,10 @@ from operator import is_
 from types import CellType, FunctionType
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
+from fedgen.custom.compiled import refuse_exported
 from fedgen.custom.tracebacks import format_exception
 from fedgen.custom.weight_copies import (
     check_supported,
@@ -79,6 +81,7 @@ def unshared(make: Callable[[], object]) -> object:
 def snapshot(module: nn.Module) -> nn.Module:
     """Copy a module to the host, without gradients and in training mode. Raises SettingError."""
     check_supported(module)
+    refuse_exported(module)
     copy = _copy_to_host(module)
     if is_hugging_face(module):
         remember_gpu_weights(module)
@@ -88,7 +91,9 @@ def snapshot(module: nn.Module) -> nn.Module:
 def _copy_to_host(module: nn.Module) -> nn.Module:
     try:
         weights = [*module.parameters()] if contains_hugging_face(module) else []  # a GPU may lack room for a copy
-        return deep_copy(module, converted_weights(module, weights, lambda weight: weight.to("cpu", copy=True))).cpu()
+        on_host = converted_weights(module, weights, lambda weight: weight.to("cpu", copy=True))
+        with torch.no_grad():  # TorchScript would attach the copies of its weights to the originals
+            return deep_copy(module, on_host).cpu()
     except Exception as error:
         name = type(module).__name__
         raise SettingError(

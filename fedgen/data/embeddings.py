@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.contracts.intake import InputReader, RawSamples
+from fedgen.custom.compiled import refuse_exported
 from fedgen.custom.moving import cuda_as_host, made_anywhere
 from fedgen.custom.origin import is_custom, is_user_code
 from fedgen.custom.variables import is_user_module, variables_read_by
@@ -169,6 +170,7 @@ def is_fitted(name: str, parameters: Mapping[str, object]) -> bool:
 def module_of(encoder: Any, training: Callable[[], Tensor]) -> nn.Module:
     """Return an encoder's module in evaluation mode. `training` loads the samples that it may be fitted to."""
     module: nn.Module = encoder if isinstance(encoder, nn.Module) else encoder.module(training())
+    refuse_exported(module)
     return module.eval()
 
 

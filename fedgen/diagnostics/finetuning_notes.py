@@ -51,9 +51,19 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
         yield from _head_notes(section.weights, model)
     if section.trained.name == "all" and _trains_beside_quantised(model.skeleton):
         yield WarningNote("the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft")
+    module = model.skeleton
+    if isinstance(module, LanguageModel) and getattr(module.model.config.get_text_config(), "output_router_logits", 0):
+        yield WarningNote(
+            "the model's config asks for the balancing loss of its experts (output_router_logits), and fedgen trains "
+            "on the cross-entropy alone; to include it, return the model's own loss from training.compute_loss"
+        )
     if section.trained.name != "lora":
         return
-    module = model.skeleton
+    if has_part_of("peft", module):
+        yield WarningNote(
+            'model.trained = "lora" adds a second adapter on top of those of peft, and it cannot be exported; leave '
+            "model.trained out to train peft's"
+        )
     targets = section.trained.params["target_modules"]
     paths = [path for path, _ in module.named_modules()]
     names = () if isinstance(targets, str) else targets or ()

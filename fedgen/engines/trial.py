@@ -189,7 +189,7 @@ def _rejecting_nan(module: nn.Module, device: torch.device) -> AbstractContextMa
         if isinstance(outputs, Tensor) and bool(outputs.isnan().any()):
             raise FloatingPointError("the outputs are not numbers")
 
-    if device == HOST or isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+    if device == HOST:
         return nullcontext()
     return module.register_forward_hook(reject)
 

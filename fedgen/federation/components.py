@@ -469,7 +469,10 @@ def _build_run_info(
 def _note_emulated_bfloat16(learner: Learner) -> None:
     uses_bfloat16 = learner.trainer.precision == "bf16" or learner.model.frozen_dtype == torch.bfloat16
     if uses_bfloat16 and lacks_bfloat16(learner.device):
-        add_gpu_note("this GPU has no native bfloat16, so it saves memory here, but is likely slower than float32")
+        add_gpu_note(
+            "this GPU has no native bfloat16, so it saves memory here, but is likely slower than float32; with SPSA, "
+            'set model.frozen_dtype = "float16" instead'
+        )
 
 
 def _build_table_info(experiment: Experiment, dataset: Dataset) -> TableInfo | None:

@@ -10,8 +10,11 @@ from torch import nn
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.weight_copies import is_hugging_face, is_of
 from fedgen.errors import SettingError
+from fedgen.models.model import Model
 from fedgen.models.pretrained import filler
+from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.task_modules import CustomLanguageModel
+from fedgen.rows import HALF
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
@@ -44,22 +47,42 @@ def dataset_kind(experiment: Experiment, dataset: Dataset) -> str:
     return "custom" if experiment.training.compute_loss or experiment.training.fit else dataset.kind
 
 
-def check_dtypes(experiment: Experiment, module: nn.Module) -> None:
+def frozen_dtype_of(experiment: Experiment, shared_weights: SharedWeights | None, has_gradients: bool) -> torch.dtype:
+    """Return `model.frozen_dtype`, or the model's own type of 16 bits if it trains only under autocast.
+
+    That is so for peft's classifier on a bfloat16 checkpoint, whose head becomes float32 like all trained weights.
+    """
+    dtype: torch.dtype = getattr(torch, experiment.model.frozen_dtype)
+    if dtype != torch.float32 or shared_weights is None or not _has_frozen_matrix(shared_weights.original):
+        return dtype
+    supported = (torch.bfloat16,) if has_gradients else HALF
+    weights = _weights_that_need_float32(experiment, shared_weights.original).values()
+    return next((weight.dtype for weight in weights if weight.dtype in supported), dtype)
+
+
+def check_dtypes(experiment: Experiment, model: Model) -> None:
     """Raise SettingError unless trained weights are float32, and fedgen's adapters can run beside the frozen ones."""
-    section = experiment.model
-    for name, parameter in module.named_parameters():
-        if parameter.requires_grad and parameter.dtype != torch.float32:
-            raise SettingError(
-                f"model.name {section.name!r} trains {name!r} in {parameter.dtype}, and trained weights are always "
-                "float32; call .float() on the model and its inputs, or train a part of it, as with model.trained = "
-                '"lora" and model.frozen_dtype = "bfloat16"'
-            )
-    if section.frozen_dtype != "float32" or experiment.training.precision != "float32":
+    if model.frozen_dtype != torch.float32:
         return
-    for name, parameter in module.named_parameters():
-        is_adapted = section.trained.name in ("lora", "subspace") and name.endswith(".original")
-        if is_adapted and parameter.dtype in (torch.float16, torch.bfloat16):
-            raise SettingError(
-                f"model.name {section.name!r} has weights in {parameter.dtype}, and the adapters of model.trained are "
-                'float32; set model.frozen_dtype = "bfloat16", or call .float() on the model'
-            )
+    for name, weight in _weights_that_need_float32(experiment, model.skeleton).items():
+        if weight.dtype == torch.float32:
+            continue
+        freeze = "" if _has_frozen_matrix(model.skeleton) else 'model.trained = "lora" and '
+        raise SettingError(
+            f"model.name {experiment.model.name!r} trains {name!r} in {weight.dtype}, and trained weights are always "
+            f'float32; call .float() on the model and its inputs, or set {freeze}model.frozen_dtype = "bfloat16"'
+        )
+
+
+def _has_frozen_matrix(module: nn.Module) -> bool:
+    return any(weight.dim() > 1 and not weight.requires_grad for weight in module.parameters())
+
+
+def _weights_that_need_float32(experiment: Experiment, module: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the trained weights, and those whose outputs are added to an adapter's without autocast."""
+    has_adapters = experiment.model.trained.name in ("lora", "subspace") and experiment.training.precision == "float32"
+    return {
+        name: weight
+        for name, weight in module.named_parameters()
+        if weight.requires_grad or (has_adapters and name.endswith(".original"))
+    }

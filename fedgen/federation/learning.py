@@ -15,6 +15,7 @@ from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.lazy_samples import is_random
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.compiled import refuse_compiled
 from fedgen.custom.moving import criterion_on, made_anywhere
 from fedgen.custom.tracebacks import format_exception
 from fedgen.custom.weight_copies import check_supported, contains_hugging_face, converted_weights, load_4_bit_weights
@@ -37,7 +38,7 @@ from fedgen.evaluation.measure import declared_traits
 from fedgen.federation.checks import check_target_types, has_own_data
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_training import fit_of
-from fedgen.federation.hugging_face_objects import check_dtypes, dataset_kind, prepared
+from fedgen.federation.hugging_face_objects import check_dtypes, dataset_kind, frozen_dtype_of, prepared
 from fedgen.federation.measures import KEYS, build_measure
 from fedgen.federation.model_checks import check_tokens, first_samples
 from fedgen.federation.probing import ProbeResult, count_parameters, probe_model
@@ -95,7 +96,7 @@ def build_model(
         _check_module(experiment, model)
     if probe is None:
         if model.shared_weights is not None:
-            check_dtypes(experiment, model.skeleton)
+            check_dtypes(experiment, model)
         check_tokens(section, model.skeleton, dataset)
         model, frozen = probe_model(model, section, dataset, still=not _has_frozen_dropout(section))
         # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
@@ -125,7 +126,7 @@ def _task_model(
     if probe is None or probe.untried:
         _check_module(experiment, model)
     if probe is None:
-        check_dtypes(experiment, model.skeleton)
+        check_dtypes(experiment, model)
         model = probe_task(model, experiment.model, dataset, experiment.training.micro_batch_size)
     else:
         model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], experiment.model, probe.task)
@@ -203,18 +204,19 @@ def _without_measures(
     seed = streams.seed_for("initial_model", 0)
     maker = maker_of(experiment, example_data, mapped=is_saved)
     make = _with_start_weights(maker, section, last_layer)
+    shared_weights = SharedWeights(make, seed) if isinstance(maker, MadeAhead) else None
     return (SavedModel if is_saved else Model)(
         make,
         BatchScalar(lower_is_better=True),
         {},
         xavier=section.init == "xavier",
         seed=seed,
-        shared_weights=SharedWeights(make, seed) if isinstance(maker, MadeAhead) else None,
+        shared_weights=shared_weights,
         settled=is_saved,
         policy=StatePolicy(section.aggregated_tensors, section.local_tensors),
         find_last_layer=last_layer,
         has_gradients=has_gradients,
-        frozen_dtype=torch.bfloat16 if section.frozen_dtype == "bfloat16" else torch.float32,
+        frozen_dtype=frozen_dtype_of(experiment, shared_weights, has_gradients),
     )
 
 
@@ -310,6 +312,7 @@ def _with_start_weights(
     adapter = read_adapter(section.weights)
 
     def start(module: nn.Module) -> None:
+        refuse_compiled(module)
         check_start_weights(section, module)
         if adapter is not None:
             load_saved_modules(module, adapter)

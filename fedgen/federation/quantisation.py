@@ -21,6 +21,12 @@ def model_folder(section: ModelSection) -> str | None:
     return section.params["folder"] if section.name == "transformers" else None
 
 
+def is_quantised(section: ModelSection) -> bool:
+    """Return whether a pretrained model is in 4 bits, by the setting or in its files."""
+    folder = model_folder(section)
+    return folder is not None and bool(section.quantisation or saved_quantisation(folder))
+
+
 def check_quantisation(section: ModelSection) -> None:
     """Raise SettingError, before any weight is read, for a quantisation that the model or the settings exclude."""
     folder = model_folder(section)

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.compiled import refuse_compiled
 from fedgen.custom.moving import cuda_as_host, made_anywhere
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
@@ -161,16 +162,13 @@ def _build(key: str, choice: Choice) -> nn.Module:
             f"model.{key} {choice.name!r} must be a torch.nn.Module, its class, or a function that creates one; it "
             f"gave {type(module).__name__}"
         )
+    refuse_compiled(module)
     return module.cpu()
 
 
 def _label_forms(module: nn.Module, classes: int) -> Iterator[LabelForm]:
     """Yield the forms in which the second parameter of `forward` may take the labels."""
-    try:
-        parameters = inspect.signature(module.forward).parameters.values()
-    except ValueError:  # TorchScript
-        yield from ("none", "indices")
-        return
+    parameters = inspect.signature(module.forward).parameters.values()
     positional = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
     second = positional[1] if len(positional) > 1 else None
     is_required = second is not None and second.default is second.empty

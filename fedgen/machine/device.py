@@ -179,9 +179,11 @@ def gpu_model(name: str) -> str:
 
 def computing_in(precision: str, device: torch.device) -> AbstractContextManager[object]:
     """Return the autocast context of a `training.precision`. Weights and updates stay float32."""
-    if precision != "bf16":
-        return nullcontext()
-    return torch.autocast(device.type, torch.bfloat16, cache_enabled=False)  # weights change in it
+    return autocast_to(torch.bfloat16, device) if precision == "bf16" else nullcontext()
+
+
+def autocast_to(dtype: torch.dtype, device: torch.device) -> AbstractContextManager[object]:
+    return torch.autocast(device.type, dtype, cache_enabled=False)  # weights change in it
 
 
 @contextmanager

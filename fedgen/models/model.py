@@ -30,7 +30,7 @@ from fedgen.models.in_parts import measured_in_parts, samples_at_once
 from fedgen.models.last_layer import FindLastLayer, made_last
 from fedgen.models.low_rank import merge_adapters
 from fedgen.models.objectives import AlternatingModel, Call, TrainingObjective, objectives_of, weight_losses
-from fedgen.models.placing import compute_in_bfloat16, keep_weights_in_place, place
+from fedgen.models.placing import compute_in_half, keep_weights_in_place, place
 from fedgen.models.recompute import checkpoint_blocks
 from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.stand_ins import copy_module
@@ -265,9 +265,10 @@ class Model:
 
     def module_at(self, row: Tensor) -> nn.Module:
         """Return a new module with the tensors of row[d]."""
-        return self._load_row(self.fresh(), row)
+        return self.load_row(self.fresh(), row)
 
-    def _load_row(self, module: nn.Module, row: Tensor) -> nn.Module:
+    def load_row(self, module: nn.Module, row: Tensor) -> nn.Module:
+        """Copy the tensors of row[d] into a module, and return it."""
         tensors = list_module_tensors(module)
         values = {name: value.to(tensors[name].device) for name, value in self.tensors_at(row).items()}
         for name, value in {**values, **singular_vectors(module, values)}.items():
@@ -301,7 +302,7 @@ class Model:
         if isinstance(module, nn.Module):
             module.train()
             if self.frozen_dtype != torch.float32:
-                compute_in_bfloat16(module, self.device)
+                compute_in_half(module, self.device, self.frozen_dtype)
             self._equip(module)
         return module
 
@@ -439,7 +440,7 @@ class Model:
             module = self.fresh()
         else:
             module = self._build(self.seed).to(self.device)
-        merged = merge_adapters(self._load_row(module, row))
+        merged = merge_adapters(self.load_row(module, row))
         return {name: value for name, value in merged.state_dict().items() if isinstance(value, Tensor)}
 
     def deferred_state(self, row: Tensor) -> dict[str, DeferredTensor]:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedgen.machine.device import computing_in
+from fedgen.machine.device import autocast_to
 from fedgen.models.frozen import override_members
 from fedgen.models.recurrent import keep_differentiable
 from fedgen.models.stand_ins import stored_dtype
@@ -51,12 +51,12 @@ def place(
     _replace(module, targets)
 
 
-def compute_in_bfloat16(module: nn.Module, device: torch.device) -> None:
-    """Run every forward pass under autocast, as bfloat16 weights require. Outputs are float32, for the loss."""
+def compute_in_half(module: nn.Module, device: torch.device, dtype: torch.dtype) -> None:
+    """Run every forward pass under autocast, as weights of 16 bits require. Outputs are float32, for the loss."""
     forward = type(module).forward
 
     def autocast_forward(module: nn.Module, *inputs: Any, **named: Any) -> Any:
-        with computing_in("bf16", device):
+        with autocast_to(dtype, device):
             outputs = forward(module, *inputs, **named)
         return outputs.float() if isinstance(outputs, Tensor) else outputs
 

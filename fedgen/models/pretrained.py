@@ -201,10 +201,19 @@ def language_model(
     return Outputs(classifier, folder, filler(tokenizer), new, order, "token_type_ids" in tokenizer.model_input_names)
 
 
+def causal_loader(config: Any) -> str:
+    """Name the class of transformers that loads a causal model. Some that also read images have another one."""
+    transformers = package("transformers")
+    is_causal = type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
+    reads_images = type(config) in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING and not config.is_encoder_decoder
+    return "AutoModelForImageTextToText" if reads_images and not is_causal else "AutoModelForCausalLM"
+
+
 def text_generator(folder: str, with_encoder: bool, **settings: object) -> LanguageModel:
     """Load a causal or an encoder-decoder language model. Raises SettingError if the folder holds none."""
-    loader = "AutoModelForSeq2SeqLM" if with_encoder else "AutoModelForCausalLM"
-    has_encoder = bool(from_folder("AutoConfig", folder).is_encoder_decoder)
+    config = from_folder("AutoConfig", folder)
+    loader = "AutoModelForSeq2SeqLM" if with_encoder else causal_loader(config)
+    has_encoder = bool(config.is_encoder_decoder)
     try:
         model, loading_info = from_folder(loader, folder, **settings, output_loading_info=True)
     except SettingError as error:

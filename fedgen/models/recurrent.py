@@ -12,6 +12,7 @@ from contextvars import ContextVar
 
 import torch
 from torch import nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 _NEEDS_SECOND_DERIVATIVE = ContextVar("needs_second_derivative", default=False)
 _SWITCHED_OFF = ContextVar("switched_off", default=False)
@@ -32,7 +33,8 @@ def twice_differentiable() -> Iterator[None]:
     """Declare that the gradient of the forward passes in this block will be differentiated."""
     token = _NEEDS_SECOND_DERIVATIVE.set(True)
     try:
-        yield
+        with sdpa_kernel(SDPBackend.MATH):  # fused attention has no second derivative either
+            yield
     finally:
         _NEEDS_SECOND_DERIVATIVE.reset(token)
 

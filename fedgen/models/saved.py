@@ -22,7 +22,7 @@ from fedgen.models.custom_task import TaskModel
 from fedgen.models.low_rank import detach_adapters
 from fedgen.models.mapped import move_into
 from fedgen.models.model import DeferredTensor, Model
-from fedgen.models.placing import compute_in_bfloat16, keep_weights_in_place, place, place_views
+from fedgen.models.placing import compute_in_half, keep_weights_in_place, place, place_views
 from fedgen.models.quantised import base_weight, marked_layers, pack, pack_fake, rounded_weight
 from fedgen.models.stand_ins import copy_module, fake_copy, stored_dtype, without_weights
 from fedgen.models.tensor_kinds import travelling
@@ -145,7 +145,7 @@ class SavedModel(SingleModel):
         module = fake_copy(self.skeleton, self.frozen_dtype)
         pack_fake(module)
         if self.frozen_dtype != torch.float32:
-            compute_in_bfloat16(module, HOST)
+            compute_in_half(module, HOST, self.frozen_dtype)
         return module
 
     def initial(self, streams: Streams, replica: int, out: Tensor | None = None) -> Tensor:

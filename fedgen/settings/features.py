@@ -260,6 +260,7 @@ NOT_SPSA = feature("a custom method", lambda s: not SPSA.find(s))
 NOT_SGD = feature("a method other than `sgd`", lambda s: s["training.method"].name != "sgd", "training.method")
 GENERATIVE = _trait("a method for GANs", "alternating")
 NOT_GENERATIVE = _trait("a method with one loss", "alternating", False)
+GRADIENTS = _trait("a method with gradients", "gradients", True)
 NO_GRADIENTS = _trait("a method without gradients", "gradients", False)
 NO_BATCHES = feature(
     "a method without gradients other than `spsa`",

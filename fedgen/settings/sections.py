@@ -255,8 +255,9 @@ class ModelSection(Choice):
     local_tensors: TensorNames = Field(
         (), description="buffers and frozen parameters that stay with each client; * is a wildcard"
     )
-    frozen_dtype: Literal["float32", "bfloat16"] = Field(
-        "float32", description="dtype of frozen weight matrices; bfloat16 halves their memory and uses autocast"
+    frozen_dtype: Literal["float32", "bfloat16", "float16"] = Field(
+        "float32",
+        description="dtype of frozen weight matrices; 16 bits halve their memory and use autocast; float16 needs SPSA",
     )
     quantisation: Literal["nf4"] | None = Field(
         None, description="store the frozen linear layers of a Hugging Face model in 4 bits, as in QLoRA"

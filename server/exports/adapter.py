@@ -15,46 +15,65 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
-from fedgen.custom.weight_copies import is_of
+from fedgen.custom.weight_copies import converted_weights
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
-from fedgen.data.hub import COMMIT, display_name, package
+from fedgen.data.hub import COMMIT, display_name
 from fedgen.data.preparation import Preparation
 from fedgen.diagnostics.finetuning_notes import why_no_adapter
 from fedgen.errors import SettingError
 from fedgen.federation.input_trial import has_own_model
 from fedgen.federation.learning import maker_of
 from fedgen.files.atomic import write_files
-from fedgen.machine.generator import seed_rng
+from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.models.peft_adapters import adapter_of
 from fedgen.models.pretrained import from_folder, saved_quantisation
 from fedgen.models.quantised import linear_layers, marked_layers
+from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained, without_wrapper
 from fedgen.parameters import Tensors
-from fedgen.server.exports.custom_adapter import custom_adapter, custom_usage, verify_custom_adapter
+from fedgen.server.exports.adapter_check import (
+    LOADING_SEED,
+    ExpectedResults,
+    in_float32,
+    load_adapter,
+    reload_base,
+    without_adapters,
+)
+from fedgen.server.exports.custom_adapter import custom_adapter, custom_usage
 from fedgen.server.exports.folder import check_new_folder, origin_of, write_card
 from fedgen.server.exports.pretrained import files_of, loader_of
 from fedgen.server.exports.readme import LIMIT, page_of
-from fedgen.server.exports.verify import verify_pretrained, verifying
+from fedgen.server.exports.verify import TOLERANCE, example_inputs, verify_pretrained, verifying
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.trained_model import StoredModels, preparation_of
 from fedgen.server.store.file_names import CARD, README
 from fedgen.settings.experiment import Experiment
 
 UNCHECKED = 'The export is unchecked, because peft is not installed; pip install "fedgen[hub]".'
+UNKNOWN_INPUTS = "The adapter loads, but its outputs are unchecked, because fedgen does not know the model's inputs."
 
 
 @dataclass(frozen=True)
 class _Adapter:
-    """What an export writes, with the further `files` of the tokenizer, and the check of the written folder."""
+    """What an export writes, and how it is verified.
+
+    Attributes:
+        files: The files of the tokenizer or image processor.
+        load_base: Loads the base model as `usage` tells the user to.
+        compare: Takes the folder and the model that peft has loaded from it, and raises unless that is the run's.
+        unchecked: Says what cannot be verified.
+    """
 
     config: dict[str, Json]
     tensors: Tensors
     files: dict[str, bytes]
     usage: list[str]
     classes: list[str]
-    verify: Callable[[Path], None]
+    load_base: Callable[[], Any]
+    compare: Callable[[Path, Any], None]
+    unchecked: str = ""
 
 
 def export_adapter(run: Path, folder: Path, best: bool = False, client: str | int | None = None) -> Path:
@@ -81,15 +100,17 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     described: dict[str, Any] = {"network": network, "parameters": parameters}
     if adapter.classes:
         described["classes"] = adapter.classes
-    if not (has_peft := find_spec("peft") is not None):
-        described["unchecked"] = UNCHECKED
-        usage.append(f"{UNCHECKED}\n")
+    has_peft = find_spec("peft") is not None
+    if unchecked := adapter.unchecked if has_peft else UNCHECKED:
+        described["unchecked"] = unchecked
+        usage.append(f"{unchecked}\n")
     write_files(folder, files)
     described = origin_of(run, best, client) | described
     write_card(folder, files, described, lambda card: page_of(card, usage, parameters, LIMIT))
     if has_peft:
         with verifying(folder):
-            adapter.verify(folder)
+            seed_rng(LOADING_SEED)
+            adapter.compare(folder, load_adapter(folder, adapter.load_base()))
     return folder
 
 
@@ -97,13 +118,35 @@ def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Mo
     module = model.module_at(row)
     config, tensors = custom_adapter(experiment.model, model, module)
 
-    def verify(folder: Path) -> None:
-        seed_rng(model.seed)
-        untrained = without_wrapper(maker_of(experiment, preparation.example_data)())
-        verify_custom_adapter(folder, untrained, model.state_dict(row))
-
     files = files_of(module, preparation) if isinstance(module, LanguageModel) else {}
-    return _Adapter(config, tensors, files, custom_usage(config), [], verify)
+    exact = model.replace(frozen_dtype=torch.float32, settled=False)
+    untrained = without_wrapper(exact.fresh())
+    # Rounding and quantising the base again, perhaps on another device, need not give the same bits.
+    is_rounded = any(weight.element_size() < 4 for weight in untrained.parameters())
+    # A copy of the parameters, because `in_float32` would change the shared ones.
+    trained = exact.fresh()
+    trained = in_float32(copy_module(trained, converted_weights(trained, trained.parameters(), Tensor.cpu)))
+    samples = None if experiment.training.compute_loss else example_inputs(module, preparation)
+    expected = ExpectedResults.of(
+        without_wrapper(model.load_row(trained, row)), samples, tolerance=10 * TOLERANCE if is_rounded else TOLERANCE
+    )
+    return _Adapter(
+        config,
+        tensors,
+        files,
+        usage=custom_usage(config),
+        classes=[],
+        load_base=lambda: reload_base(untrained) or _rebuild_base(experiment, preparation, model.seed),
+        compare=lambda _, loaded: expected.compare(loaded),
+        unchecked=UNKNOWN_INPUTS if expected.inputs is None else "",
+    )
+
+
+def _rebuild_base(experiment: Experiment, preparation: Preparation, seed: int) -> Any:
+    """Return a base model that has no files, as the user's code makes it."""
+    with isolated_rng():
+        seed_rng(seed)
+        return without_adapters(without_wrapper(maker_of(experiment, preparation.example_data)())).cpu()
 
 
 def _of_pretrained_model(experiment: Experiment, preparation: Preparation, model: Model, row: Tensor) -> _Adapter:
@@ -114,28 +157,16 @@ def _of_pretrained_model(experiment: Experiment, preparation: Preparation, model
     config, tensors = adapter_of(module, model.layout.shapes, experiment.model.trained.params["alpha"])
     config |= _base_of(module)
     settings = _base_settings(module)
-
-    def verify(folder: Path) -> None:
-        adapted = package("peft").PeftModel.from_pretrained(_load_base(module, settings), str(folder))
-        verify_pretrained(folder, module, preparation, adapted)
-
-    classes = [name for _, name in sorted(settings.get("id2label", {}).items())]
-    return _Adapter(config, tensors, files_of(module, preparation), _usage(module, config, settings), classes, verify)
-
-
-def _load_base(module: Pretrained, settings: dict[str, Any]) -> Any:
-    """Load the base model on the host. It computes in float32, whatever a quantised folder says."""
-    if not marked_layers(module):
-        return from_folder(loader_of(module), module.home, **settings)
-    base = from_folder(loader_of(module), module.home, **settings, device_map="cpu")
-    for layer in base.modules():
-        if is_of("bitsandbytes", layer):
-            layer.compute_dtype = torch.float32
-            layer.support_avx512bf16_for_cpu = False
-    for tensor in (*base.parameters(), *base.buffers()):
-        if tensor.is_floating_point() and not is_of("bitsandbytes", tensor):  # whose codes may have any dtype
-            tensor.data = tensor.data.float()
-    return base
+    on_host = {"device_map": "cpu"} if marked_layers(module) else {}
+    return _Adapter(
+        config,
+        tensors,
+        files_of(module, preparation),
+        usage=_usage(module, config, settings),
+        classes=[name for _, name in sorted(settings.get("id2label", {}).items())],
+        load_base=lambda: from_folder(loader_of(module), module.home, **settings, **on_host),
+        compare=lambda folder, loaded: verify_pretrained(folder, module, preparation, loaded),
+    )
 
 
 def _base_of(module: Pretrained) -> dict[str, Json]:

@@ -1,4 +1,4 @@
-"""The adapter of a model of transformers or peft that the user's own code has made, and its verification."""
+"""The adapter of a model of transformers or peft that the user's own code has made."""
 
 from __future__ import annotations
 
@@ -8,20 +8,17 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import torch
 from safetensors.torch import load_file
 
 from fedgen.basics.json_types import Json
 from fedgen.custom.weight_copies import has_part_of, is_hugging_face, is_of
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
-from fedgen.data.hub import package
 from fedgen.errors import SettingError
 from fedgen.models.model import Model
 from fedgen.models.peft_adapters import adapter_of
 from fedgen.models.task_modules import Pretrained, without_wrapper
 from fedgen.parameters import Tensors
-from fedgen.server.exports.verify import compare
 from fedgen.settings.sections import ModelSection
 
 
@@ -51,34 +48,18 @@ def _saves_adapter(model: Any) -> bool:
 
 
 def _saved_by_peft(model: Any) -> tuple[dict[str, Json], Tensors]:
+    active = model.active_adapters if is_of("peft", model) else model.active_adapters()
+    if len(active) > 1:
+        raise SettingError(
+            f"the model has the active adapters {', '.join(active)}, and peft loads one from a folder; save them all "
+            "with result.model().save_pretrained(FOLDER)"
+        )
     options = {"selected_adapters": [model.active_adapter]} if is_of("peft", model) else {}
     with TemporaryDirectory() as scratch, warnings.catch_warnings(action="ignore"):
         model.save_pretrained(scratch, **options)
         folder = next(Path(scratch).rglob(ADAPTER_CONFIG)).parent
         tensors = {name: tensor.clone() for name, tensor in load_file(folder / ADAPTER_WEIGHTS).items()}
         return json.loads((folder / ADAPTER_CONFIG).read_text()), tensors
-
-
-def verify_custom_adapter(folder: Path, untrained: Any, expected: Tensors) -> None:
-    """Raise SettingError unless peft turns the user's untrained model into the run's, given the folder."""
-    peft = package("peft")
-    if not _saves_adapter(untrained):
-        merged = peft.PeftModel.from_pretrained(untrained.float(), str(folder)).merge_and_unload()
-        for name, value in merged.state_dict().items():
-            compare(f"the values of {name!r}", value, expected[name])
-        return
-    tensors = load_file(folder / ADAPTER_WEIGHTS)
-    if is_of("peft", untrained):
-        peft.set_peft_model_state_dict(untrained, tensors, untrained.active_adapter)
-    else:
-        tensors = {name.removeprefix("base_model.model."): tensor for name, tensor in tensors.items()}
-        peft.set_peft_model_state_dict(untrained, tensors, untrained.active_adapters()[0])
-    for name, value in untrained.state_dict().items():
-        if not value.is_floating_point():
-            continue
-        # 4-bit codes that are stored as floating-point numbers may read as NaN.
-        if not torch.allclose(value.cpu(), expected[name].to("cpu", value.dtype), rtol=0, atol=0, equal_nan=True):
-            raise SettingError(f"the adapter lacks the run's values of {name!r}; list its layer in modules_to_save")
 
 
 def custom_usage(config: dict[str, Json]) -> list[str]:

@@ -370,7 +370,7 @@ def predict(
 def open_model(folder: Path, client: str | int | None = None, best: bool = False) -> TrainedModel:
     """Load the model of a run or an exported folder."""
     if not (folder / CARD).exists():
-        return trained_model(folder, client, best)
+        return trained_model(folder, client, best, packed=True)
     card = read_object(folder / CARD)
     if card.get("kind") != KIND:
         raise SettingError(f"{folder} holds a generator, which predicts nothing; `fedgen sample` draws from it")

@@ -19,7 +19,7 @@ from fedgen.data.texts import Tokens
 from fedgen.errors import SettingError
 from fedgen.models.hub.images import PREPROCESSOR, ImageFormat
 from fedgen.models.hub.model import ImageOutputs
-from fedgen.models.pretrained import filler, from_folder
+from fedgen.models.pretrained import causal_loader, filler, from_folder
 from fedgen.models.pretrained_tokens import SavedTokenizer
 from fedgen.models.task_modules import LanguageModel, Pretrained
 
@@ -104,7 +104,7 @@ def generation_config_of(module: LanguageModel, preparation: Preparation) -> Any
 
 def loader_of(module: Pretrained) -> str:
     if isinstance(module, LanguageModel):
-        return "AutoModelForSeq2SeqLM" if module.is_encoder_decoder else "AutoModelForCausalLM"
+        return "AutoModelForSeq2SeqLM" if module.is_encoder_decoder else causal_loader(module.model.config)
     return f"AutoModelFor{'Image' if isinstance(module, ImageOutputs) else 'Sequence'}Classification"
 
 

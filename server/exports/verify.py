@@ -49,18 +49,18 @@ def verifying(folder: Path) -> Iterator[None]:
         raise SettingError(f"the export to {folder} does not reproduce the run, and was removed: {why}") from error
 
 
-def compare(what: str, found: Tensor, expected: Tensor) -> None:
+def compare(what: str, found: Tensor, expected: Tensor, tolerance: float = TOLERANCE) -> None:
     """Raise SettingError unless two outputs, named by the plural `what`, are equal up to rounding."""
     found, expected = found.cpu().double(), expected.cpu().double()
     if found.shape != expected.shape:
         raise SettingError(f"{what} have the shape {list(found.shape)}, and the run's {list(expected.shape)}")
     largest = float(expected.nan_to_num(0, 0, 0).abs().max())
-    if not torch.allclose(found, expected, rtol=0, atol=TOLERANCE * largest + 1e-6, equal_nan=True):
+    if not torch.allclose(found, expected, rtol=0, atol=tolerance * largest + 1e-6, equal_nan=True):
         raise SettingError(f"{what} differ from the run's by up to {float((found - expected).abs().max()):.3g}")
 
 
 def verify_network(folder: Path, trained: TrainedModel) -> None:
-    x = _inputs(trained.module, trained.preparation)
+    x = example_inputs(trained.module, trained.preparation)
     try:
         expected = _call_seeded(trained.module, x)
     except Exception:  # a custom module may accept only some values
@@ -70,7 +70,7 @@ def verify_network(folder: Path, trained: TrainedModel) -> None:
     compare(f"the outputs of {CODE}", _call_seeded(ExportedModel(folder).outputs, x), expected)
 
 
-def _inputs(module: object, preparation: Preparation) -> Tensor:
+def example_inputs(module: object, preparation: Preparation) -> Tensor:
     """Return three samples of the run's form. Zeros would hide most differences."""
     if (
         isinstance(module, Pretrained)
@@ -108,7 +108,7 @@ def verify_pretrained(folder: Path, module: Pretrained, preparation: Preparation
         model, report = from_folder(loader_of(module), str(folder), output_loading_info=True)
         if report["missing_keys"]:
             raise SettingError(f"transformers finds no weight {min(report['missing_keys'])!r}")
-    intake, x = preparation.intake, _inputs(module, preparation)
+    intake, x = preparation.intake, example_inputs(module, preparation)
     if isinstance(module, ImageOutputs):
         inputs = {"pixel_values": module.form.apply_to(x)}
     elif isinstance(module, LanguageModel):

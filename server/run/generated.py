@@ -32,16 +32,17 @@ class TextGenerator:
     module: nn.Module
     prompts: Prompts
     width: int
+    device: torch.device
 
     @classmethod
-    def of(cls, module: nn.Module, preparation: Preparation) -> TextGenerator:
+    def of(cls, module: nn.Module, preparation: Preparation, device: torch.device) -> TextGenerator:
         """Build the generator. A pretrained model that was not trained on conversations continues its prompts."""
         if isinstance(preparation.intake, Prompts):
-            return cls(module, preparation.intake, preparation.shape[-1])
+            return cls(module, preparation.intake, preparation.shape[-1], device)
         if not isinstance(module, LanguageModel):
             raise SettingError("the model predicts the next token, not labels of samples; `fedgen export` writes it")
         prompts = Prompts("transformers", {"folder": module.home}, prompt="text", is_chat=False)
-        return cls(module, prompts, preparation.shape[-1])
+        return cls(module, prompts, preparation.shape[-1], device)
 
     def blocks(self, data: Any, skip: bool, max_new_tokens: int | None) -> Iterator[Predictions]:
         """Yield the answers to the prompts of a file or in memory. All prompts are checked before the first answer."""
@@ -66,7 +67,9 @@ class TextGenerator:
             rows = [tokens for _, tokens in encoded[first : first + TOGETHER]]
             with torch.no_grad(), isolated_rng():
                 seed_rng(0)  # for a module that draws in evaluation too
-                answers = iter(generate(self.module, self.module, self.width, [*filter(None, rows)], decoding))
+                answers = iter(
+                    generate(self.module, self.module, self.width, [*filter(None, rows)], decoding, self.device)
+                )
             texts = tuple(form.text(next(answers)) if tokens else "" for tokens in rows)
             beside = {name: cells[first : first + TOGETHER] for name, cells in columns.items()}
             yield Predictions(

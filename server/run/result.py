@@ -24,7 +24,7 @@ class ResultReader(FolderReader):
     def predictions(self, folder: Path, data: Any, client: str | int | None, best: bool, skip: bool) -> Predictions:
         from fedgen.server.run.trained_model import trained_model
 
-        return trained_model(folder, client, best).predict(data, skip)
+        return trained_model(folder, client, best, packed=True).predict(data, skip)
 
     def module(self, folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
         from fedgen.server.run.trained_module import trained_module

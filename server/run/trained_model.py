@@ -30,9 +30,11 @@ from fedgen.data.texts import TextInputReader
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.federation.learning import is_pretrained, module_with
+from fedgen.federation.learning import is_pretrained, module_with, unprobed_model
 from fedgen.federation.probing import ProbeResult
+from fedgen.federation.quantisation import is_quantised
 from fedgen.files.folders import data_folder
+from fedgen.machine.device import HOST, device_of, has_gpu
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.machine.process import process_kept
 from fedgen.models.in_parts import TOKENS
@@ -45,6 +47,7 @@ from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.run_folder import read_object
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
+from fedgen.streams import Streams
 from fedgen.tracking.predictions import BETWEEN, Predictions
 from fedgen.training.personal_model import HAS_PERSONAL
 
@@ -149,13 +152,14 @@ NUMBERS_AT_ONCE = 1 << 20
 class TrainedModel:
     """A module with its preprocessing. `folder` is the data directory, from which tokenizers may read files.
 
-    It predicts on the host, also if the module `is_of_gpu_run` and its code names a GPU.
+    It predicts on `device`, also if that is the host, the module `is_of_gpu_run` and its code names a GPU.
     """
 
     module: nn.Module
     preparation: Preparation
     folder: Path
     is_of_gpu_run: bool = False
+    device: torch.device = HOST
 
     def predict(self, data: Any, skip: bool = False, max_new_tokens: int | None = None) -> Predictions:
         """Predict for a file, a folder or samples in memory; see `Result.predict`."""
@@ -167,7 +171,7 @@ class TrainedModel:
 
     def _generator(self, max_new_tokens: int | None) -> TextGenerator | None:
         if self.preparation.targets.kind == "tokens":
-            return TextGenerator.of(self.module, self.preparation)
+            return TextGenerator.of(self.module, self.preparation, self.device)
         if max_new_tokens is not None:
             raise SettingError("max_new_tokens is for language models, and this model generates no text; leave it out")
         return None
@@ -228,7 +232,7 @@ class TrainedModel:
         with torch.no_grad(), isolated_rng(), cuda_as_host(self.is_of_gpu_run):
             seed_rng(0)  # for a module that draws in evaluation too
             try:
-                outputs = torch.cat([self.module(block) for block in x.split(size)]).float()
+                outputs = torch.cat([self.module(block.to(self.device)).cpu() for block in x.split(size)]).float()
             except Exception as error:
                 raise SettingError(f"the model cannot take the samples: {format_exception(error)}") from error
         if outputs.shape[0] != len(x):
@@ -263,11 +267,12 @@ def _join_blocks(blocks: Sequence[Predictions]) -> Predictions:
 
 @process_kept()
 def trained_model(
-    folder: Path, client: str | int | None = None, best: bool = False, predicts: bool = True
+    folder: Path, client: str | int | None = None, best: bool = False, predicts: bool = True, packed: bool = False
 ) -> TrainedModel:
     """Load the global model of a run, a client's own model (by name or number), or that of the best round.
 
-    If it `predicts`, fedgen must know its inputs and outputs.
+    If it `predicts`, fedgen must know its inputs and outputs. With `packed`, a pretrained model in 4 bits stays so, and
+    its adapters are not merged.
     """
     recorded = Recorded.read(folder)
     registry.search_in(recorded.search_path)
@@ -295,6 +300,8 @@ def trained_model(
         raise SettingError(
             f"{folder} has no best round, as aggregation.unlearning_samples cleans only the last model; use that one"
         )
+    if packed and (packed_model := _packed_model(folder, experiment, preparation, client, best)):
+        return packed_model
     if client is not None:
         tensors = StoredModels.of(folder, experiment, preparation.example_data).own_model(client)
     elif best and not (folder / file_names.BEST).exists() and (so_far := _best_so_far(folder, experiment, preparation)):
@@ -316,6 +323,31 @@ def saved_model(folder: Path, experiment: Experiment, best: bool = False) -> tup
 def _model_with(folder: Path, experiment: Experiment, preparation: Preparation, tensors: Tensors) -> TrainedModel:
     module = module_with(experiment, preparation.example_data, tensors, str(folder))
     return TrainedModel(module.cpu(), preparation, data_folder(experiment.runtime.data_dir), experiment.training.on_gpu)
+
+
+def _packed_model(
+    folder: Path, experiment: Experiment, preparation: Preparation, client: str | int | None, best: bool
+) -> TrainedModel | None:
+    """Load a pretrained model in 4 bits as it was trained, on the run's GPU if this machine has it.
+
+    Return None for another model, or if only the merged weights are stored.
+    """
+    if not is_quantised(experiment.model):
+        return None
+    model = unprobed_model(experiment, preparation.example_data, Streams(experiment.experiment.seed))
+    path = folder / (file_names.BEST if best else file_names.MODEL)
+    if client is None and experiment.model.save_trained_only and path.exists():
+        row = model.layout.flatten(_read_weights(path, experiment.cross_silo))
+    elif experiment.aggregation.unlearning_samples or checkpoint.load_newest(folder) is None:
+        return None
+    else:
+        row = StoredModels.of(folder, experiment, preparation.example_data).row(client, best)
+    if has_gpu(experiment.training.device):
+        model = model.replace(device=device_of(experiment.training.device))
+    else:  # most CPUs are slow in 16 bits
+        model = model.replace(frozen_dtype=torch.float32)
+    module = model.load_row(model.module, row).eval()
+    return TrainedModel(module, preparation, data_folder(experiment.runtime.data_dir), device=model.device)
 
 
 def _best_so_far(folder: Path, experiment: Experiment, preparation: Preparation) -> Tensors:

@@ -74,7 +74,10 @@ def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.
     intake = trained.preparation.intake
     if experiment.data.encoder is None or not isinstance(intake, EncodedInputReader):
         return trained.module
-    return EncoderAndHead.of(intake.module(trained.folder).requires_grad_(False), trained.module).eval()
+    encoder = intake.module(trained.folder)
+    for parameter in encoder.parameters():  # a TorchScript module has no `requires_grad_`
+        parameter.requires_grad_(False)
+    return EncoderAndHead.of(encoder, trained.module).eval()
 
 
 def _check_objects(folder: Path, experiment: Experiment) -> None:

@@ -205,6 +205,11 @@ CORRECTIONS: tuple[Correction, ...] = (
             and _has_any(run, "federation", "stop.on")
         ),
     ),
+    Correction(
+        "generator_noise",
+        "if a generator drew noise of its own, that equalled z in the samples that were scored and drawn",
+        lambda run: _has_any(run, "model", "generator") or ":" in get(run.config, "model.networks.name", ""),
+    ),
 )
 """All corrections, oldest first."""
 

@@ -17,6 +17,7 @@ NF4 = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_
 LOADING = {
     "float32": {},
     "bfloat16": {"dtype": torch.bfloat16},
+    "float16": {"dtype": torch.float16},
     "4-bit": {"quantization_config": NF4},
     "4-bit-in-bfloat16": {"quantization_config": NF4 | {"bnb_4bit_quant_storage": torch.bfloat16}},  # as for FSDP
     "fp4": {"quantization_config": {"load_in_4bit": True}},

@@ -17,6 +17,7 @@ from fedgen.federation import Federation
 peft = pytest.importorskip("peft", reason='pip install "fedgen[quantisation]" runs this test')
 pytest.importorskip("bitsandbytes", reason='pip install "fedgen[quantisation]" runs this test')
 
+import transformers  # noqa: E402
 from peft_models import TOKENS, compute_loss, load_base, load_with_lora, with_own_loss  # noqa: E402
 
 pytestmark = [pytest.mark.transformers, pytest.mark.filterwarnings("ignore:MatMul8bitLt")]
@@ -87,8 +88,10 @@ def test_a_result_opens_and_exports_as_an_adapter(folder, tmp_path, kind):
 
 
 def test_codes_that_read_as_nan_open_and_export(folder, tmp_path):
-    model = load_with_lora(folder / "llama", "4-bit-in-bfloat16")
-    model.get_base_model().model.layers[0].mlp.up_proj.weight.data.view(torch.uint8)[0] = 255
+    base = load_base(folder / "llama", "4-bit-in-bfloat16")
+    base.model.layers[0].mlp.up_proj.weight.data.view(torch.uint8)[0] = 255
+    base.save_pretrained(tmp_path / "base")
+    model = load_with_lora(tmp_path / "base")
     result = fedgen.run(with_own_loss({"name": model}), tmp_path / "run")
     assert compute_loss(result.model(), TEST_BATCH).item() == pytest.approx(result.metrics["loss"], abs=1e-5)
     assert (fedgen.export(result.folder, tmp_path / "adapter", adapter=True) / "adapter_config.json").exists()
@@ -115,7 +118,7 @@ def test_an_adapter_that_lacks_trained_weights_is_not_exported(folder, tmp_path)
 
 @pytest.mark.slow
 def test_lora_on_a_bfloat16_object_exports_as_an_adapter(folder, tmp_path):
-    model = {"name": load_base(folder / "llama", "bfloat16"), "trained": "lora", "frozen_dtype": "bfloat16"}
+    model = {"name": load_base(folder / "llama", "bfloat16"), "trained": "lora"}
     result = fedgen.run(with_own_loss(model), tmp_path / "run")
     fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
     exported = peft.PeftModel.from_pretrained(load_base(folder / "llama"), tmp_path / "adapter")
@@ -199,7 +202,7 @@ def with_tensor_subclass(folder):
     [
         (spread, {}, ["device_map", "cpu"]),
         (with_tensor_subclass, {}, ["lm_head.weight", "TwoTensor"]),
-        (partial(load_base, kind="bfloat16"), {"trained": "lora"}, ["frozen_dtype"]),
+        (partial(load_base, kind="float16"), {"trained": "lora"}, ["frozen_dtype"]),
         (partial(load_base, kind="bfloat16"), {}, [".float()", "frozen_dtype"]),
         (partial(load_base, kind="4-bit"), {"trained": "lora"}, ["get_peft_model", "model.quantisation"]),
         (load_with_lora, {"quantisation": "nf4"}, ["BitsAndBytesConfig"]),
@@ -215,3 +218,109 @@ def test_what_cannot_train_is_refused(folder, make, model, facts):
 def test_a_note_says_that_quantised_matrices_stay_frozen(folder):
     federation = Federation(with_own_loss({"name": load_base(folder / "llama", "8-bit")}))
     assert any("quantised" in note for note in notes(federation))
+
+
+def with_lora(base, **settings):
+    return peft.get_peft_model(base, peft.LoraConfig(**{"r": 4, "target_modules": ["q_proj", "v_proj"], **settings}))
+
+
+def export_adapter(model, tmp_path, **tables):
+    result = fedgen.run(with_own_loss({"name": model}, **tables), tmp_path / "run")
+    return result, fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
+
+
+def classification_loss(model, batch):
+    return model(input_ids=batch["ids"], labels=batch["ids"][:, -1] % 2).loss
+
+
+def test_a_classifier_on_a_bfloat16_checkpoint_trains_and_exports(folder, tmp_path):
+    loader = transformers.AutoModelForSequenceClassification
+    load = partial(loader.from_pretrained, str(folder / "llama"), dtype=torch.bfloat16, pad_token_id=0)
+    model = with_lora(load(), task_type="SEQ_CLS")
+    result, adapter = export_adapter(model, tmp_path, training={"compute_loss": classification_loss})
+    exported = peft.PeftModel.from_pretrained(load(), adapter)
+    assert not torch.equal(exported.score.weight, model.score.weight)
+    assert classification_loss(exported, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], rel=0.02)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("kind", ["p-tuning", "pissa", "resized", "without-files"])
+def test_an_exported_adapter_has_the_loss_of_its_run(folder, tmp_path, kind):
+    def load():
+        torch.manual_seed(1)
+        base = load_base(folder / "llama")
+        if kind == "resized":
+            base.resize_token_embeddings(base.config.vocab_size + 2, mean_resizing=False)
+        if kind == "without-files":
+            base.config.name_or_path = ""
+            return type(base)(base.config)
+        return base
+
+    if kind == "p-tuning":
+        config = peft.PromptEncoderConfig(task_type="CAUSAL_LM", num_virtual_tokens=2, encoder_hidden_size=8)
+        model = peft.get_peft_model(load(), config)
+    else:
+        model = with_lora(load(), init_lora_weights="pissa" if kind == "pissa" else True)
+    result, adapter = export_adapter(model, tmp_path)
+    assert "unchecked" not in (adapter / "README.md").read_text()
+    exported = peft.PeftModel.from_pretrained(load(), adapter)
+    assert compute_loss(exported, TEST_BATCH).item() == pytest.approx(result.metrics["loss"], abs=1e-4)
+
+
+def test_an_adapter_of_a_changed_base_is_not_exported(folder, tmp_path):
+    base = load_base(folder / "llama")
+    base.model.norm.weight.data *= 1.01
+    with pytest.raises(SettingError, match="base model's files"):
+        export_adapter(with_lora(base), tmp_path)
+    assert not (tmp_path / "adapter/adapter_config.json").exists()
+
+
+def test_two_active_adapters_are_not_exported_as_one(folder, tmp_path):
+    model = load_with_lora(folder / "llama")
+    model.add_adapter("second", peft.LoraConfig(r=2, target_modules=["k_proj"]))
+    model.base_model.set_adapter(["default", "second"])
+    with pytest.raises(SettingError, match="active adapters default, second"):
+        export_adapter(model, tmp_path)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_lora_on_the_embeddings_trains_on_chat(folder, tmp_path):
+    model = with_lora(load_base(folder / "llama"), target_modules=["embed_tokens"], task_type="CAUSAL_LM")
+    result = fedgen.run(finetuning(folder, "llama").replace(model={"name": model}), tmp_path / "run")
+    assert result.model().get_input_embeddings().lora_embedding_A["default"].any()
+    assert (
+        len(
+            result.predict(
+                ["w1"],
+            ).texts
+        )
+        == 1
+    )
+
+
+def test_a_second_adapter_and_a_dropped_balancing_loss_are_warned_of(folder):
+    model = load_with_lora(folder / "llama")
+    model.config.output_router_logits = True
+    federation = Federation(finetuning(folder, "llama").replace(model={"name": model, "trained": "lora"}))
+    assert not missing(" ".join(notes(federation)), "second adapter", "balancing loss")
+
+
+def test_mistral_3_trains_on_text_and_exports(folder, tmp_path):
+    sizes = {
+        "hidden_size": 16,
+        "intermediate_size": 16,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "head_dim": 8,
+    }
+    config = transformers.Mistral3Config(
+        text_config={"model_type": "mistral", "vocab_size": 64, "num_key_value_heads": 2, **sizes},
+        vision_config={"model_type": "pixtral", "image_size": 28, "patch_size": 14, **sizes},
+        image_token_index=60,
+    )
+    transformers.AutoModelForImageTextToText.from_config(config).save_pretrained(folder / "mistral")
+    transformers.AutoTokenizer.from_pretrained(folder / "llama").save_pretrained(folder / "mistral")
+    result = fedgen.run(finetuning(folder, "mistral", trained="lora"), tmp_path / "run")
+    assert result.records[-1].metrics["train_loss"] < result.records[0].metrics["train_loss"]
+    adapter = fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
+    assert "AutoModelForImageTextToText" in (adapter / "README.md").read_text()

@@ -15,9 +15,10 @@ from fedgen.data.hub import planning
 from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.models.quantised import marked_layers
+from fedgen.models.quantised import is_packed, marked_layers
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
+from fedgen.server.exports.folder import open_model
 
 peft = pytest.importorskip("peft", reason='pip install "fedgen[quantisation]" runs this test')
 pytest.importorskip("bitsandbytes", reason='pip install "fedgen[quantisation]" runs this test')
@@ -251,3 +252,28 @@ def test_the_planned_memory_of_llama(tmp_path, capsys, size, method, quantisatio
     peaks = [float(number) for number in re.findall(r"#\s+peak\s+([\d.]+) GB", output)]
     assert len(peaks) == 2  # of a worker, and of the GPU with the server's state
     assert max(peaks) <= most_gb
+
+
+@pytest.mark.parametrize(
+    ("name", "model"), [("llama", {**QLORA, "save_trained_only": True}), ("llama-nf4", {"trained": "lora"})]
+)
+def test_predictions_keep_the_base_packed_and_equal_the_merged_model(folder, tmp_path, name, model):
+    experiment = finetuning(folder, name, **model).replace(training={"optimizer": {"name": "sgd", "lr": 1.0}})
+    result = fedgen.run(experiment, tmp_path / "run")
+    predictor = open_model(result.folder)
+    layers = marked_layers(predictor.module).values()
+    assert layers
+    assert all(map(is_packed, layers))
+    tokens = torch.arange(4, 12)[None]
+    torch.testing.assert_close(predictor.outputs(tokens), result.model()(tokens), rtol=0, atol=1e-4)
+    assert len(fedgen.predict(result, ["w1"], max_new_tokens=2).texts) == 1
+
+
+def test_spsa_computes_in_float16_and_gradients_are_refused(folder, tmp_path):
+    experiment = tiny_7b_example(folder, "cpu")
+    half = experiment.replace(model={"frozen_dtype": "float16"})
+    assert Federation(half).learner.model.module.model.get_input_embeddings().weight.dtype == torch.float16
+    exact = fedgen.run(experiment.replace(model={"frozen_dtype": "float32"}), tmp_path / "exact").metrics["loss"]
+    assert 0 < abs(fedgen.run(half, tmp_path / "half").metrics["loss"] - exact) < 0.01
+    with pytest.raises(SettingError, match="loss scaling"):
+        Federation(finetuning(folder, "llama", trained="lora", frozen_dtype="float16"))

@@ -22,7 +22,7 @@ def narrow_to_mask(model: Any) -> str:
     base = model.base_model
     lists = (part for part in base.modules() if isinstance(part, nn.ModuleList))
     layers = max(lists, key=len, default=nn.ModuleList())
-    ids = torch.arange(16).view(2, 8) % base.get_input_embeddings().num_embeddings
+    ids = torch.arange(16).view(2, 8) % len(base.get_input_embeddings().weight)
     mask_positions = torch.tensor([[3], [6]])
 
     def states(part: nn.Module | None) -> Tensor | None:

@@ -14,7 +14,7 @@ from fedgen.data.hub import HUGE
 from fedgen.data.texts import padding_mask
 from fedgen.errors import SettingError
 from fedgen.models.hub.mask_position import looking_at, narrow_to_mask
-from fedgen.models.pretrained import filler, from_folder
+from fedgen.models.pretrained import causal_loader, filler, from_folder
 
 TEXT, GAP = "{text}", "{gap}"
 
@@ -149,7 +149,7 @@ def load_prompted_model(
         )
     tokenizer = from_folder("AutoTokenizer", folder)
     mask = tokenizer.mask_token
-    loader = "AutoModelForCausalLM" if mask is None else "AutoModelForMaskedLM"
+    loader = causal_loader(from_folder("AutoConfig", folder)) if mask is None else "AutoModelForMaskedLM"
     model, loading_info = from_folder(loader, folder, use_safetensors=True, output_loading_info=True)
     if loading_info["missing_keys"]:
         raise SettingError(
