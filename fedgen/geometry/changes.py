@@ -57,7 +57,7 @@ def changes_of(clients: Iterable[tuple[AugmentedSet, Tensor | None]], classes: i
         real = client.x[: client.real].double()
         before_and_after = (client.y[: client.real], client.y)
         counts.append(torch.stack([torch.bincount(y, minlength=classes) for y in before_and_after]))
-        means.append(torch.stack([real.mean(0), client.x.mean(0, dtype=torch.float64)]))
+        means.append(torch.stack([real.mean(0), client.x.mean(0).double()]))
         squares.append(real.square().sum())
         if number < DRAWN_CLIENTS:
             shown.append(_some(client))

@@ -125,7 +125,7 @@ def to_draw(counts: Sequence[int], geometry: Geometry, target: int | Sequence[in
 
 def draw(out: Tensor, centres: Tensor, root: Tensor, remainder: float, generator: DeviceNoise) -> None:
     """Write centres[h mod k] + noise of covariance root^T root + remainder^2 I into each row h of out[m, d]."""
-    out.copy_(centres[torch.arange(len(out), device=out.device) % len(centres)])
+    out.copy_(centres if len(centres) == 1 else centres[torch.arange(len(out), device=out.device) % len(centres)])
     root = _trim_zero_rows(root)
     root_blocks = [(slice(None), root)]
     if out.device == HOST:
@@ -142,7 +142,7 @@ def draw(out: Tensor, centres: Tensor, root: Tensor, remainder: float, generator
 
 def _trim_zero_rows(root: Tensor) -> Tensor:
     """Return the rows up to the last non-zero one."""
-    nonzero_rows = root.any(1).nonzero()
+    nonzero_rows = root.abs().sum(1).nonzero()  # `any` is ten times slower on floats
     return root[: int(nonzero_rows[-1]) + 1] if len(nonzero_rows) else root[:0]
 
 

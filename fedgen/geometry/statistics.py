@@ -28,6 +28,10 @@ class Scatter:
     def size(self) -> int:
         return self.rows.shape[1]
 
+    @property
+    def is_empty(self) -> bool:
+        return not len(self.rows) and self.matrix is None and not self.isotropic
+
     def __add__(self, other: Scatter) -> Scatter:
         rows = torch.cat([self.rows, other.rows])
         matrices = [matrix for matrix in (self.matrix, other.matrix) if matrix is not None]

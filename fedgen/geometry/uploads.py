@@ -77,12 +77,15 @@ class SumsUpload:
         statistics = statistics.with_shared() if self.shared else statistics
         between = statistics.counts.sqrt()[:, None] * statistics.means
         rows = [between] if self.shared else [row[None] for row in between]
-        seconds = [
-            pack_triangle((each + Scatter(own[own.any(1)])).dense())
-            for each, own in zip(statistics.scatters, rows, strict=True)
-        ]
-        sums = statistics.counts[:, None] * statistics.means
-        return self.layout.flatten({"count": statistics.counts, "sum": sums, "second": torch.stack(seconds)})
+        encoded = statistics.means.new_zeros(self.layout.size)
+        parts = self.layout.view(encoded)
+        parts["count"].copy_(statistics.counts)
+        parts["sum"].copy_(statistics.counts[:, None] * statistics.means)
+        for second, scatter, own in zip(parts["second"], statistics.scatters, rows, strict=True):
+            moment = scatter + Scatter(own[own.any(1)])
+            if not moment.is_empty:  # with many classes, a client lacks most
+                second.copy_(pack_triangle(moment.dense()))
+        return encoded
 
     def decode(self, row: Tensor) -> Statistics:
         parts = self.layout.view(row.double())
@@ -210,7 +213,7 @@ def upload_of(name: str, classes: int, features: int, dtype: torch.dtype, rank: 
 
 def pack_triangle(matrix: Tensor) -> Tensor:
     row, column = torch.triu_indices(*matrix.shape, device=matrix.device)
-    return matrix[row, column]
+    return matrix.flatten().index_select(0, column.add_(row, alpha=matrix.shape[1]))
 
 
 def unpack_triangle(triangle: Tensor, features: int) -> Tensor:

@@ -15,11 +15,12 @@ from torch import Tensor
 from fedgen.basics.amounts import format_count, human_bytes, human_count
 from fedgen.contracts import ReportContext
 from fedgen.exhibits import Curve, Curves, Heatmap, Points, ReportItem, Table, Text
-from fedgen.geometry.changes import AugmentationEffects
+from fedgen.geometry.changes import COMPARED_CLASSES, AugmentationEffects
 
 SECTION = "Generated samples"
 MAX_REPORTED_CLIENTS = 100
-"""The maximum number of clients whose samples are generated for the report."""
+MAX_REPORTED_BYTES = 1 << 30
+"""The report generates the samples of the first clients, until one of these limits is reached."""
 
 MAX_TABLE_CLASSES = 20
 MAX_NAMED_CLIENTS = 20
@@ -106,6 +107,8 @@ def _plot_shapes(changes: AugmentationEffects, context: ReportContext) -> list[R
         sentence = "Shapes of one class at different clients"
         axis_label = "client"
     sentence += f" agree by {changes.same:.2f} on average"
+    if changes.counts.shape[2] > COMPARED_CLASSES:
+        title += ", for evenly spaced classes"
     if isfinite(changes.different):
         sentence += f", those of different classes by {changes.different:.2f}"
     heatmap = Heatmap(

@@ -29,7 +29,7 @@ from fedgen.geometry.sampler import AugmentationCache, AugmentedSet, Centre, aug
 from fedgen.geometry.shapes import Geometry, Scale, geometry_of
 from fedgen.geometry.statistics import Statistics
 from fedgen.geometry.uploads import SumsUpload, Upload, dense_bytes, size_bytes, upload_of
-from fedgen.ggeur.exhibits import MAX_REPORTED_CLIENTS, UploadSummary, build_report_items
+from fedgen.ggeur.exhibits import MAX_REPORTED_BYTES, MAX_REPORTED_CLIENTS, UploadSummary, build_report_items
 from fedgen.ggeur.parameters import GgeurParameters
 from fedgen.ggeur.setup_exchange import PHASE, StatisticsExchange, StatisticsPool, sample_indices_of
 from fedgen.machine.device import on_host
@@ -430,12 +430,16 @@ class Ggeur(GgeurParameters):
         """Yield the samples of the first clients, with the domains of the real ones."""
         tensors = self.broadcast(state, 0).tensors
         domains = context.dataset.domain
+        generated_bytes = 0
         for client in range(min(self.run_info.clients, MAX_REPORTED_CLIENTS)):
             block = context.block(torch.tensor([client]))
             (sample_indices,) = sample_indices_of(block)
             (samples,) = self.augment_clients(tensors, block)
             real_domains = None if domains is None else domains[on_host(sample_indices)]
             yield samples.on_host(), real_domains
+            generated_bytes += samples.x.nbytes
+            if generated_bytes > MAX_REPORTED_BYTES and client > 0:  # a comparison takes two
+                return
 
 
 def _normalise_in_place(embeddings: Tensor) -> None:
