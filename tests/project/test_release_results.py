@@ -16,7 +16,7 @@ from release_cases import CASES
 
 from fedgen.native.library import library
 
-RELEASE = "0495259b6e94269ac30111ad3729c080980d69c9"
+RELEASE = "f78842ce85bc1a63d44aa48cfbaae63f492ecbdb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {
     ("gossip with faults", "metrics"): "peers that are away do not count",
