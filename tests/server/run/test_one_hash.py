@@ -27,18 +27,22 @@ QUICK = {
 }
 """The cases that `make test` runs: each of the five methods, an attack, and Ray."""
 
+ON_EVERY_BACKEND = ("fedsyn", "ggeur, bounded, flag", "gossip, corrected", "shared spsa")
+"""CI runs these cases, which have the five methods, on every backend."""
+
 HELPERS = [str(ROOT / "tests" / "helpers")]
 """The folder in which Ray's workers find the custom components of the cases."""
 
 
 def parameters():
     for name, case in CASES.items():
-        for backend in dict.fromkeys(["serial", "processes", "ray", *case.in_ci.split()]):
+        in_ci = ["serial", "processes", "ray", "collective"] if name in ON_EVERY_BACKEND else case.in_ci.split()
+        for backend in dict.fromkeys(["serial", "processes", "ray", *in_ci]):
             marks = [pytest.mark.ray] if backend in ("ray", "collective") else []
             if (name, backend) in QUICK:
                 marks.append(pytest.mark.quick)
             else:
-                marks.append(pytest.mark.extra if backend in case.in_ci.split() else pytest.mark.slow)
+                marks.append(pytest.mark.extra if backend in in_ci else pytest.mark.slow)
             yield pytest.param(name, backend, marks=marks)
 
 
