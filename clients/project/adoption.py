@@ -105,7 +105,8 @@ class _Adoption:
                     raise _defined_otherwise(variable) from error
                 reason = f"it cannot be unpickled there ({type(error).__name__})"
         if variable.identity not in self._objects and reason:
-            self.notes.append(WarningNote(f"{variable.name} keeps its initial value in other processes, as {reason}"))
+            finding = f"{variable.name} keeps its initial value in other processes, as {reason}"
+            self.notes.append(WarningNote(f"{finding}; create it in the function that uses it"))
         return variable.identity in self._objects
 
     def _merge(self, variable: Variable, old: Any) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import ceil
 from typing import ClassVar
 
 import torch
@@ -17,6 +18,9 @@ from fedgen.exhibits import Heatmap, ReportItem, Table
 from fedgen.registry import register
 
 SECTION = "Classes"
+
+MAX_DRAWN_CLASSES = 200
+"""The most rows of the confusion matrix that a report stores and draws."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +60,9 @@ class OfConfusion(Measure):
         names, rows = (*self.targets.names, "another output"), self.targets.names
         if not tally[:, len(rows) :].any():
             names, tally = rows, tally[:, : len(rows)]
-        shares = tally / tally.sum(1, keepdim=True)  # NaN, and no colour, for a class without samples
+        step = ceil(len(rows) / MAX_DRAWN_CLASSES)
+        sampled = f" One in {step} classes is drawn." if step > 1 else ""
+        shares = tally[::step, ::step] / tally[::step].sum(1, keepdim=True)  # NaN for a class without samples
         return [
             Heatmap(
                 "confusion",
@@ -64,11 +70,11 @@ class OfConfusion(Measure):
                 {"": shares.numpy()},
                 x_label="predicted",
                 y_label="class",
-                row_names=rows,
-                column_names=names,
+                row_names=rows[::step],
+                column_names=names[::step],
                 most=1.0,
                 written=len(names) <= 12,
-                caption="Share of the test samples of a class, row by row.",
+                caption=f"Share of the test samples of a class, row by row.{sampled}",
                 section=SECTION,
             ),
             Table(

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.debugging import is_debugging
+from fedgen.basics.notes import Note, Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS, OutputForm, Scale, expected_outputs, form_of
 from fedgen.custom.bugs import raise_if_bug
@@ -147,7 +148,5 @@ def output_notes(section: ModelSection, form: OutputForm | None) -> list[str]:
     readers = "built-in metrics and predictions" if ":" in section.loss_name else "the loss, metrics and predictions"
     second = "" if form.scale == "logits" else ", without a second softmax or sigmoid"
     raw = f"; model.loss {section.loss_name!r} gets the outputs unchanged" if ":" in section.loss_name else ""
-    return [
-        f"model.name {section.name!r} gives {form.describe()} (model.output_kind); {readers} take that into "
-        f"account{second}{raw}"
-    ]
+    finding = f"model.name {section.name!r} gives {form.describe()} (model.output_kind)"
+    return [Note(f"{finding}; {readers} take that into account{second}{raw}", Topic.COMMON)]

@@ -180,8 +180,7 @@ class StackedProbe:
 class GroupedProbe(StackedProbe):
     """A probe for many directions per client, a few at a time. Leading convolutions run as grouped ones in torch.
 
-    It is several times as fast on a CNN, but rounds differently. Runs without shared directions keep `StackedProbe`,
-    and with it their hashes.
+    It is several times as fast on a CNN as `StackedProbe`, and rounds differently. Shared directions use it.
     """
 
     def __init__(self, model: Model) -> None:

@@ -73,7 +73,8 @@ def rows_of(table: CellTable, declaration: Declaration, roles: Roles, empty: Col
         obeying = np.flatnonzero(~broken)
         remarks = (
             *remarks,
-            f"{int(broken.sum()):,} of {len(x):,} rows break a rule of {declaration.path}, and are left out",
+            f"{int(broken.sum()):,} of {len(x):,} rows break a rule of {declaration.path}, and are left out; correct "
+            "them, or relax the rule",
         )
         table = table.select(obeying.tolist())
         file_rows, x, labels = file_rows[obeying], x[obeying], labels[obeying]

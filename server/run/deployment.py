@@ -19,18 +19,19 @@ from fedgen.federation.checks import check_test_categories
 from fedgen.federation.resolve import check_schema_declared
 from fedgen.files.atomic import atomic_path
 from fedgen.machine.device import has_gpu
-from fedgen.parameters import Tensors
 from fedgen.server.memory_plan.cluster_plan import check_cluster
 from fedgen.server.memory_plan.memory_check import check_room
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.rounds.local import LocalLoop
 from fedgen.server.rounds.loop import Loop
+from fedgen.server.rounds.presence import counted_participants
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run.backend import Backend, backend_of, coordinator_of, idle_gpu_notes
 from fedgen.server.run.earlier_checks import problems_with_earlier_runs
 from fedgen.server.run.ending import notes_after
 from fedgen.server.run.forecast import round_s
 from fedgen.server.store import file_names
+from fedgen.server.store.checkpoint import RunState
 from fedgen.settings.choice import traits_of
 from fedgen.settings.experiment import Experiment
 
@@ -106,8 +107,8 @@ class Deployment:
         about_gpus = filter(None, [federation.probe.untried, *idle_gpu_notes(federation.unresolved)])
         return [*problems, *notes(federation, of_data), *about_gpus]
 
-    def notes_after(self, federation: Federation, state: Tensors) -> Sequence[str]:
-        return notes_after(federation, state)
+    def notes_after(self, federation: Federation, run_state: RunState) -> Sequence[str]:
+        return notes_after(federation, run_state.state, counted_participants(federation, run_state))
 
     def backend(self, federation: Federation) -> Backend:
         """Choose where the coordinator's own tasks run."""

@@ -67,13 +67,14 @@ def _overflow(federation: Federation, records: Sequence[RoundRecord]) -> str:
 
 
 def _of_discriminator(federation: Federation, records: Sequence[RoundRecord]) -> str:
-    """The losses of a healthy GAN rise and fall, so only their size counts. That of a custom objective is unknown."""
+    """The losses of a healthy GAN rise and fall, so only their size counts. A custom objective has its own scale."""
     losses = _series(records, "train_discriminator_loss")
     objective = federation.experiment.model.model_dump().get("objective")
-    if not losses or not isinstance(objective, dict) or ":" in objective["name"]:
+    if not losses or not isinstance(objective, dict):
         return ""
     term_weights = [value for value in objective.values() if isinstance(value, float)]
-    if losses[-1] <= DISCRIMINATOR_LIMIT * max([1.0, *term_weights]):
+    custom_scale = abs(losses[0]) if ":" in objective["name"] else 0.0
+    if losses[-1] <= DISCRIMINATOR_LIMIT * max([1.0, custom_scale, *term_weights]):
         return ""
     return f"the run has diverged, as the loss of its discriminator is {losses[-1]:.3g}"
 

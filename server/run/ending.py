@@ -8,6 +8,8 @@ from contextlib import suppress
 from math import isfinite, log, sqrt
 from pathlib import Path
 
+from torch import Tensor
+
 from fedgen.basics.notes import Topic, WarningNote, reworded, topic_of
 from fedgen.basics.verdict import Verdict
 from fedgen.clients.evaluate import state_of
@@ -19,7 +21,6 @@ from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
 from fedgen.parameters import Tensors
 from fedgen.server.early_stopping import Stopping
-from fedgen.server.rounds.measures import honest_participants
 from fedgen.server.run.baseline import beats_chance, compare_with_baseline
 from fedgen.server.run.divergence import LOWER_RATE, describe_divergence
 from fedgen.server.run.observers import Observers
@@ -211,10 +212,10 @@ def _keeps_spread(federation: Federation, record: RoundRecord) -> Verdict | None
     )
 
 
-def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:
+def notes_after(federation: Federation, state: Tensors, members: Tensor) -> Sequence[str]:
     """Return the method's notes on the last state, if the samples for that are here.
 
-    For GANs in gossip, they are those of the first honest peer that has any, as an export has the generators of all.
+    For GANs in gossip, they are those of the first of the `members` with any, as an export has the generators of all.
     """
     evaluator = federation.method.state_evaluator()
     if evaluator is None or federation.evaluator_client_state:
@@ -225,7 +226,7 @@ def notes_after(federation: Federation, state: Tensors) -> Sequence[str]:
         return evaluator.notes(state, eval_data)
     if not federation.alternates:  # the peers have fitted one generator together
         return evaluator.notes(state_of(federation, state, 0), eval_data)
-    for peer in honest_participants(federation, federation.experiment.federation.rounds - 1).tolist():
+    for peer in members.tolist():
         if notes := evaluator.notes(state_of(federation, state, peer), eval_data):
             return [reworded(note, f"peer {peer}: {note}") for note in notes]
     return ()

@@ -203,7 +203,8 @@ class Observers:
     def _drop(self, observer: Observer, error: BaseException) -> None:
         self._observers = [other for other in self._observers if other is not observer]
         why = str(error) if isinstance(error, FedgenError) else format_exception(error)
-        reason = WarningNote(f"{type(observer).__qualname__} is dropped, and the run continues without it: {why}")
+        finding = f"{type(observer).__qualname__} is dropped, and the run continues without it: {why}"
+        reason = WarningNote(f"{finding}; read the later rounds from result.records or metrics.jsonl")
         self._journal.event("observer_dropped", observer=_name(observer), reason=reason)
         self.warn(reason)
         self._waiting.append(partial(_pass_note, reason))

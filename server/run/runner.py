@@ -519,7 +519,7 @@ class Runner:
             self._log_event(session.journal, INITIAL_METRICS, reason, metrics=strict(metrics))
 
     def _log_final_notes(self, run_state: RunState, journal: Journal) -> None:
-        self._log_notes(journal, self.deployment.notes_after(self.federation, run_state.state))
+        self._log_notes(journal, self.deployment.notes_after(self.federation, run_state))
         journal.flush()
         if note := exclusion_note(self.federation, self.folder):
             self._log_event(journal, "note", note)

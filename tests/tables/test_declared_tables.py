@@ -161,7 +161,8 @@ def test_what_is_not_as_declared_is_clipped_counted_as_other_or_left_out(tmp_pat
     assert [remark.partition(": ")[2] for remark in data.remarks] == [
         "column 'age': 2 of 40 cells are not as declared, and became the nearest number in its range",
         "column 'job': 2 of 40 cells are not as declared, and became the category 'other'",
-        f"2 of 40 rows break a rule of {tmp_path / 'people.schema.toml'}, and are left out",
+        f"2 of 40 rows break a rule of {tmp_path / 'people.schema.toml'}, and are left out; correct them, or "
+        "relax the rule",
     ]
 
 

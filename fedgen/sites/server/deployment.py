@@ -10,7 +10,6 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation import Federation
 from fedgen.files.atomic import write_json
-from fedgen.parameters import Tensors
 from fedgen.server.memory_plan.memory_check import check_room
 from fedgen.server.metric_directions import directions
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
@@ -18,6 +17,7 @@ from fedgen.server.rounds.loop import Loop
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Builder, Deployment, FinalModel
 from fedgen.server.store import file_names
+from fedgen.server.store.checkpoint import RunState
 from fedgen.settings.experiment import Experiment
 from fedgen.sites.server.answers import ActivityCallback
 from fedgen.sites.server.gossip import EncryptedGossip
@@ -79,7 +79,7 @@ class CrossSilo(Deployment):
             sentences.append("the trained parameters stay with the participants, so the server evaluates none of them")
         return [*sentences, *self._remarks]
 
-    def notes_after(self, federation: Federation, state: Tensors) -> Sequence[str]:
+    def notes_after(self, federation: Federation, run_state: RunState) -> Sequence[str]:
         return ()
 
     def backend(self, federation: Federation) -> Backend:

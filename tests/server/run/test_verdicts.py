@@ -179,8 +179,9 @@ def test_an_oversampled_image_is_withheld_or_its_copies_are_named(jitter, note, 
 def test_the_copy_check_of_gossip_covers_every_honest_peer(on_images, monkeypatch):
     monkeypatch.setattr(FedSyn, "_check_copying", lambda _, state, eval_data: ["copies"] * int(state["model"][0]))
     federation = Federation(on_images([30, 30], **GAN, **GOSSIP))
-    assert notes_after(federation, {"model": torch.tensor([[0.0], [1.0]])}) == ["peer 1: copies"]
-    assert not notes_after(federation, {"model": torch.zeros(2, 1)})
+    assert notes_after(federation, {"model": torch.tensor([[0.0], [1.0]])}, torch.arange(2)) == ["peer 1: copies"]
+    assert not notes_after(federation, {"model": torch.tensor([[0.0], [1.0]])}, members=torch.tensor([0]))
+    assert not notes_after(federation, {"model": torch.zeros(2, 1)}, torch.arange(2))
 
 
 def test_ggeur_names_the_classes_that_every_client_withholds(on_images):
