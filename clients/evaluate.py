@@ -12,14 +12,15 @@ from math import ceil
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy_samples import LazySamples
+from fedgen.basics.lazy_samples import LazySamples, subset
 from fedgen.clients.cohort import BlockClients
 from fedgen.contracts import Block
 from fedgen.contracts.method import EvalData
 from fedgen.contracts.old_parts import values_of
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import BLOCK, declared_traits, finish_metric, finish_metrics, is_mean, tally_of
-from fedgen.evaluation.metric_names import MetricName
+from fedgen.evaluation.metric_names import MetricName, Split
+from fedgen.evaluation.scalars import Scalar, leaves_out_batches
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.samples import Evaluation
@@ -36,19 +37,46 @@ TRIGGERED_SAMPLES = 1 << 15
 MIN_TRIGGERED_SAMPLES = 256
 """The number of triggered samples that the clients' own models score together, and the least that each one scores."""
 
+CLIENT_WEIGHT = "<weight>"
+"""The entry beside the clients' metrics that has their weights, if these are not their numbers of samples."""
+
+
+@dataclass(frozen=True)
+class SampleOrigin:
+    """The split and the owner of some held-out samples, and the round after which they are evaluated."""
+
+    split: Split
+    round: int | None
+    client: int | None = None
+
+
+def _evaluate_samples(federation: Federation, state: Tensors, x: Tensor, y: Tensor, origin: SampleOrigin) -> Tensors:
+    """Return {metric: float64[..., s, ...]} of one state or of stacked ones, by the method or the user's test loop."""
+    custom = federation.custom_evaluation
+    if custom is None:
+        return values_of(federation.method, state, x, y)
+    rows = federation.for_evaluation(state)["model"]
+    if rows.dim() > 1:
+        by_model = [_evaluate_samples(federation, {"model": row}, x, y, origin) for row in rows]
+        return {name: torch.stack([values[name] for values in by_model]) for name in custom.measures}
+    dataset = federation.dataset
+    eval_data = EvalData(dataset.x, dataset.y, x, y, origin.split == "test", round=origin.round, client=origin.client)
+    return custom.per_sample(custom.evaluator.evaluate({"model": rows}, eval_data), y)
+
 
 @dataclass(frozen=True)
 class SampleRange:
-    """A slice of the samples of evaluation set `number`."""
+    """A slice of the samples of evaluation set `number`, to evaluate after `round`."""
 
     number: int
     samples: slice
+    round: int | None = None
 
 
 def evaluate_state(federation: Federation, state: Tensors, part: SampleRange) -> Tensors:
     """Return {metric: float64[b, ...]} for the samples of a part."""
     evaluation = federation.evaluation_for(part.number, state["model"])
-    return _metrics_per_sample(federation, state, evaluation, part.samples)
+    return _metrics_per_sample(federation, state, evaluation, part.samples, part.round)
 
 
 @dataclass(frozen=True)
@@ -63,14 +91,19 @@ class PeersPart:
     tallied: Tensor
     state: Tensors | None = None
     client_state: Tensors = field(default_factory=dict)
+    round: int | None = None
 
 
 @dataclass(frozen=True)
 class PeersMetrics:
-    """{metric: float64[k]} of k peers by reported names, and {metric: sum of the tallies of some of them}."""
+    """{metric: float64[k]} of k peers by reported names, and {metric: sum of the tallies of some of them}.
+
+    `incomplete` names the metrics whose means leave out batches.
+    """
 
     metrics: Tensors
     tallies: Tensors = field(default_factory=dict)
+    incomplete: tuple[str, ...] = ()
 
 
 def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> PeersMetrics:
@@ -78,49 +111,56 @@ def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> P
     evaluation = federation.evaluations[part.number]
     states = part.state or {name: canonical(tensor[part.peers]) for name, tensor in state.items()}
     parts = federation.evaluation_blocks(len(evaluation.y))
-    blocks = [_metrics_of_peers(federation, states, part.client_state, evaluation, samples) for samples in parts]
-    measures = federation.learner.model.measures
+    blocks = [_metrics_of_peers(federation, states, part, evaluation, samples) for samples in parts]
+    measures = federation.measures
     metrics: Tensors = {}
     tallies: Tensors = {}
+    incomplete = []
     for name in blocks[0]:
         per_sample = torch.cat([block[name] for block in blocks], dim=1)
         values = finish_metrics(measures.get(name), per_sample, evaluation.y)
         metrics[evaluation.report_name(name)] = torch.tensor(values, dtype=torch.float64)
+        if leaves_out_batches(measures.get(name), per_sample.flatten(0, 1)):
+            incomplete.append(evaluation.report_name(name))
         all_tallies = [tally_of(measures.get(name), per_sample[peer]) for peer in part.tallied.tolist()]
         known = [tally for tally in all_tallies if tally is not None]
         if known:
             tallies[name] = torch.stack(known).sum(0)
-    return PeersMetrics(metrics, tallies)
+    return PeersMetrics(metrics, tallies, tuple(incomplete))
 
 
 def _metrics_of_peers(
-    federation: Federation, states: Tensors, client_state: Tensors, evaluation: Evaluation, samples: slice
+    federation: Federation, states: Tensors, part: PeersPart, evaluation: Evaluation, samples: slice
 ) -> Tensors:
     """Return {metric: float64[k, b, ...]} of k peers, each with its own local statistics if the model has any."""
     model = federation.learner.model
     if not model.local_statistics:
-        return _metrics_per_sample(federation, states, evaluation, samples)
+        return _metrics_per_sample(federation, states, evaluation, samples, part.round)
     initial = {name: value[None] for name, value in model.first_kept.items()}
     by_peer = []
     for peer in range(len(states["model"])):
         state = {name: value[peer : peer + 1] for name, value in states.items()}
-        of_peer = {name: value[peer : peer + 1].to(model.device) for name, value in client_state.items()}
+        of_peer = {name: value[peer : peer + 1].to(model.device) for name, value in part.client_state.items()}
         local_tensors = {name: value[0] for name, value in from_client_state(of_peer, initial).items()}
         with model.using_local_tensors(local_tensors):
-            by_peer.append(_metrics_per_sample(federation, state, evaluation, samples))
+            by_peer.append(_metrics_per_sample(federation, state, evaluation, samples, part.round))
     return {name: torch.cat([metrics[name] for metrics in by_peer]) for name in by_peer[0]}
 
 
-def _metrics_per_sample(federation: Federation, state: Tensors, evaluation: Evaluation, samples: slice) -> Tensors:
+def _metrics_per_sample(
+    federation: Federation, state: Tensors, evaluation: Evaluation, samples: slice, round: int | None
+) -> Tensors:
     """Return {metric: float64[..., b, ...]} on the host, for the metrics that this evaluation set reports."""
     y = evaluation.y[samples]
-    at_once = federation.learner.model.whole_batches(DECODED_NUMBERS // max(1, evaluation.x.shape[1:].numel()))
+    at_once = federation.whole_batches(DECODED_NUMBERS // max(1, evaluation.x.shape[1:].numel()))
     if isinstance(evaluation.x, LazySamples) and len(y) > at_once:
         end = samples.start + len(y)
         pieces = [slice(first, min(first + at_once, end)) for first in range(samples.start, end, at_once)]
-        parts = [_metrics_per_sample(federation, state, evaluation, piece) for piece in pieces]
+        parts = [_metrics_per_sample(federation, state, evaluation, piece, round) for piece in pieces]
         return {name: torch.cat([part[name] for part in parts], state["model"].dim() - 1) for name in parts[0]}
-    values = evaluation.wanted(values_of(federation.method, state, evaluation.x[samples], y))
+    # The user's test loop gets a whole set, so lazy samples stay lazy.
+    x = subset(evaluation.x, samples) if federation.custom_evaluation else evaluation.x[samples]
+    values = evaluation.wanted(_evaluate_samples(federation, state, x, y, SampleOrigin(evaluation.split, round)))
     expected = (*state["model"].shape[:-1], len(y))
     for name, value in values.items():
         if value.shape[: len(expected)] != expected:
@@ -194,57 +234,67 @@ def measure_clients(federation: Federation, measuring: Measuring, block_clients:
     x, y, counts = federation.local_test_samples(block_clients.clients)
     if block_clients.state is not None:
         measuring = replace(measuring, state=measuring.state | block_clients.state)
+    clients = block_clients.clients.tolist()
+    round = measuring.round - 1
+    origins = [SampleOrigin("test", round, client) for client in clients]
     if not (measuring.validates or has_own_models(federation) or HAS_PERSONAL in block_clients.client_state):
-        return _by_clients(federation, _of_consecutive_clients(federation, measuring.state, x, y, counts), y, counts)
-    models = _client_models(federation, measuring, block_clients)
-    metrics = _one_by_one(federation, models, zip(x.split(counts), y.split(counts), strict=True))
+        if federation.evaluates_clients_together:
+            return _by_clients(federation, values_of(federation.method, measuring.state, x, y, counts), y, counts)
+        models = [ClientModel(measuring.state, local_tensors={})] * len(clients)
+    else:
+        models = _client_models(federation, measuring, block_clients)
+    metrics = _one_by_one(federation, models, zip(x.split(counts), y.split(counts), strict=True), origins)
     if measuring.validates:
-        validation = _one_by_one(federation, models, map(federation.validation_of, block_clients.clients.tolist()))
+        origins = [SampleOrigin("validation", round, client) for client in clients]
+        validation = _one_by_one(federation, models, map(federation.validation_of, clients), origins)
         metrics |= {str(MetricName(name, "validation")): value for name, value in validation.items()}
-    if measuring.rates_attack:
-        metrics |= _rate_attack(federation, measuring.state, models)
+    for number in triggered_sets(federation) if measuring.rates_attack else ():
+        metrics |= _rate_attack(federation, federation.evaluation_for(number, measuring.state["model"]), models, round)
     return metrics
 
 
 def triggered_sets(federation: Federation) -> list[int]:
-    """Return the numbers of the evaluation sets on which the accuracy is the attack's success rate."""
-    success = {"accuracy": federation.attack.success_metric}
-    return [number for number, evaluation in enumerate(federation.evaluations) if evaluation.only == success]
+    """Return the numbers of the evaluation sets on which the attack's success is measured."""
+    return [number for number, evaluation in enumerate(federation.evaluations) if evaluation.is_triggered]
 
 
-def _rate_attack(federation: Federation, state: Tensors, models: list[ClientModel]) -> Tensors:
-    """Return {success metric: float64[n]} of the clients' models. With many clients, it uses a part of each set."""
+def _rate_attack(federation: Federation, evaluation: Evaluation, models: list[ClientModel], round: int) -> Tensors:
+    """Return {metric: float64[n]} of the clients' models on triggered samples; with many clients, on some of them."""
     samples_per_client = max(MIN_TRIGGERED_SAMPLES, TRIGGERED_SAMPLES // federation.run_info.clients)
-    rates: Tensors = {}
-    for number in triggered_sets(federation):
-        evaluation = federation.evaluation_for(number, state["model"])
-        selection = torch.arange(0, len(evaluation.y), ceil(len(evaluation.y) / samples_per_client))
-        hits = torch.zeros(len(models), dtype=torch.float64)
-        for batch in selection.to(evaluation.y.device).split(MIN_TRIGGERED_SAMPLES):
-            x = evaluation.x[batch]
-            y = evaluation.y[batch]
-            hits += on_host(torch.stack([_score(federation, model, x, y)["accuracy"].sum() for model in models]))
-        rates[evaluation.report_name("accuracy")] = hits / len(selection)
-    return rates
+    step = ceil(len(evaluation.y) / samples_per_client)
+    selection = torch.arange(0, len(evaluation.y), step).to(evaluation.y.device)
+    origin = SampleOrigin(evaluation.split, round)
+    blocks = []
+    for batch in selection.split(federation.whole_batches(MIN_TRIGGERED_SAMPLES)):
+        x = evaluation.x[batch]
+        y = evaluation.y[batch]
+        by_model = [evaluation.wanted(_score(federation, model, x, y, origin)) for model in models]
+        blocks.append({name: on_host(torch.stack([values[name] for values in by_model])) for name in by_model[0]})
+    metrics = {}
+    for name in blocks[0]:
+        per_sample = torch.cat([block[name] for block in blocks], dim=1)
+        values = finish_metrics(federation.measures.get(name), per_sample, evaluation.y[selection])
+        metrics[evaluation.report_name(name)] = torch.tensor(values, dtype=torch.float64)
+    return metrics
 
 
-def _score(federation: Federation, model: ClientModel, x: Tensor, y: Tensor) -> Tensors:
+def _score(federation: Federation, model: ClientModel, x: Tensor, y: Tensor, origin: SampleOrigin) -> Tensors:
     """Return {metric: float64[s, ...]} of one client's model."""
     with federation.learner.model.using_local_tensors(model.local_tensors):
-        return values_of(federation.method, model.state, x, y)
+        return _evaluate_samples(federation, model.state, x, y, origin)
 
 
 def _by_clients(federation: Federation, per_sample: Tensors, y: Tensor, counts: list[int]) -> Tensors:
-    measures = federation.learner.model.measures
-    return {name: _by_client(measures.get(name), on_host(value), y, counts) for name, value in per_sample.items()}
-
-
-def _of_consecutive_clients(federation: Federation, state: Tensors, x: Tensor, y: Tensor, counts: list[int]) -> Tensors:
-    """Return {metric: float64[s, ...]} of one state. No evaluation batch has samples of two clients."""
-    if federation.evaluates_clients_together:
-        return values_of(federation.method, state, x, y, counts)
-    parts = [values_of(federation.method, state, *own) for own in zip(x.split(counts), y.split(counts), strict=True)]
-    return {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
+    """Reduce the values of consecutive clients to {metric: float64[n]}, with `CLIENT_WEIGHT` if there is one."""
+    metrics = {}
+    for name, values in per_sample.items():
+        measure = federation.measures.get(name)
+        values = on_host(values)
+        metrics[name] = _by_client(measure, values, y, counts)
+        if isinstance(measure, Scalar) and measure.total_weight(values) is not None:
+            weights = [measure.total_weight(of_client) for of_client in values.split(counts)]
+            metrics[CLIENT_WEIGHT] = torch.tensor(weights, dtype=torch.float64)
+    return metrics
 
 
 def training_losses(federation: Federation, state: Tensors, item: tuple[int, Tensor]) -> list[Tensor]:
@@ -285,12 +335,17 @@ def _client_models(federation: Federation, measuring: Measuring, block_clients: 
     return models
 
 
-def _one_by_one(federation: Federation, models: list[ClientModel], samples: Iterable[tuple[Tensor, Tensor]]) -> Tensors:
+def _one_by_one(
+    federation: Federation,
+    models: list[ClientModel],
+    samples: Iterable[tuple[Tensor, Tensor]],
+    origins: list[SampleOrigin],
+) -> Tensors:
     """Return {metric: float64[n]} of each client's model on its samples (x, y), or NaN if it has none."""
     parts, targets, places = [], [], []
     for place, (model, (x, y)) in enumerate(zip(models, samples, strict=True)):
         if len(y):
-            parts.append(_score(federation, model, x, y))
+            parts.append(_score(federation, model, x, y, origins[place]))
             targets.append(y)
             places.append(place)
     if not parts:

@@ -121,7 +121,7 @@ def escape_markup(app: Sphinx, what: str, name: str, member: Any, options: Any, 
 
 def shorter(app: Sphinx, what: str, name: str, *signature: Any) -> tuple[str, None] | None:
     """The arguments of an experiment are the tables of its file. Only fedgen creates contexts and replies."""
-    if what == "class" and name.endswith(("FitContext", "ServerContext", "Reply")):
+    if what == "class" and name.endswith(("FitContext", "EvaluateContext", "ServerContext", "Reply")):
         return "", None
     return ("(**tables)", None) if name == "fedgen.Experiment" else None
 

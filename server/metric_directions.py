@@ -22,9 +22,9 @@ def directions(federation: Federation) -> dict[str, bool]:
 
 def reported_metrics(federation: Federation) -> dict[str, bool | None]:
     """{metric of losses, metrics and assessments: whether a lower value is better, None where it is not declared}."""
-    measures = federation.learner.model.measures
+    measures = federation.measures
     declared = {name: declared_by(measure).lower_is_better for name, measure in measures.items()}
-    metrics = {"train_loss": declared["loss"]}
+    metrics = {"train_loss": declared_by(federation.learner.model.loss).lower_is_better}
     scalars = [name for objective in federation.learner.model.objectives for name in objective.scalars]
     metrics |= {str(MetricName(name, "train")): declared.get(name) for name in scalars}
     for evaluation in federation.evaluations:
@@ -39,11 +39,13 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
                 metrics |= {evaluation.report_name(name): evaluator.lower_is_better[name] for name in measured}
     experiment = federation.experiment
     may_be_personalised = needs_state(federation) or experiment.training.fit or experiment.model.local_tensors
-    success = federation.attack.success_metric
-    for name in metrics.keys() & {success, f"validation_{success}"}:
-        metrics[name] = True  # an accuracy, but on the attack's labels
-        if may_be_personalised:
-            metrics[str(MetricName.of(name).over("client"))] = True
+    for evaluation in federation.evaluations:
+        for measure in (evaluation.only or ()) if evaluation.is_triggered else ():
+            name = evaluation.report_name(measure)
+            # A good score on the attack's targets is a bad result.
+            metrics[name] = None if declared[measure] is None else not declared[measure]
+            if may_be_personalised:
+                metrics[str(MetricName.of(name).over("client"))] = metrics[name]
     if federation.has_local_tests:
         metrics |= {
             str(MetricName(measure, statistic=statistic)): declared[measure]

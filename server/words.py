@@ -46,10 +46,11 @@ def align_columns(lines: Sequence[Sequence[str]], texts: int | None = None) -> s
     return "\n".join("  ".join(line).rstrip() for line in padded)
 
 
-def leading_metric(names: Iterable[str]) -> str | None:
+def leading_metric(names: Iterable[str], preferred: str = "") -> str | None:
     """Choose the metric to show first: by test, validation, training; then accuracies, quality, others, loss, peers.
 
     If there are personalised models, the mean over their local test sets takes the place of the global model's metric.
+    The measure that a run's `training.evaluate` has `preferred` comes before all others.
     """
     names = [*names]
     is_personalised = PERSONALISED in names
@@ -57,8 +58,10 @@ def leading_metric(names: Iterable[str]) -> str | None:
     def order(name: str) -> tuple[int, int, str]:
         metric = MetricName.of(name)
         is_leading = metric.statistic == "client" if is_personalised else not metric.of_participants
-        if not is_leading or metric.measure.startswith("baseline_"):
+        if not is_leading or metric.measure.startswith("baseline_") or metric.of_attack:
             rank = 5
+        elif metric.measure == preferred:
+            rank = -1
         elif metric.measure == "loss":
             rank = 4
         else:

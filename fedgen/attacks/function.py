@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from fedgen.attacks.base import BaseAttack, Distort, wide
 from fedgen.attacks.function_backdoor import build_backdoor_class, is_backdoor_function
+from fedgen.attacks.sample_function import SampleAttack, is_sample_function
 from fedgen.basics.once import Collect, run_once
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.custom.callables import (
@@ -104,7 +105,9 @@ class FixedRows:
 
 
 def attack_of(member: Any) -> Any:
-    """Adapt a backdoor function, or a class whose objects are only callable. Return anything else unchanged."""
+    """Adapt a function of samples, or a class whose objects are only callable. Return anything else unchanged."""
     if is_backdoor_function(member):
         return build_backdoor_class(member)
+    if is_sample_function(member):
+        return build_backdoor_class(member, SampleAttack)
     return adapt_class(FunctionAttack, member, "corrupt")

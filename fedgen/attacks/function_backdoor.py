@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, drawn_samples
 from fedgen.contracts import Block, RunInfo
-from fedgen.contracts.samples import Change
+from fedgen.contracts.samples import MARK_POISONED, Change
 from fedgen.contracts.targets import TargetKind
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
@@ -34,6 +34,7 @@ class FunctionBackdoor(BaseAttack):
     """
 
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    positional_arguments: ClassVar[int] = 2
 
     def __init__(
         self, function: Callable[..., Any], settings: Mapping[str, object], share: object, run_info: RunInfo
@@ -50,6 +51,8 @@ class FunctionBackdoor(BaseAttack):
         is_poisoned = drawn_samples(block, byzantine, self.share, "backdoor")
         if not is_poisoned.any():
             return block
+        if block.samples.are_numbers:
+            return replace(block, samples=block.samples.changed(is_poisoned, MARK_POISONED))
         # One call per client, so that the result does not depend on the other clients of the block.
         batches = [
             self._apply(
@@ -67,7 +70,7 @@ class FunctionBackdoor(BaseAttack):
         )
         return replace(block, samples=block.samples.changed(is_poisoned, change))
 
-    def triggered(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    def triggered(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor] | None:
         """Return the samples whose label the function changes, as it returns them."""
         new_x, new_y = self._apply(x, y, self.run_info.streams.seed_for("attack.backdoor.test"))
         is_relabelled = new_y != y
@@ -81,13 +84,16 @@ class FunctionBackdoor(BaseAttack):
         try:
             with own_global_generators():
                 seed_global_generators(seed)
-                result = self.function(raw_x.clone(), on_host(y).clone(), **self.settings)
+                result = self._call(raw_x.clone(), on_host(y).clone())
         except Exception as error:
             raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
         new_x, new_y = self._check_result(result, x, y)
         if scaling is not None:  # values outside the trigger must not be rounded
             new_x = torch.where(new_x == raw_x, host_x, scaling.scaled(new_x))
         return new_x.to(x), new_y.to(y)
+
+    def _call(self, x: Tensor, y: Tensor) -> Any:
+        return self.function(x, y, **self.settings)
 
     def _check_result(self, result: Any, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Convert the function's result to tensors on the CPU. One label stands for all. Raises FedgenError."""
@@ -102,6 +108,8 @@ class FunctionBackdoor(BaseAttack):
             raise FedgenError(f"{expected}; it returned {list(new_x.shape)} and {list(new_y.shape)}")
         if (on_host(x).isfinite() & ~new_x.isfinite()).any():
             raise FedgenError(f"{self.name} returned inputs that are not finite")
+        if self.run_info.targets.kind != "classes":
+            return new_x, new_y
         classes = self.run_info.targets.classes
         is_class = (new_y >= 0) & (new_y < classes) & (new_y == new_y.long())
         is_valid = is_class | (new_y == on_host(y))  # the data may mark samples without a label
@@ -134,13 +142,15 @@ def is_backdoor_function(member: Any) -> bool:
     return inputs_name in INPUT_NAMES and labels_name in LABEL_NAMES
 
 
-def build_backdoor_class(function: Callable[..., Any]) -> type[FunctionBackdoor]:
+def build_backdoor_class(
+    function: Callable[..., Any], base: type[FunctionBackdoor] = FunctionBackdoor
+) -> type[FunctionBackdoor]:
     """Return a component whose parameters are `share` and the function's further ones.
 
     A function that has a parameter `share` itself gets all samples.
     """
     keyword_only = inspect.Parameter.KEYWORD_ONLY
-    further_parameters = [*inspect.signature(function).parameters.values()][2:]
+    further_parameters = [*inspect.signature(function).parameters.values()][base.positional_arguments :]
     parameters = {
         parameter.name: parameter.replace(kind=keyword_only)
         for parameter in further_parameters
@@ -152,7 +162,7 @@ def build_backdoor_class(function: Callable[..., Any]) -> type[FunctionBackdoor]
 
     def initialise(self: FunctionBackdoor, run_info: RunInfo, **settings: object) -> None:
         share = 1.0 if has_own_share else settings.pop("share", DEFAULT_SHARE)
-        FunctionBackdoor.__init__(self, function, settings, share, run_info)
+        base.__init__(self, function, settings, share, run_info)
 
     members = {"__init__": initialise, "__signature__": inspect.Signature([*parameters.values()])}
-    return type(getattr(function, "__name__", type(function).__name__), (FunctionBackdoor,), members)
+    return type(getattr(function, "__name__", type(function).__name__), (base,), members)

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import Annotated, ClassVar
+from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack
+from fedgen.attacks.flipped_pairs import Relabel, ReverseLabels
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Block, RunInfo
-from fedgen.contracts.samples import Change
-from fedgen.contracts.targets import IGNORED, TargetKind
+from fedgen.contracts.samples import MARK_POISONED, Change
+from fedgen.contracts.targets import TargetKind
 from fedgen.errors import SettingError
 from fedgen.registry import register
+from fedgen.settings.history import Since
 
 
 @register("attack", "label_flip")
@@ -25,6 +28,7 @@ class LabelFlip(BaseAttack):
     y <- C - 1 - y for every sample of Byzantine clients;  with `source` and `target`: y <- target where y = source
 
     C is the number of classes. Labels of your own module that begin at k become k + C - 1 - y, and ignored ones stay.
+    Masks are flipped pixel by pixel. Under `training.compute_loss`, the samples must be pairs (x, y).
 
     The success of a targeted flip is measured as `label_flip_rate`: the fraction of the
     test samples of `source` that the model predicts as `target`, if model.metrics has "accuracy".
@@ -49,10 +53,15 @@ class LabelFlip(BaseAttack):
     run_info: RunInfo
     source: Annotated[int | None, Field(ge=0, description="class that is relabelled; default: all classes")] = None
     target: Annotated[int | None, Field(ge=0, description="new label of `source`")] = None
-    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+    classes: Annotated[
+        int | None,
+        Field(ge=2, description="with training.compute_loss: number of classes; default: found in the samples"),
+        Since("0.5", before=None),
+    ] = None
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "masks", "custom")
     success_metric: ClassVar[str] = "label_flip_rate"
 
-    classification = Classification("simulation", free=("source", "target"))
+    classification = Classification("simulation", free=("source", "target", "classes"))
 
     def __post_init__(self) -> None:
         if (self.source is None) != (self.target is None):
@@ -65,24 +74,47 @@ class LabelFlip(BaseAttack):
                 f"byzantine.attack 'label_flip': source and target are both {self.source}, so that no label "
                 "changes; give two classes"
             )
+        targets = self.run_info.targets
+        classes = self.classes if targets.kind == "custom" else targets.outputs
+        if self.classes not in (None, classes):
+            raise SettingError(
+                f"byzantine.attack 'label_flip': classes = {self.classes}, but the data have {classes}; leave it out"
+            )
         for name, number in (("source", self.source), ("target", self.target)):
-            check_class("label_flip", name, number, self.run_info.targets.classes)
+            if classes is not None:
+                check_class("label_flip", name, number, classes)
 
     def poison(self, block: Block, byzantine: Tensor) -> Block:
-        samples = block.samples.changed(byzantine[:, None] & block.mask, Change(y=lambda y, _: self._flip_labels(y)))
-        return replace(block, samples=samples)
+        change = MARK_POISONED if block.samples.are_numbers else Change(y=lambda y, _: self._flip_labels(y))
+        return replace(block, samples=block.samples.changed(byzantine[:, None] & block.mask, change))
+
+    def sample_transform(self, examples: Iterable[Any]) -> Callable[[Any], Any]:
+        if self.source is not None and self.target is not None:
+            return Relabel(self.source, self.target)
+        if self.classes is not None:
+            return ReverseLabels(0, self.classes - 1)
+        if self.run_info.private or self.run_info.noisy_updates:
+            raise SettingError(
+                "byzantine.attack 'label_flip' would read the classes from the samples of honest clients, which "
+                "[privacy] does not cover; set its `classes`"
+            )
+        return ReverseLabels.of(examples)
+
+    @property
+    def metric_prefix(self) -> str:
+        return "label_flip_" if self.source is not None and self.run_info.targets.kind != "classes" else ""
 
     def triggered(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor] | None:
         if self.source is None:
             return None
-        chosen = y == self.source
+        chosen = (y == self.source).reshape(len(y), -1).any(1)
         return x[chosen], self._flip_labels(y[chosen])
 
     def _flip_labels(self, y: Tensor) -> Tensor:
         if self.source is None or self.target is None:
             targets = self.run_info.targets
             first = 0 if targets.given is None else targets.given.first
-            return (first + targets.classes - 1 - y).where(y != IGNORED, y)
+            return (first + targets.outputs - 1 - y).where((y >= 0) & (y < targets.outputs), y)
         return y.masked_fill(y == self.source, self.target)
 
 

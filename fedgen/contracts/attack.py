@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor, nn
 
@@ -116,6 +116,22 @@ class Attack:
             The block on which they train.
         """
         return block
+
+    def sample_transform(self, examples: Iterable[Any]) -> Callable[[Any], Any] | None:
+        """Provide the function that poisons a sample of `training.compute_loss`, once `poison` has marked it.
+
+        Args:
+            examples: Some training samples, which are read on demand.
+
+        Returns:
+            A function from a sample to a sample, or None if the attack cannot poison such samples.
+        """
+        return None
+
+    @property
+    def metric_prefix(self) -> str:
+        """If not empty, all metrics on the samples of `triggered` are reported with it, and no `success_metric`."""
+        return ""
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         """Replace the rows of the Byzantine clients after training (model poisoning).

@@ -461,6 +461,8 @@ class EvalData:
         first: Whether this is the test set, which is evaluated first. Metrics that do not depend on the held-out set
             are computed only then.
         client_state: {name: [n, ...]} of the honest clients, or of the one peer, with their numbers under `CLIENT`.
+        round: For `training.evaluate`, the round that has produced the state; None outside the rounds.
+        client: For `training.evaluate`, the client whose own held-out samples these are; None for a common set.
     """
 
     real_x: Tensor
@@ -469,6 +471,8 @@ class EvalData:
     y: Tensor
     first: bool = True
     client_state: Tensors = field(default_factory=dict)
+    round: int | None = None
+    client: int | None = None
 
 
 @partial(with_old_names, name="Evaluator.notes")
@@ -479,7 +483,7 @@ def _no_notes(state: Tensors, eval_data: EvalData) -> Sequence[str]:
 @with_old_members
 @dataclass(frozen=True)
 class Evaluator:
-    """A method's own evaluation of a state, for metrics that are not means over samples.
+    """The evaluation of a state by a method or by `training.evaluate`, for metrics that are not means over samples.
 
     Attributes:
         evaluate: evaluate(state, eval_data) returns {metric: value}. It runs as one task of a worker, on a state

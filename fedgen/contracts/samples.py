@@ -24,6 +24,10 @@ class Change:
     y: Making | None = None
 
 
+MARK_POISONED = Change(x=lambda numbers, _: ~numbers)
+"""Marks custom samples, to which `Attack.sample_transform` is then applied when they are read."""
+
+
 @dataclass(frozen=True)
 class Samples:
     """The samples of n clients, gathered on demand from arrays that all clients share.

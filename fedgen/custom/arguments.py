@@ -225,5 +225,5 @@ def _usage(convention: Convention) -> str:
         return usage
     noun = convention.key.rpartition(".")[2]
     arguments = ", ".join([*convention.leading, *(["f"] if convention.f_is_second else [])])
-    backdoor = " (a backdoor is a function whose first parameters are named x and y)" if noun == "attack" else ""
+    backdoor = " (the first parameters of a backdoor are named x and y, or sample)" if noun == "attack" else ""
     return f"called as {noun}({arguments}), and may take {', '.join(convention.optional)}{backdoor}"

@@ -128,6 +128,10 @@ class CustomSamples:
         groups = groupby(numbers, lambda number: bisect_right(self._starts, number) - 1)
         return [(part, [number - self._starts[part] for number in group]) for part, group in groups]
 
+    def count_by_data_set(self, numbers: Sequence[int]) -> list[int]:
+        """Return the length of each run of these numbers that belongs to one data set."""
+        return [len(places) for _, places in self._places(numbers)]
+
     def returns_batch(self, numbers: Sequence[int]) -> bool:
         """Return whether the `__getitems__` of these samples' data sets return a whole batch, not a list of samples."""
         return all(self._gives_batches(part) for part, _ in self._places(numbers))
@@ -188,6 +192,11 @@ def _join_batches(batches: Sequence[Any]) -> Any:
             f"a batch has samples of several data sets, whose __getitems__ return batches that cannot be concatenated "
             f"({format_exception(error)}); return a list of samples, and collate it in data.collate"
         ) from error
+
+
+def have_same_contents(one: object, other: object) -> bool:
+    """Return whether two samples of any form are equal."""
+    return [*_contents(one, {})] == [*_contents(other, {})]
 
 
 def _contents(value: Any, seen: dict[int, object]) -> Iterator[bytes]:

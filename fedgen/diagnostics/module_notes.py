@@ -214,10 +214,12 @@ def _loop_targets_note(federation: Federation) -> str:
 
 def _metrics_note(federation: Federation) -> str:
     """Name the requested metrics of a run that trains no predictor, such as a GAN."""
-    section, model = federation.experiment.model, federation.learner.model
-    names = [name for name in section.named_metrics if name not in model.metrics]
+    section = federation.experiment.model
+    names = [name for name in section.named_metrics if name not in federation.measures]
     if not names or section.metrics == ModelSection.model_fields["metrics"].default:
         return ""
+    if federation.custom_evaluation:
+        return WarningNote(f"training.evaluate replaces model.metrics; compute {list_names(names)} there")
     method = federation.experiment.training.method.name
     return WarningNote(
         f"model.metrics {list_names(names)} cannot be computed, as training.method {method!r} trains no predictor; "

@@ -64,6 +64,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         _unused_aggregate,
         _undeclared_omniscience,
         _success_note,
+        _direction_note,
         _idle_filter_note,
         _determinism_note,
         small_cohort_note,
@@ -176,22 +177,34 @@ def _undeclared_omniscience(federation: Federation) -> str:
     return problem and WarningNote(f"byzantine.attack {section.attack.name!r} {problem}")
 
 
+def _direction_note(federation: Federation) -> str:
+    evaluation = federation.custom_evaluation
+    if evaluation is None or not evaluation.names or evaluation.leading in evaluation.evaluator.lower_is_better:
+        return ""
+    return WarningNote(
+        f"training.evaluate does not say in which direction {evaluation.leading!r} is better, so it cannot choose the "
+        f'best round; give the function an attribute such as lower_is_better = {{"{evaluation.leading}": False}}'
+    )
+
+
 def _success_note(federation: Federation) -> str:
     """Say why an attack with a trigger has no success rate."""
     attack, dataset = federation.attack, federation.dataset
-    if type(attack).triggered is Attack.triggered or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:
+    name = federation.experiment.byzantine.attack.name
+    if any(each.is_triggered and each.split == "test" for each in federation.evaluations):
         return ""
-    reported = {name for each in federation.evaluations if each.split == "test" for name in (each.only or {}).values()}
-    if attack.success_metric in reported:
+    if attack.metric_prefix:
+        return WarningNote(f"byzantine.attack {name!r} changes no test sample, so it is not scored; check its trigger")
+    if type(attack).triggered is Attack.triggered or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:
         return ""
     if not federation.declared.traits.predicts:
         method = federation.experiment.training.method.name
         why = f"training.method {method!r} trains no classifier; choose an attack without a trigger"
-    elif "accuracy" not in federation.learner.model.metrics:
-        why = 'the run measures no accuracy; add "accuracy" to model.metrics'
+    elif "accuracy" not in federation.measures:
+        where = "the result of training.evaluate" if federation.custom_evaluation else "model.metrics"
+        why = f'the run measures no accuracy; add "accuracy" to {where}'
     else:
         why = "the attack applies to none of the test samples; check its classes"
-    name = federation.experiment.byzantine.attack.name
     return WarningNote(f"byzantine.attack {name!r} has no {attack.success_metric}, because {why}")
 
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.engines.workspace import Workspace
+from fedgen.evaluation.metric_names import MetricName
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.model import Model
@@ -87,7 +88,12 @@ class Sequential:
         mean_losses = []
         for optimizer_step, sample_losses in zip(task.optimizer_steps, losses, strict=True):
             sample_count = int(optimizer_step.count_samples(task.batches.sizes[client]))
-            mean_losses.append(_sum_losses(sample_losses, like=task.start) / sample_count)
+            means = _sum_losses(sample_losses, like=task.start) / sample_count
+            for column, name in enumerate(optimizer_step.objective.scalars, start=1):
+                if sample_losses and not MetricName(name).is_loss:  # a metric may be undefined for some batches
+                    of_defined = torch.cat(sample_losses)[:, column].nanmean()
+                    means[column] = torch.where(means[column].isnan(), of_defined, means[column])
+            mean_losses.append(means)
         return torch.hstack(mean_losses)
 
 

@@ -49,6 +49,9 @@ def baselines_of(name: str) -> dict[str, str]:
 SUCCESS_METRICS = ("backdoor_rate", "label_flip_rate")
 """The success rates of attacks. Clients' own models are scored on common samples for these, not on local ones."""
 
+ATTACK_PREFIXES = ("backdoor_", "label_flip_")
+"""The prefixes of all metrics on samples that an attack has changed."""
+
 Split = Literal["test", "validation", "train"]
 
 Statistic = Literal[
@@ -118,7 +121,17 @@ class MetricName:
     @property
     def of_clients(self) -> bool:
         """Whether it is measured on the clients' local test sets."""
-        return self.statistic.startswith("client") and self.measure not in SUCCESS_METRICS
+        return self.statistic.startswith("client") and not self.of_attack
+
+    @property
+    def of_attack(self) -> bool:
+        """Whether it is measured on samples that an attack has changed."""
+        return self.measure.startswith(ATTACK_PREFIXES)
+
+    @property
+    def is_loss(self) -> bool:
+        """Whether it is a loss, which is never undefined: if it is not finite, training has diverged."""
+        return self.measure.endswith("loss")
 
     @property
     def is_share(self) -> bool:

@@ -46,6 +46,7 @@ from fedgen.data.hub import is_planning
 from fedgen.data.texts import Embedded
 from fedgen.data.token_format import infer_token_format
 from fedgen.evaluation.measure import BLOCK
+from fedgen.evaluation.scalars import WHOLE_SET
 from fedgen.federation.blocks import ClientCost
 from fedgen.federation.byzantine_bound import with_byzantine_bound
 from fedgen.federation.custom_parts import custom_parts
@@ -392,16 +393,20 @@ class Components:
         assert isinstance(every, int)
         return every
 
+    def whole_batches(self, samples: int) -> int:
+        """Round a number of samples that are evaluated at a time, so that it splits nothing that belongs together."""
+        return WHOLE_SET if self.experiment.training.evaluate else self.learner.model.whole_batches(samples)
+
     def evaluation_blocks(self, samples: int) -> list[slice]:
         """Cut a held-out set into the slices that are evaluated at a time, independently of the workers."""
-        return columns_of(samples, self.learner.model.whole_batches(BLOCK))
+        return columns_of(samples, self.whole_batches(BLOCK))
 
     @lazy_property
     def evaluates_clients_together(self) -> bool:
         """Whether one evaluation batch may hold the samples of several clients."""
         has_custom_metrics = "model.loss" in self.custom or "model.metrics" in self.custom
         is_custom = has_custom_metrics or has_custom_hook(self.method, "evaluate")
-        are_samples_independent = self.learner.model.evaluation_batch == 1  # no result depends on a sample's batch
+        are_samples_independent = self.whole_batches(1) == 1 and not self.learner.model.remembers
         return are_samples_independent and not is_custom
 
     @property

@@ -12,8 +12,9 @@ reports. These are the sets of samples, all of which but the test set are given 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -27,12 +28,15 @@ from fedgen.basics.sample_loading import Readers
 from fedgen.contracts import Attack, Block, Samples
 from fedgen.data.embeddings import EncodedInputReader, is_fitted
 from fedgen.data.feature_skew import FeatureSkew, skewed
+from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.errors import ErrorCollector
 from fedgen.federation.adaptation import ATTACKERS_SAMPLES, Adaptation
 from fedgen.federation.checks import check_batches, check_targets
 from fedgen.federation.client_split import ClientSplit, Holdings, divide_dataset, find_owners, root_of, shuffled_numbers
 from fedgen.federation.client_validation import validation_by_client
 from fedgen.federation.components import Components
+from fedgen.federation.custom_evaluation import CustomEvaluation
+from fedgen.federation.custom_poisoning import prepare_poisoning
 from fedgen.federation.custom_training import personalise_of
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.federation.probing import ProbeResult
@@ -43,6 +47,7 @@ from fedgen.federation.synthetic import SyntheticPool
 from fedgen.federation.unlearning import trusted_of
 from fedgen.machine.device import HOST
 from fedgen.machine.process import prepare_process
+from fedgen.models.custom_task import TaskModel
 from fedgen.parameters import Tensors
 from fedgen.scheduling.devices import Devices
 from fedgen.settings.conflicts import reporting_conflicts
@@ -78,6 +83,7 @@ class Federation(Components):
         owners: The names of the clients, if the data says which client each sample belongs to.
         counts: int64[N], the number of samples of each client; with `root`, one more entry for the server.
         personalise: The user's `training.personalise`, if there is one.
+        custom_evaluation: The user's `training.evaluate`, if there is one.
         readers: How tasks read the samples that are not in memory; by default, in this process.
 
     Raises:
@@ -136,6 +142,18 @@ class Federation(Components):
         padding_index = len(self.dataset.y)  # `data.x` and `data.y` end with one sample of zeros
         self._padded_shards = pad_sequence(all_shards, batch_first=True, padding_value=padding_index)
         self._last_adaptation: tuple[Tensor, Adaptation] | None = None
+
+        # 5. The user's functions that need samples for their trials.
+        model = self.learner.model
+        self._poisoning = model.task.poisoning if isinstance(model, TaskModel) else SamplePoisoning()
+        self._poisoning.seed = self.streams.seed_for("attack.samples")
+        prepare_poisoning(self._poisoning, self.attack, self.dataset)
+        self.custom_evaluation: CustomEvaluation | None = None
+        if settings.evaluate:
+            is_tried_here = probe is None and self.probe.has_trial
+            names = None if is_tried_here else self.probe.evaluated
+            self.custom_evaluation = CustomEvaluation(self, self.dataset, names)
+            self.probe = replace(self.probe, evaluated=self.custom_evaluation.names)
 
     def _load_samples(
         self, experiment: Experiment, data: Loaded | None, client_split: ClientSplit | None
@@ -275,21 +293,29 @@ class Federation(Components):
 
     # The server's held-out sets
 
+    @property
+    def measures(self) -> Mapping[str, object]:
+        """The loss and the metrics that are reported for held-out samples."""
+        return (self.custom_evaluation or self.learner.model).measures
+
+    @property
+    def leading_measure(self) -> str:
+        """The metric that `training.evaluate` puts first, or ""."""
+        return self.custom_evaluation.leading if self.custom_evaluation else ""
+
     @lazy_property
     def evaluations(self) -> list[Evaluation]:
         """The sets of samples on which a state is evaluated, on the device; see `held_out`."""
         return self._build_evaluations(self.attack)
 
     def _build_evaluations(self, attack: Attack) -> list[Evaluation]:
-        evaluations = held_out(self.dataset, self.validation, self.learner.model.metrics, attack)
+        evaluations = held_out(self.dataset, self.validation, self.measures, attack, self._poisoning)
         return [evaluation.on(self.learner.device) for evaluation in evaluations]
 
     def evaluation_for(self, number: int, row: Tensor) -> Evaluation:
         """Return `evaluations[number]` for the model row[d]. A backdoor that adapts its trigger depends on it."""
         evaluation = self.evaluations[number]
-        # `only` renames a set's metrics. The accuracy on samples with the trigger is the attack's success.
-        has_trigger = evaluation.only == {"accuracy": self.attack.success_metric}
-        if self.attack.adapts and has_trigger:
+        if self.attack.adapts and evaluation.is_triggered:
             return self._adaptation_at(row).evaluations[number]
         return evaluation
 

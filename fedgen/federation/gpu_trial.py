@@ -42,6 +42,7 @@ def custom_model_keys(experiment: Experiment) -> list[str]:
         return []
     is_own = ":" in section.name or is_custom(registry.find("model", section.name))
     keys = ["model.name"] * is_own + ["training.compute_loss"] * bool(training.compute_loss)
+    keys += ["training.evaluate"] * bool(training.evaluate)
     if section.name == "gan" and section.params["generator"]:
         keys.append("model.generator")
     return keys + _custom_criteria(experiment)

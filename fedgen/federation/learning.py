@@ -100,7 +100,7 @@ def build_model(
         check_tokens(section, model.skeleton, dataset)
         model, frozen = probe_model(model, section, dataset, still=not _has_frozen_dropout(section))
         # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
-        if experiment.training.fit or experiment.training.personalise:
+        if experiment.training.fit or experiment.training.personalise or experiment.training.evaluate:
             frozen = frozen.without_cache()
         elif samples_vary(experiment, dataset):  # no training input comes twice, so only evaluation caches
             frozen.draws = True

@@ -45,6 +45,8 @@ class ProbeResult:
     Attributes:
         operations: Those of a training pass over one sample, if the trial has counted them.
         untried: What could not be tried for lack of a GPU, as a note.
+        evaluated: The keys of the result of `training.evaluate`.
+        has_trial: Whether the model could be tried at all.
     """
 
     last_layer: frozenset[str]
@@ -62,6 +64,8 @@ class ProbeResult:
     reach: GradientReach = field(default_factory=GradientReach)
     operations: float | None = None
     untried: str = ""
+    evaluated: tuple[str, ...] = ()
+    has_trial: bool = True
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
@@ -102,7 +106,7 @@ class ProbeResult:
     @classmethod
     def without_trial(cls, note: str) -> ProbeResult:
         """Return what is enough to build a federation that trains nothing."""
-        return replace(cls.of_pretrained("sequential"), settled=False, operations=0.0, untried=note)
+        return replace(cls.of_pretrained("sequential"), settled=False, operations=0.0, untried=note, has_trial=False)
 
     def apply_to(self, model: Model, section: ModelSection, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the result of `probe_model` without a forward pass."""

@@ -27,10 +27,12 @@ from fedgen.data.dataset import Source
 from fedgen.data.embeddings import Encoding
 from fedgen.data.encoded import encode_dataset
 from fedgen.data.encoder_device import encoding_for
+from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.data.targets import as_task, describe_outputs
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.federation.checks import supported_kinds
+from fedgen.federation.custom_poisoning import poison_held_out
 from fedgen.federation.custom_training import function_of
 from fedgen.federation.input_trial import OwnModel, has_custom_networks, has_own_encoder, has_own_model
 from fedgen.federation.standardising import normalises_itself, standardise_data
@@ -231,6 +233,7 @@ class Evaluation:
     y: Tensor
     only: Mapping[str, str] | None = None
     domain: bool = False
+    is_triggered: bool = False
 
     def on(self, device: torch.device) -> Evaluation:
         return replace(self, x=on_device(self.x, device), y=self.y.to(device))
@@ -254,7 +257,9 @@ class Evaluation:
         return str(MetricName("domain_accuracy", self.split))
 
 
-def held_out(dataset: Dataset, validation: Tensor, measures: Collection[str], attack: Attack) -> list[Evaluation]:
+def held_out(
+    dataset: Dataset, validation: Tensor, measures: Collection[str], attack: Attack, poisoning: SamplePoisoning
+) -> list[Evaluation]:
     """Return the test set, the validation set, and their variants per domain and with a backdoor's trigger."""
     sets = [Evaluation("test", dataset.test_x, dataset.test_y)]
     if len(validation):
@@ -263,10 +268,18 @@ def held_out(dataset: Dataset, validation: Tensor, measures: Collection[str], at
         domains = (dataset.test_domain, dataset.domain[validation])
         for whole, domain in zip(tuple(sets), domains, strict=False):
             sets += whole.by_domain(domain, dataset.domains)
-    for whole in [each for each in sets if each.only is None] if "accuracy" in measures else ():
-        triggered = triggered_samples(attack, whole.x, whole.y)
+    renamed = {}
+    if attack.metric_prefix:
+        renamed = {name: attack.metric_prefix + name for name in measures}
+    elif "accuracy" in measures and dataset.samples is None:
+        renamed = {"accuracy": attack.success_metric}
+    for whole in [each for each in sets if each.only is None] if renamed else ():
+        if dataset.samples is None:
+            triggered = triggered_samples(attack, whole.x, whole.y)
+        else:
+            triggered = poison_held_out(poisoning, dataset.samples, whole.x, whole.y)
         if triggered is not None and len(triggered[1]):
-            sets.append(Evaluation(whole.split, *triggered, only={"accuracy": attack.success_metric}))
+            sets.append(Evaluation(whole.split, *triggered, only=renamed, is_triggered=True))
     return sets
 
 

@@ -15,7 +15,6 @@ from fedgen import registry
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import KINDS, Targets
-from fedgen.custom.arguments import declared_by
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import criterion_on
 from fedgen.custom.tracebacks import format_exception
@@ -27,6 +26,7 @@ from fedgen.evaluation.adapting import adapted, without_padding
 from fedgen.evaluation.measure import Measure, Weigh, declared_traits, is_mean
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.outputs import find_outputs
+from fedgen.evaluation.scalars import BatchMetric, WeightedScalar, find_direction
 from fedgen.federation.custom_training import function_of
 from fedgen.federation.measures import build_measure
 from fedgen.federation.model_checks import first_samples
@@ -47,6 +47,8 @@ from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
+TEST_LOOP_ADVICE = "; to evaluate in another way than you train, name a test loop as training.evaluate"
+
 
 def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Model:
     training = experiment.training
@@ -54,7 +56,12 @@ def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Mod
     collate = function_of("data.collate", experiment.data.collate, "samples")
     assert compute_loss is not None
     task = CustomTask(
-        criterion_on(compute_loss, model.device), collate, dataset.samples, training.batch_size, training.batch_weight
+        criterion_on(compute_loss, model.device),
+        collate,
+        dataset.samples,
+        training.batch_size,
+        training.batch_weight,
+        has_test_loop=training.evaluate is not None,
     )
     return model.as_a(TaskModel, task=task)
 
@@ -83,7 +90,10 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
     calls = WatchedCalls()  # which takes the place of the autograd graph
     with nullcontext() if model.has_gradients else calls:
         trained = _try_batch(model, task, x.clone(), y, training=True)
-    evaluated = _try_batch(model, task, x.clone(), y, training=False)
+    evaluated: Mapping[str, Any] = {}
+    if not task.has_test_loop:
+        evaluated = _try_batch(model, task, x.clone(), y, training=False)
+        _check_held_out_batches(model, dataset)
     for name in (*scalar_names(trained), *scalar_names(evaluated)):
         if not name or MetricName.of(str(name)).measure != name:
             raise SettingError(
@@ -96,10 +106,31 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
             f"training.batch_weight = {task.batch_weight!r}: training.compute_loss returns no such scalar in "
             f'evaluation; return it, as in {{"loss": loss, "{task.batch_weight}": (targets != 0).sum()}}'
         )
-    findings = _with_metrics(findings, section, trained, evaluated, len(y), calls)
+    if not task.has_test_loop:
+        findings = _with_metrics(findings, section, trained, evaluated, len(y), calls)
     tried = with_findings(model.replace(task=task), section, findings)
     model.drop_module()
     return measure_model(tried, x[:TRIED], y[:TRIED]).replace(task=model.task, channels_last=False)
+
+
+def _check_held_out_batches(model: TaskModel, dataset: Dataset) -> None:
+    """Raise SettingError if a given test or validation set cannot be collated, as with scans of different sizes."""
+    if model.task.samples is None or model.task.batch_size == 1:
+        return
+    given_validation = dataset.x[len(dataset.x) - dataset.validation :]
+    for split, numbers in (("test", dataset.test_x), ("validation", given_validation)):
+        batch = numbers[: model.task.batch_size]
+        try:
+            with isolated_rng():
+                if len(batch):
+                    model.task.batch(batch, batch)
+        except FedgenError:
+            raise
+        except Exception as error:
+            raise SettingError(
+                f"{len(batch)} {split} samples cannot be collated to a batch ({format_exception(error)})"
+                f"{TEST_LOOP_ADVICE}"
+            ) from error
 
 
 def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -> Model:
@@ -108,9 +139,12 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
     task = model.task
 
     def scalar(name: str, lower_is_better: bool | None) -> PerSample:
-        return BatchScalar(lower_is_better) if task.batch_weight in (None, name) else _WeightedScalar(lower_is_better)
+        is_loss = MetricName(name).is_loss
+        if task.batch_weight not in (None, name):
+            return WeightedScalar(lower_is_better, is_loss)
+        return BatchScalar(lower_is_better) if is_loss else BatchMetric(lower_is_better)
 
-    scalars = {name: scalar(name, _direction(task, name)) for name in findings.evaluated}
+    scalars = {name: scalar(name, find_direction(task.compute_loss, name)) for name in findings.evaluated}
     computed = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
     return model.replace(findings=findings, loss=scalar("loss", True), metrics={**computed, **scalars})
 
@@ -128,7 +162,7 @@ def _with_metrics(
     if not metrics:
         return findings
     try:
-        outputs, targets = predictions_of(evaluated, size)
+        outputs, targets = predictions_of(evaluated, None)
         if isinstance(of_training := trained.get("outputs"), Tensor) and of_training.shape == outputs.shape:
             outputs = of_training  # whose autograd graph tells a sigmoid from small logits
         traits = [declared_traits(registry.find("metric", metric.name)) for metric in metrics.values()]
@@ -137,13 +171,13 @@ def _with_metrics(
         interprets = any(each.target_types != KINDS for each in traits)
         is_bounded = None if calls.is_unused else calls.is_sigmoid(outputs)
         form = find_outputs(outputs, targets, kinds, scale, is_bounded) if interprets else None
-        found = replace(findings, metrics=tuple(metrics), form=form)
+        found = replace(findings, metrics=tuple(metrics), form=form, has_other_rows=len(outputs) != size)
         if form is not None and form.targets.kind in ("classes", "tokens", "masks"):
             found = with_padding(found, section, trained, calls)
         for name, chosen in metrics.items():
             metric = _metric_of_outputs(chosen, found)
             values = metric(outputs.detach().clone(), targets.clone()).double()
-            if len(values) != size or (is_mean(metric) and values.dim() != 1):
+            if len(values) != len(outputs) or (is_mean(metric) and values.dim() != 1):
                 raise SettingError(f"{name!r} must give one number per sample, and gave {[*values.shape]}")
     except Exception as error:
         raise_if_bug()
@@ -167,20 +201,6 @@ def _metric_of_outputs(chosen: Choice, findings: TaskFindings) -> PerSample:
     return metric if weigh is None else _WeightedMean(metric, weigh)
 
 
-class _WeightedScalar(Measure):
-    """A loss or metric of a whole batch, given as [value, weight], whose mean weights the batches accordingly."""
-
-    def __init__(self, lower_is_better: bool | None) -> None:
-        vars(self).update(lower_is_better=lower_is_better)
-
-    def __call__(self, pair: Tensor, y: Tensor) -> Tensor:
-        value, weight = pair
-        return (torch.stack([value.where(weight != 0, 0) * weight, weight]) / len(y)).expand(len(y), 2)
-
-    def finish(self, values: Tensor) -> Tensor:
-        return values[:, 0].sum() / values[:, 1].sum()
-
-
 class _WeightedMean(Measure):
     """A metric with sample weights, which it keeps beside its values, as the data set does not know the targets."""
 
@@ -199,6 +219,7 @@ class _WeightedMean(Measure):
 def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, training: bool) -> Mapping[str, Any]:
     """Return the result of `compute_loss` in training or evaluation mode. Raises SettingError if it fails."""
     differentiates = training and model.has_gradients
+    advice = "" if training else TEST_LOOP_ADVICE
     with model.trial_module() as module, isolated_rng(), torch.set_grad_enabled(differentiates):
         seed_rng(model.seed)
         try:
@@ -209,12 +230,13 @@ def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, trainin
         try:
             result = task(module.train(training), x, y)
         except FedgenError as error:
-            raise SettingError(str(error)) from error
+            raise SettingError(f"{error}{advice}") from error
         except Exception as error:
             mode = "training mode" if training else "evaluation mode"
             mode += "" if differentiates else ", where gradients are off"
             raise SettingError(
                 f"training.compute_loss failed on a batch of {len(y)} samples in {mode} ({format_exception(error)})"
+                f"{advice}"
             ) from error
     if differentiates and not result["loss"].requires_grad:
         raise SettingError(
@@ -222,14 +244,3 @@ def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, trainin
             'do not detach it, or set training.method = "spsa", which needs none'
         )
     return result
-
-
-def _direction(task: CustomTask, name: str) -> bool | None:
-    """Return whether a scalar is better if lower: as declared, as for the built-in metric of that name, or a loss."""
-    declared = declared_by(task.compute_loss, "lower_is_better", {})
-    if isinstance(declared, Mapping) and name in declared:
-        return bool(declared[name])
-    for kind in ("metric", "loss"):
-        if name in registry.places(kind):
-            return declared_traits(registry.find(kind, name)).lower_is_better
-    return True if name.endswith("loss") else None

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, nullcontext
+from copy import copy
+from dataclasses import dataclass, field
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -21,11 +22,14 @@ from fedgen.contracts.dataset import SampleStore
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.moving import to_device, to_host
 from fedgen.data.custom_samples import CustomSamples
+from fedgen.data.poisoned_samples import SamplePoisoning, has_poisoned, unmarked
 from fedgen.errors import FedgenError
+from fedgen.evaluation.measure import declared_traits, finish_metric
+from fedgen.evaluation.scalars import WHOLE_SET, SetScalar
 from fedgen.machine.device import HOST, to_without_waiting, without_autocast
 from fedgen.machine.generator import own_global_generators, seed_global_generators, seed_rng, torch_seed
 from fedgen.models.functional import singular_vectors
-from fedgen.models.model import Model
+from fedgen.models.model import Model, PerSample
 from fedgen.models.objectives import Call, TrainingObjective
 from fedgen.parameters import Tensors
 
@@ -35,13 +39,18 @@ PREDICTIONS = ("outputs", "targets")
 
 @dataclass(frozen=True)
 class CustomTask:
-    """The user's functions, and the samples that batches are numbers of; without `samples`, batches are (x, y)."""
+    """The user's functions, and the samples that batches are numbers of; without `samples`, batches are (x, y).
+
+    If it `has_test_loop`, the metrics on held-out samples come from `training.evaluate`.
+    """
 
     compute_loss: Callable[[Any, Any], object]
     collate: Callable[[list[Any]], object] | None
     samples: SampleStore | None
     batch_size: int
     batch_weight: str | None = None
+    has_test_loop: bool = False
+    poisoning: SamplePoisoning = field(default_factory=SamplePoisoning)
 
     def batch(self, x: Tensor, y: Tensor) -> Any:
         """Read and collate a batch, and move it to the device of y. Its random numbers follow from torch's."""
@@ -50,7 +59,10 @@ class CustomTask:
             batch = [x, y] if self.collate is None else self._collated([*zip(x, y, strict=True)])
         else:
             request = SampleRequest(self.samples, tuple(x.tolist()), (_draw_seed(),))
-            batch = current_readers().read(request, partial(self._read, request))
+            if has_poisoned(request.numbers):
+                batch = self._read_poisoned(request)
+            else:
+                batch = current_readers().read(request, partial(self._read, request))
             batch = self._collated(batch.samples) if isinstance(batch, Uncollated) else batch
         return to_host(batch) if y.device == HOST else to_device(batch, y.device)
 
@@ -59,13 +71,21 @@ class CustomTask:
         is_custom = isinstance(store, CustomSamples)
         return self._collated(store.read_for(self.collate, numbers, seed) if is_custom else store.read(numbers, seed))
 
+    def _read_poisoned(self, request: SampleRequest) -> Any:
+        store = request.source
+        samples = self.poisoning.read(store, request.numbers, request.seeds[0])
+        if self.collate and isinstance(store, CustomSamples) and store.returns_batch(unmarked(request.numbers)):
+            return self._collated(default_collate(samples))  # the user's function expects a whole batch
+        return self._collated(samples)
+
     def _collated(self, samples: Any) -> Any:
         with without_autocast():
             return (self.collate or default_collate)(samples)
 
     def requests_of_batches(self, batches: Iterable[Tensor], generator: torch.Generator) -> Iterator[SampleRequest]:
         """Yield what calls of `batch` with these numbers will read, if only they draw from torch's `generator`."""
-        return (SampleRequest(self.samples, tuple(x.tolist()), (_draw_seed(generator),)) for x in batches)
+        requests = (SampleRequest(self.samples, tuple(x.tolist()), (_draw_seed(generator),)) for x in batches)
+        return (request for request in requests if not has_poisoned(request.numbers))
 
     def requests_of_calls(self, batches: Iterable[Tensor], seed: int) -> Iterator[SampleRequest]:
         """Yield what calls of this task with these numbers will read, once torch's generator has got the seed."""
@@ -93,8 +113,8 @@ class CustomTask:
         return {**named, "loss": loss.reshape(())}
 
 
-def _read_sample(store: SampleStore | None, x: Tensor, y: Tensor) -> Any:
-    return (x, y) if store is None else to_host(store.read([int(x)], _draw_seed())[0])
+def _read_sample(store: SampleStore | None, poisoning: SamplePoisoning, x: Tensor, y: Tensor) -> Any:
+    return (x, y) if store is None else to_host(poisoning.read(store, [int(x)], _draw_seed())[0])
 
 
 def _draw_seed(generator: torch.Generator | None = None) -> int:
@@ -151,6 +171,7 @@ class TaskFindings:
         form: The meaning of these outputs, if a built-in metric needs it.
         padding: The target that built-in metrics leave out.
         notes: What the user should know about these metrics.
+        has_other_rows: Whether the outputs have rows for something else than samples, such as for nodes.
     """
 
     trained: tuple[str, ...] = ()
@@ -159,6 +180,7 @@ class TaskFindings:
     form: OutputForm | None = None
     padding: int | None = None
     notes: tuple[str, ...] = ()
+    has_other_rows: bool = False
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -186,14 +208,14 @@ class TaskModel(Model):
 
     @property
     def evaluation_batch(self) -> int:
-        return self.task.batch_size
+        return WHOLE_SET if self.findings.has_other_rows else self.task.batch_size
 
     def batch_of(self, x: Tensor, y: Tensor) -> Any:
         return self.task.batch(x, y)
 
     @property
     def sample_maker(self) -> Callable[[Tensor, Tensor], Any]:
-        return partial(_read_sample, self.task.samples)
+        return partial(_read_sample, self.task.samples, self.task.poisoning)
 
     def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
         self.task(module, x, x if y is None else y)
@@ -218,31 +240,77 @@ class TaskModel(Model):
         if self.task.samples is not None:
             x = x.cpu()  # their numbers, at once
             current_readers().expect(self.task.requests_of_calls(x.split(size), self.seed))
-        batches = [self._of_batch(module, *batch) for batch in zip(x.split(size), y.split(size), strict=True)]
-        return {name: torch.cat([batch[name] for batch in batches]) for name in batches[0]}
+        batches: list[Tensors] = []
+        counts = self._count_by_data_set(x)
+        for own_x, own_y in zip(x.split(counts), y.split(counts), strict=True):
+            with _restoring_attributes(module) if self.remembers else nullcontext():
+                batches += map(partial(self._of_batch, module), own_x.split(size), own_y.split(size))
+        values = {name: torch.cat([batch[name] for batch in batches]) for name in batches[0]}
+        for name in self.findings.metrics if self.findings.has_other_rows else ():
+            value = finish_metric(self.metrics[name], values[name].cpu())
+            values[name] = self.measures[name](values[name].new_tensor([value]), y)
+        return values
+
+    def _count_by_data_set(self, x: Tensor) -> list[int]:
+        """Divide a pooled set by its clients' data sets if the module may cache something of one, such as a graph."""
+        store = self.task.samples
+        if self.remembers and isinstance(store, CustomSamples):
+            return store.count_by_data_set(unmarked(x.tolist()))
+        return [len(x)]
+
+    @property
+    def measures(self) -> dict[str, PerSample]:
+        """The loss and the metrics. Those over other rows than samples are already reduced when they are measured."""
+        reduced = self.findings.metrics if self.findings.has_other_rows else ()
+        of_set = {name: SetScalar(declared_traits(self.metrics[name]).lower_is_better) for name in reduced}
+        return {**super().measures, **of_set}
 
     def _of_batch(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
         result = self.task(module, x, y)
-        names = self.findings.evaluated
-        scalars = dict(zip(names, _scalars(result, names, torch.float64), strict=True), loss=result["loss"])
-        predictions = predictions_of(result, len(y), self.findings.form) if self.findings.metrics else ()
+        scalars = {"loss": result["loss"]}
+        if not self.task.has_test_loop:
+            names = self.findings.evaluated
+            scalars.update(zip(names, _scalars(result, names, torch.float64), strict=True))
+        rows = None if self.findings.has_other_rows else len(y)
+        predictions = predictions_of(result, rows, self.findings.form) if self.findings.metrics else ()
         if (weight := self.task.batch_weight) is not None:
             scalars |= {name: torch.stack([scalars[name], scalars[weight]]) for name in scalars.keys() - {weight}}
         return {
             name: (measure(scalars[name], y) if name in scalars else measure(*map(torch.clone, predictions))).double()
-            for name, measure in self.measures.items()
+            for name, measure in super().measures.items()
         }
 
 
-def predictions_of(result: Mapping[str, Any], samples: int, form: OutputForm | None = None) -> tuple[Tensor, Tensor]:
-    """Return the outputs and targets in a result of `compute_loss`, which must have one row for each sample."""
+@contextmanager
+def _restoring_attributes(module: nn.Module) -> Iterator[None]:
+    """Undo what passes assign to the attributes of a module and its layers, or add to their lists and dictionaries."""
+    saved = [(layer, dict(vars(layer))) for layer in module.modules()]
+    for layer, attributes in saved:
+        vars(layer).update({name: copy(value) for name, value in attributes.items() if type(value) in (list, dict)})
+    try:
+        yield
+    finally:
+        for layer, attributes in saved:
+            vars(layer).clear()
+            vars(layer).update(attributes)
+
+
+def predictions_of(
+    result: Mapping[str, Any], samples: int | None, form: OutputForm | None = None
+) -> tuple[Tensor, Tensor]:
+    """Return the outputs and targets in a result of `compute_loss`, with a row for each of the `samples`.
+
+    Without that number, they only need equally many rows.
+    """
     outputs, targets = (result.get(key) for key in PREDICTIONS)
+    if samples is None:
+        samples = len(outputs) if isinstance(outputs, Tensor) and outputs.dim() else 1
     for key, value in zip(PREDICTIONS, (outputs, targets), strict=True):
         if not isinstance(value, Tensor) or value.shape[:1] != (samples,):
             got = [*value.shape] if isinstance(value, Tensor) else "nothing" if value is None else type(value).__name__
             raise FedgenError(
                 f"training.compute_loss must return a tensor [{samples}, ...] under {key!r}, with one row for each "
-                f"sample of the batch, and it returned {got}; return one, or return the metric as a scalar"
+                f"prediction, and it returned {got}; return one, or compute the metric in training.evaluate"
             )
     assert isinstance(outputs, Tensor)
     assert isinstance(targets, Tensor)

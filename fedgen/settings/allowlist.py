@@ -238,6 +238,7 @@ TABLE: Mapping[str, PolicyRow] = {
         method=PolicyRow(kind="method"),
         wrappers=PolicyRow(kind="wrapper"),
         fit=PolicyRow(only(None, why=SIMULATED)),
+        evaluate=PolicyRow(only(None, why=SIMULATED)),
         personalise=PolicyRow(only(None, why=SIMULATED)),
         server=PolicyRow(only(None, why=SIMULATED)),
         send_weights=PolicyRow(only(True, why=SIMULATED)),

@@ -342,6 +342,7 @@ def _lacks_local_tests(setup: ExperimentSetup) -> bool:
     return not (setup["data.client_test"] or (may_give_them and setup.built("has_local_tests")))
 
 
+EVALUATE = any_set("training.evaluate")
 COMPUTE_LOSS = any_set("training.compute_loss")
 CUSTOM_SAMPLES = feature("`training.compute_loss` on your own samples", _has_custom_samples)
 NO_CUSTOM_SAMPLES = feature("without `training.compute_loss` on your own samples", lambda s: not _has_custom_samples(s))
@@ -401,6 +402,13 @@ def _has_root_samples(setup: ExperimentSetup) -> bool:
     return bool(setup["aggregation.rule"].params.get("root_samples") or setup.built("rule").root_samples)
 
 
+def _poisons_only_tensors(setup: ExperimentSetup) -> bool:
+    declared = setup.declared("byzantine.attack")
+    return (
+        _poisons_data(setup) and declared.sample_transform is registry.declared_class("attack", "none").sample_transform
+    )
+
+
 def _poisons_data(setup: ExperimentSetup) -> bool:
     return setup.declared("byzantine.attack").poison is not registry.declared_class("attack", "none").poison
 
@@ -415,6 +423,7 @@ SENDS_CHANGE = part_is("aggregation.wrappers", "delta_sum") | feature(
 )
 UNLEARNING = any_set("aggregation.unlearning_samples")
 POISONING = feature("an attack on the training data", _poisons_data, "byzantine.attack")
+TENSOR_POISONING = feature("an attack on tensors of inputs and labels", _poisons_only_tensors, "byzantine.attack")
 ADAPTIVE_ATTACK = feature(
     "an attack that adapts to the global model, such as an optimised trigger",
     lambda s: s.built("attack").adapts,

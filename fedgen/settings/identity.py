@@ -21,7 +21,7 @@ def decisive_settings(tables: Tables) -> Table:
     for setting in declared_settings(settings, imports=False):
         since = setting.history.since
         if since and since.version not in FROZEN_VERSIONS and setting.equals(setting.value_if_absent(tables)):
-            del setting.table[setting.key]
+            setting.table.pop(setting.key, None)  # TOML stores no None
     return frozen_hash.hashed_settings(settings, keep=frozen_hash.confused_settings(settings))
 
 

@@ -307,6 +307,9 @@ class TrainingSection(Section):
         description="custom training loop as 'module:function', called with (model, loader, context) and the other "
         "keys of its table",
     )
+    evaluate: Annotated[CustomFunction, Since("0.5", before=None)] = Field(
+        None, description="custom test loop that returns a dictionary of metrics, called like `fit`"
+    )
     personalise: CustomFunction = Field(
         None,
         description="custom adaptation of a copy of the global model before a client is evaluated, called like `fit`",

@@ -36,6 +36,7 @@ class Plan:
         blocks_waiting: Returns the number of blocks of the current step without a result. Any thread may call it.
         round_s: The estimated seconds per round, from a trial of a few steps; 0 if unknown.
         usage: Returns this process's totals by Ray worker, and its time outside rounds. Any thread may call it.
+        leading: The metric that `training.evaluate` puts first; empty without that function.
     """
 
     experiment: Experiment
@@ -50,6 +51,7 @@ class Plan:
     blocks_waiting: Callable[[], int] = field(default=int, repr=False, compare=False)
     round_s: float = 0.0
     usage: Callable[[], ClusterUsage] = field(default=ClusterUsage, repr=False, compare=False)
+    leading: str = ""
 
     @property
     def title(self) -> str:

@@ -83,6 +83,7 @@ class Result:
         classes: The label that each class index stands for; empty if the labels are these indices. In a run with an
             epsilon, it has None for a class that neither a common test set nor a schema makes public.
         warnings: Strings that say why the result may be wrong, or is not what was asked for.
+        leading: The metric that `training.evaluate` puts first; empty without that function.
 
     >>> Result.open("runs/digits").history["accuracy"].max()  # doctest: +SKIP
     0.9722222222222222
@@ -109,6 +110,7 @@ class Result:
     auto_rule: str = ""
     classes: tuple[str | None, ...] = field(default=(), repr=False)
     warnings: tuple[WarningNote, ...] = field(default=(), repr=False)
+    leading: str = field(default="", repr=False, kw_only=True)
 
     @classmethod
     def open(cls, folder: str | Path) -> Result:

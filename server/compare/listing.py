@@ -92,7 +92,7 @@ def _describe(run: StoredRun, by: str) -> str:
     if not result:
         return "no result yet"
     metrics = _metrics(run, by)
-    name = by if by in metrics else leading_metric(metrics)
+    name = by if by in metrics else leading_metric(metrics, run.leading)
     seconds = result.get("seconds")
     parts = [
         format_metric(name, metrics[name]) if name else "",

@@ -97,6 +97,7 @@ class Run:
         initial_weights: A hash of the initial weights of a custom module.
         automatic: The settings whose values are defaults that follow from others.
         study_warnings: The warnings about the run's study as a whole.
+        leading: The metric that `training.evaluate` puts first; empty without that function.
     """
 
     folder: Path
@@ -128,6 +129,7 @@ class Run:
     initial_weights: str = ""
     automatic: frozenset[str] = frozenset()
     study_warnings: tuple[str, ...] = ()
+    leading: str = ""
 
     @property
     def unused(self) -> tuple[str, ...]:
@@ -262,6 +264,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         metrics={name: number for name, value in stored.metrics.items() if (number := finite(value)) is not None}
         | to_honest
         | stored.measurements,
+        leading=stored.leading,
         points=stored.points | stored.to_honest,
         directions={**stored.directions, **dict.fromkeys(stored.measurements, True)},
         settings={},

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from pathlib import Path
 
-from fedgen.evaluation.metric_names import SUCCESS_METRICS, MetricName, Split
+from fedgen.evaluation.metric_names import ATTACK_PREFIXES, SUCCESS_METRICS, MetricName, Split
 from fedgen.files.atomic import write_text, writing
 from fedgen.server.compare.figures import MAX_LINES, curve_lines
 from fedgen.server.compare.formats import COLUMN, GAP, LETTER, latex
@@ -20,7 +20,7 @@ from fedgen.server.compare.table import SPREADS
 from fedgen.server.drawing.chart import PAGE_POINTS, Chart, as_pdf
 from fedgen.server.drawing.panels import Panels, curve_panels
 from fedgen.server.store.file_names import FIGURES
-from fedgen.server.words import is_share, metric_label
+from fedgen.server.words import is_share, leading_metric, metric_label
 
 Runs = Mapping[tuple[str, str], Sequence[Run]]
 """The runs of all seeds for each (column of the matrix, attack)."""
@@ -28,9 +28,19 @@ Runs = Mapping[tuple[str, str], Sequence[Run]]
 
 def success_metric(runs: Sequence[Run], split: Split) -> str:
     """Return the name of the metric that has the success rate of these runs' attack, on their own models if any."""
-    of_global_model = [MetricName(name, split) for name in SUCCESS_METRICS]
+    of_global_model = [MetricName(name, split) for name in (*SUCCESS_METRICS, *_rates_of_any_task(runs))]
     names = [*(str(name.over("client")) for name in of_global_model), *map(str, of_global_model)]
     return next((name for name in names if any(name in run.metrics for run in runs)), str(of_global_model[0]))
+
+
+def _rates_of_any_task(runs: Sequence[Run]) -> list[str]:
+    """Name the leading metric on poisoned samples, if it can stand for a success rate: it rises from 0 to 1."""
+    rates = []
+    for run in runs:
+        measure = MetricName.of(leading_metric(run.metrics, run.leading) or "loss").measure
+        if run.directions.get(measure) is False and 0 <= run.metrics.get(measure, 0) <= 1:
+            rates += [prefix + measure for prefix in ATTACK_PREFIXES]
+    return rates
 
 
 def write_for_paper(result: StressResult, runs: Runs) -> None:

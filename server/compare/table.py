@@ -134,7 +134,8 @@ def table_of(
     runs = runs.runs if isinstance(runs, RunSelection) else runs
     known = list(dict.fromkeys(name for run in runs for name in run.metrics))
     marker = [PERSONALISED] * any(run.is_personalised and _has_local_tests(run) for run in runs)  # older runs lack it
-    chosen = tuple(metrics) or tuple(filter(None, [leading_metric([*known, *marker])]))
+    preferred = next((run.leading for run in runs if run.leading), "")
+    chosen = tuple(metrics) or tuple(filter(None, [leading_metric([*known, *marker], preferred)]))
     chosen = tuple(meant_by(metric, known) for metric in chosen)
     for metric in chosen:
         if metric not in known:

@@ -21,8 +21,8 @@ SETTINGS = {
     "experiment": "name label",
     "data": "clients validation client_test standardise augment",
     "model": "name loss label_smoothing class_weights metrics trained frozen_dtype quantisation init",
-    "training": "method wrappers fit personalise server compute_loss optimizer keep_optimizer schedule compression "
-    "proximal clip_norm epochs steps batch_size micro_batch_size precision",
+    "training": "method wrappers fit evaluate personalise server compute_loss optimizer keep_optimizer schedule "
+    "compression proximal clip_norm epochs steps batch_size micro_batch_size precision",
     "federation": "mode rounds cohort selection server_optimizer finetune_steps",
     "gossip": "topology mixing self_weight protocol clock",
     "aggregation": "rule wrappers f weights scope",

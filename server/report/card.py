@@ -97,7 +97,7 @@ def _measured_on(name: str) -> str:
 
 def card_of(result: Result) -> Card:
     metrics = measures(result.metrics)
-    name = leading_metric(metrics)
+    name = leading_metric(metrics, result.leading)
     leading = "" if name is None else format_metric(name, metrics[name])
     title = [leading, format_count(result.rounds, "round"), human_seconds(result.seconds)]
     best = result.best
@@ -145,6 +145,7 @@ class FolderReader(RunReader):
         ended = run.result if (folder / RESULT).exists() else _so_far(folder, records)
         try:
             return Result(
+                leading=StoredRun(folder).leading,
                 folder=folder,
                 state=ended["state"],
                 rounds=ended["rounds"],

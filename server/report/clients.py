@@ -35,7 +35,7 @@ def client_table(run: RunFolder, most: int) -> ClientTable | None:
         return None
     measured = _read_client_metrics(run)
     metrics = [name for name in next(iter(measured.values()), {}) if name not in NO_METRICS]
-    leading = leading_metric(metrics)
+    leading = leading_metric(metrics, run.leading)
     metrics.sort(key=lambda name: name != leading)
     admitted = _times(event.get("clients") for event in run.events if event.get("event") == "admitted")
     outcomes = client_refusals(run.events)

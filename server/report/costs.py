@@ -33,7 +33,9 @@ class CostOptions:
 
     def metrics_of(self, run: RunFolder) -> list[str]:
         """Resolve the metric names. Raises SettingError if the options do not fit the run."""
-        names = [meant_by(name, run.points) for name in self.metrics] or [*filter(None, [leading_metric(run.points)])]
+        names = [meant_by(name, run.points) for name in self.metrics] or [
+            *filter(None, [leading_metric(run.points, run.leading)])
+        ]
         for name in names:
             if name not in run.points:
                 raise SettingError(f"--metric {name}: the run has no such metric; {suggest(name, run.points)}")

@@ -106,7 +106,7 @@ def _choice(value: object) -> str:
 def headline(run: RunFolder) -> list[tuple[str, str, str]]:
     """The large numbers: (label, value, remark)."""
     shown = []
-    name = leading_metric(run.metrics)
+    name = leading_metric(run.metrics, run.leading)
     if name is not None:
         beside = beside_baseline(
             name, finite(run.result.get("baseline")), run.metrics, run.result.get("initial_metrics")
@@ -176,7 +176,7 @@ def best_sentence(run: RunFolder) -> str:
 
 def chosen_sentence(run: RunFolder) -> str:
     """Give the headline metric in the round that validation selects. Return "" without a validation set."""
-    name = leading_metric(run.metrics)
+    name = leading_metric(run.metrics, run.leading)
     if name is None or (chosen := run.chosen(name)) is None:
         return ""
     return f"{upper_first(metric_words(name))} {chosen.words(name)}."

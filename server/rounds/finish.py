@@ -18,9 +18,10 @@ from fedgen.contracts import Broadcast, Inbox
 from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.rounds.loop import Session, Stopwatch
-from fedgen.server.rounds.measures import Metrics, note_not_finite
+from fedgen.server.rounds.measures import Metrics
 from fedgen.server.rounds.rejections import with_rejections
 from fedgen.server.rounds.spending import ledger_after, overspent
+from fedgen.server.rounds.undefined import screen_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import Ending, Outcomes, RoundRecord
 
@@ -105,7 +106,7 @@ def finish_round(
             held_out_metrics, by_peer = evaluate(result.state)
             evaluated_state = result.state
         record = replace(record, peers={name: values.tolist() for name, values in by_peer.items()})
-    note_not_finite(session, held_out_metrics)
+    held_out_metrics = screen_metrics(session, held_out_metrics)
     clock.lap("evaluate")
 
     # 3. The commit.

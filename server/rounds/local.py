@@ -17,6 +17,7 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.loop import PendingState, Session, state_after
 from fedgen.server.rounds.measures import Metrics, summary, without_absent
 from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.undefined import SOME_BATCHES, note_undefined
 from fedgen.server.store.checkpoint import RunState
 
 
@@ -46,6 +47,7 @@ class LocalLoop(StarLoop):
                 if name not in by_client:
                     by_client[name] = torch.zeros(federation.run_info.clients, dtype=torch.float64)
                 by_client[name][clients] = values
+            note_undefined(session, result.incomplete, SOME_BATCHES)
             for name, tally in result.tallies.items():
                 session.tallies[name] = session.tallies.get(name, 0) + tally
         return summary(session, by_client, scored_clients) | evaluate_clients(session, state, kept)
@@ -63,9 +65,16 @@ def evaluate_own_models(federation: Federation, measuring: Measuring, block_clie
     everyone = torch.arange(len(block_clients.clients))
     nobody = everyone[:0]
     # Set 0 is the test set. Only for it are tallies, such as confusion matrices, reported.
-    part = PeersPart(number=0, peers=slice(None), tallied=everyone, state=models, client_state=block.client_state)
+    part = PeersPart(
+        number=0,
+        peers=slice(None),
+        tallied=everyone,
+        state=models,
+        client_state=block.client_state,
+        round=measuring.round - 1,
+    )
     test = evaluate_peers(federation, models, part)
     metrics = dict(test.metrics)
     for number in range(1, len(federation.evaluations)):
         metrics |= evaluate_peers(federation, models, replace(part, number=number, tallied=nobody)).metrics
-    return PeersMetrics(metrics, test.tallies)
+    return replace(test, metrics=metrics)

@@ -49,6 +49,7 @@ class Session:
     Attributes:
         given_up: (round, block) -> the reason why an earlier process of this run could not compute the block.
         tallies: {metric: tally} of the last evaluation, for the exhibits of metrics.
+        noted_undefined: The warnings about undefined metrics that have been logged.
         tries: The number of attempts of the current exchange, each with new noise.
         affordable_round: The round whose first attempt is known to stay within the privacy budget.
         ahead: (client, model version) -> an update that an asynchronous server has computed before it is due.
@@ -65,6 +66,7 @@ class Session:
     spare: Spare = field(default_factory=Spare)
     stopping: Stopping = field(default_factory=Stopping)
     tallies: Tensors = field(default_factory=dict)
+    noted_undefined: set[str] = field(default_factory=set)
     tries: int = 1
     affordable_round: int | None = None
     ahead: dict[tuple[int, int], StaleUpdate] = field(default_factory=dict)
@@ -124,6 +126,7 @@ class Session:
         model, training = self.federation.experiment.model, self.federation.experiment.training
         named = (
             ("training.fit", str(name_of(training.fit))),
+            ("training.evaluate", str(name_of(training.evaluate))),
             ("training.personalise", str(name_of(training.personalise))),
             ("model.name", model.name),
             ("model.loss", model.loss),

@@ -1,4 +1,4 @@
-"""Metrics of a round: means over honest clients, and an event for values that are not finite."""
+"""Metrics of a round: means over honest clients."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from fedgen.contracts.method import CLIENT
 from fedgen.diagnostics.bound_notes import is_f_relevant
 from fedgen.evaluation.measure import BLOCK, finish_metric, tally_of
 from fedgen.evaluation.metric_names import in_words
+from fedgen.evaluation.scalars import leaves_out_batches
 from fedgen.federation import Federation
 from fedgen.federation.byzantine_bound import byzantine_exposure
 from fedgen.federation.components import Components
@@ -42,6 +43,7 @@ from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed_in_inboxes
 from fedgen.server.rounds.loop import PendingState, Session, state_after
 from fedgen.server.rounds.peer_storage import PeerStorage
+from fedgen.server.rounds.undefined import SOME_BATCHES, SOME_MODELS, log_divergence, may_be_undefined, note_undefined
 from fedgen.server.store.client_store import PIECE_BYTES
 from fedgen.topology.graph import Matrix
 from fedgen.tracking.record import Metrics as Metrics
@@ -94,6 +96,10 @@ def own_metrics(session: Session, reports: Sequence[MetricsReport], weighted: bo
         counted = values != NOT_REPORTED
         if experiment.byzantine.clients:
             counted &= honest(session.federation, clients, session.run_state.round)
+        is_metric = may_be_undefined(session.federation, name)
+        if is_metric and values[counted].isnan().any():
+            note_undefined(session, [name], SOME_MODELS)
+            counted &= ~values.isnan()
         clients, values, weights = clients[counted], values[counted], weights[counted]
         if len(values) == 0:
             means[name] = None
@@ -103,22 +109,11 @@ def own_metrics(session: Session, reports: Sequence[MetricsReport], weighted: bo
         else:
             mean = float((values * weights).sum() / weights.sum() if weighted else values.mean())
         means[name] = mean
-        if not isfinite(mean) and (broken := clients[~torch.isfinite(values)].sort().values.tolist()):
+        if not (is_metric or isfinite(mean)) and (broken := clients[~torch.isfinite(values)].sort().values.tolist()):
             first = session.federation.owners[broken[0]] if session.federation.owners else broken[0]
             what = f"{in_words(name)} of {len(broken)} honest, the first client {first}"
-            _note(session, [name], what, clients=broken)
+            log_divergence(session, [name], what, clients=broken)
     return means
-
-
-def note_not_finite(session: Session, metrics: Metrics) -> None:
-    names = [name for name, value in metrics.items() if value is not None and not isfinite(value)]
-    if names:
-        _note(session, names, ", ".join(map(in_words, names)))
-
-
-def _note(session: Session, names: list[str], what: str, **who: list[int]) -> None:
-    reason = f"{what}: training diverged, or a loss or metric is not defined for the model's outputs"
-    session.journal.event("not_finite", session.run_state.round, metrics=names, **who, reason=reason)
 
 
 PEERS = 64
@@ -129,14 +124,16 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
     """Metrics of a server's state. The samples are measured in blocks and put together in their order."""
     evaluations = session.federation.evaluations
     parts = [
-        SampleRange(number, part)
+        SampleRange(number, part, session.run_state.round)
         for number, samples in enumerate(evaluations)
         for part in session.federation.evaluation_blocks(len(samples.y))
     ]
+    measures = session.federation.measures
     blocks: list[list[Tensors]] = [[] for _ in evaluations]
     for part, measured in zip(parts, session.evaluated(evaluate_state, parts, state), strict=True):
         blocks[part.number].append(measured)
-    measures = session.federation.learner.model.measures
+        incomplete = [name for name, values in measured.items() if leaves_out_batches(measures.get(name), values)]
+        note_undefined(session, map(evaluations[part.number].report_name, incomplete), SOME_BATCHES)
     session.tallies = {}
     # Only the test set has tallies. They get their own copy of the values, as a custom measure may work in place.
     for name, values in _join_blocks(blocks[0]).items():
@@ -148,7 +145,7 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
 
 def reduce_to_metrics(federation: Federation, measure: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
     """Compute the metrics of all held-out sets. measure(number, set) gives the values per sample, in blocks."""
-    measures = federation.learner.model.measures
+    measures = federation.measures
     metrics: dict[str, float] = {}
     for number, evaluation in enumerate(federation.evaluations):
         for name, values in _join_blocks(list(measure(number, evaluation))).items():
@@ -174,6 +171,7 @@ def evaluate_all_peers(session: Session, state: Tensors, counted: Tensor, kept: 
             _inside(counted, part) if number == 0 else counted[:0],
             session.own_state(state_of_peers, everyone[part]),
             state_after(session, everyone[part], kept) if has_local_statistics else {},
+            session.run_state.round,
         )
         for number, samples in enumerate(federation.evaluations)
         for part in columns_of(peers, _rows_per_task(state["model"], PEERS * BLOCK // max(BLOCK, len(samples.y))))
@@ -185,6 +183,7 @@ def evaluate_all_peers(session: Session, state: Tensors, counted: Tensor, kept: 
     for part, result in zip(parts, results, strict=True):
         for name, values in result.metrics.items():
             metrics.setdefault(name, torch.zeros(peers, dtype=torch.float64))[part.peers] = values
+        note_undefined(session, result.incomplete, SOME_BATCHES)
         for name, tally in result.tallies.items():
             session.tallies[name] = session.tallies.get(name, 0) + tally
     return metrics
@@ -252,6 +251,10 @@ def summary(session: Session, values_of: Tensors, peers: Tensor) -> Metrics:
     metrics: dict[str, float] = {}
     for name, values in values_of.items():
         of_honest = values[peers]
+        is_defined = ~of_honest.isnan()
+        if is_defined.any() and not is_defined.all() and may_be_undefined(session.federation, name):
+            note_undefined(session, [name], SOME_MODELS)
+            of_honest = of_honest[is_defined]
         metrics[name] = float(of_honest.mean())
         if name in declared and (names := spread(name)):
             p10, worst = names

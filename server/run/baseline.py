@@ -69,6 +69,8 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     is_changed = (
         section.class_weights is not None or section.label_smoothing or federation.experiment.training.compute_loss
     )
+    if federation.custom_evaluation:  # whose metrics may be defined in any way
+        return ""
     if "loss" in metrics and not is_changed:
         metrics.setdefault(section.loss_name, metrics["loss"])
     verdict = None if federation.declared.traits.own_data else beats_constant(federation.dataset, metrics, y)

@@ -79,36 +79,42 @@ class BestModel:
     """The model and generators of the best round, kept in the run state and written with the next checkpoint.
 
     The metric of `federation.stop` chooses the round if it is a validation metric, else the leading metric does.
+    For as long as that has never been defined, the validation loss does.
     """
 
     def __init__(self, folder: Path, federation: Federation, loop: Loop) -> None:
         self._file = folder / BEST
         self._federation = federation
         self._loop = loop
-        self._lead = _lead(federation)
+        self._leads = _build_leads(federation)
         self._written: int | None = None
+
+    @property
+    def _lead(self) -> Lead | None:
+        return next((lead for lead in self._leads if lead.value is not None), None)
+
+    def _count(self, record: RoundRecord) -> None:
+        self._leads = [lead.after(record.round, record.metrics) for lead in self._leads]
 
     def restore(self, run_state: RunState, earlier: Iterable[RoundRecord]) -> None:
         """Continue after these rounds, or start afresh and remove the file if the run state has no best model."""
         if not run_state.best:
             self._file.unlink(missing_ok=True)
-        elif self._lead is not None:
+        else:
             for record in earlier:
-                self._lead = self._lead.after(record.round, record.metrics)
+                self._count(record)
 
     def update(self, record: RoundRecord, session: Session) -> None:
         """Keep the model if this round is the best so far."""
-        if self._lead is None:
-            return
-        lead = self._lead.after(record.round, record.metrics)
-        if lead is not self._lead:
+        earlier_lead = self._lead
+        self._count(record)
+        if self._lead is not earlier_lead:
             run_state = session.run_state
             generators = generators_of(self._federation, run_state)
             run_state.best = {
                 "model": self._loop.current_model(session),
                 **({} if generators is None else {**generators.tensors(), "round": torch.tensor(record.round)}),
             }
-        self._lead = lead
 
     def write(self, run_state: RunState, final: bool = True) -> None:
         """Write best.safetensors if it is out of date. Frozen weights are read only for the `final` write of a run."""
@@ -122,7 +128,7 @@ class BestModel:
         self._written = self._lead.round
 
     def among(self, records: Iterable[RoundRecord]) -> Best | None:
-        if self._lead is None or self._lead.value is None:
+        if self._lead is None:
             return None
         return next(
             Best(record.round, self._lead.by, dict(record.metrics))
@@ -131,13 +137,14 @@ class BestModel:
         )
 
 
-def _lead(federation: Federation) -> Lead | None:
-    """Choose a validation metric with a declared direction; None without one, with unlearning, or without a model."""
+def _build_leads(federation: Federation) -> list[Lead]:
+    """List the validation metrics that may choose the round, in order; none with unlearning, or without a model."""
     if federation.experiment.aggregation.unlearning_samples or federation.declared.traits.local:
-        return None
+        return []
     known = directions(federation)
     on = federation.experiment.federation.stop.on
-    if on is None or MetricName.of(on).split != "validation":
-        leading = leading_metric(name for name in reported_metrics(federation) if MetricName.of(name).split == "test")
-        on = next((name for name in choosers(str(leading)) if name in known), None)
-    return None if on is None else Lead(on, known[on])
+    if on is not None and MetricName.of(on).split == "validation":
+        return [Lead(on, known[on])]
+    test_metrics = [name for name in reported_metrics(federation) if MetricName.of(name).split == "test"]
+    leading = leading_metric(test_metrics, federation.leading_measure)
+    return [Lead(name, known[name]) for name in choosers(str(leading)) if name in known]

@@ -183,6 +183,7 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         records=records,
         baseline=recovery.federation.dataset.baseline,
         initial_metrics=initial,
+        leading=recovery.federation.leading_measure,
         auto_rule=StoredRun(recovery.folder).auto_rule,
         classes=_class_labels(recovery.federation.dataset, is_private=privacy is not None),
         warnings=tuple(dict.fromkeys(warnings)),

@@ -80,6 +80,7 @@ class Opening:
             experiment=self.federation.experiment,
             folder=self.folder,
             directions=directions(self.federation),
+            leading=self.federation.leading_measure,
             first_round=first_round,
             earlier=tuple(read_rounds(self.folder)),
             earlier_s=earlier_s,

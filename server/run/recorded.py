@@ -405,6 +405,7 @@ def describe_environment(
             **({file_names.CLIENT_TESTS: held_out} if (held_out := sum(map(len, federation.client_tests))) else {}),
         },
         "lower_is_better": directions(federation),
+        **({"leading": federation.leading_measure} if federation.leading_measure else {}),
         "identity": federation.experiment.identity,
         **_initial_weights(federation),
         **modules_record(federation),

@@ -514,7 +514,7 @@ class Runner:
         if session.run_state.round > first_round or read_initial_metrics(self.folder):
             return
         metrics = score_initial_weights(session)
-        if name := leading_metric(metrics):
+        if name := leading_metric(metrics, self.federation.leading_measure):
             reason = f"before training: {format_metric(name, metrics[name])}"
             self._log_event(session.journal, INITIAL_METRICS, reason, metrics=strict(metrics))
 

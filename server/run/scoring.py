@@ -17,6 +17,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.clients.evaluate import SampleRange, evaluate_state
 from fedgen.clients.worker import compute_task
+from fedgen.contracts.method import EvalData
 from fedgen.custom.bugs import raise_unless_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.embeddings import EncodedInputReader
@@ -38,6 +39,7 @@ from fedgen.server.pools.pool import Interrupt, Item, Pool, results_of
 from fedgen.server.pools.worker_records import SHIPPED_BYTES_MOST
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import reduce_to_metrics
+from fedgen.server.rounds.undefined import without_undefined
 from fedgen.server.run.raw_check import RawCheck, check_raw_samples, mismatch
 from fedgen.server.run.trained_model import read_preparation, saved_model
 from fedgen.server.store.file_names import EVENTS, MODEL
@@ -85,19 +87,20 @@ def scores_rows(federation: Federation) -> bool:
 
 
 def score_initial_weights(session: Session) -> Metrics:
-    """Evaluate given or pretrained weights on the workers. Return {} if the run starts from random ones."""
+    """Evaluate given or pretrained weights on the workers. Of random ones, only `training.evaluate` does so."""
     federation = session.federation
     section = federation.experiment.model
     # A custom module may be trained already, and a method without gradients easily ruins it.
     may_be_trained = has_own_model(federation.experiment) and not federation.declared.traits.gradients
-    if not is_scored(federation) or not (section.weights is not None or is_pretrained(section) or may_be_trained):
+    has_given_weights = section.weights is not None or is_pretrained(section) or may_be_trained
+    if not is_scored(federation) or not (has_given_weights or federation.custom_evaluation):
         return {}
 
     def measure(number: int, evaluation: Evaluation) -> list[Tensors]:
         parts = [SampleRange(number, part) for part in federation.evaluation_blocks(len(evaluation.y))]
         return session.evaluated(evaluate_initial_state, parts, None)
 
-    return reduce_to_metrics(federation, measure)
+    return without_undefined(federation, reduce_to_metrics(federation, measure))
 
 
 def evaluate_initial_state(federation: Federation, _: None, part: SampleRange) -> Tensors:
@@ -188,10 +191,20 @@ def _score_row(federation: Federation, interrupt: Interrupt | None, saved: tuple
 def _score_module(
     federation: Federation, interrupt: Interrupt | None, preparation: Preparation, build: Callable[[], nn.Module]
 ) -> Scores:
+    sets = federation.adaptation_to(build).evaluations if federation.attack.adapts else federation.evaluations
+    if (custom := federation.custom_evaluation) is not None:
+
+        def run_test_loop(number: int, _: Evaluation) -> list[Tensors]:
+            samples = sets[number]
+            eval_data = EvalData(
+                federation.dataset.x, federation.dataset.y, samples.x, samples.y, samples.split == "test"
+            )
+            return [samples.wanted(custom.per_sample(custom.evaluate_module(build(), eval_data), samples.y))]
+
+        return without_undefined(federation, reduce_to_metrics(federation, run_test_loop)), None
     module = build()
     measure = partial(_measure, federation, module, preparation, interrupt or Interrupt())
-    sets = federation.adaptation_to(build).evaluations if federation.attack.adapts else federation.evaluations
-    metrics = reduce_to_metrics(federation, lambda number, _: measure(sets[number]))
+    metrics = without_undefined(federation, reduce_to_metrics(federation, lambda number, _: measure(sets[number])))
     intake = preparation.intake
     is_own = has_own_model(federation.experiment) or (isinstance(intake, EncodedInputReader) and ":" in intake.encoder)
     return metrics, check_raw_samples(federation, module, preparation) if is_own else None
@@ -236,7 +249,7 @@ def differing(saved: Metrics, logged: Metrics) -> Sequence[str]:
 
 def _describe_difference(federation: Federation, saved: Metrics, logged: Metrics) -> str:
     """Say what the saved model scores if that is not the run's headline number; else ""."""
-    name = leading_metric(logged.keys() & saved.keys())
+    name = leading_metric(logged.keys() & saved.keys(), federation.leading_measure)
     if name is None or name not in differing(saved, logged):
         return ""
     score = format_metric(name, saved[name])

@@ -150,7 +150,7 @@ def plain_line(tally: Tally, *, skipped: bool = False) -> str:
 def end_line(result: Result) -> str:
     """State, metric and message of the ended run, its best round, and the path of its report or folder."""
     metrics = measures(result.metrics)
-    name = leading_metric(metrics)
+    name = leading_metric(metrics, result.leading)
     ended = result.rounds == 0 and result.state in ("completed", "degraded")  # all that it does comes before training
     after = "" if ended else f" after {format_count(result.rounds, 'round')}"
     seconds = human_seconds(result.seconds)

@@ -88,6 +88,7 @@ class Tally:
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self.clock = clock
         self.directions: Directions = {}
+        self.leading = ""
         self.rounds, self._is_open_ended = 0, False
         self.members = "clients"
         self._empty()
@@ -112,6 +113,7 @@ class Tally:
     def begin(self, plan: Plan) -> None:
         # Unlearning cleans only the last model, so no other round may be named as the best.
         self.directions = {} if plan.experiment.aggregation.unlearning_samples else plan.directions
+        self.leading = plan.leading
         self.rounds, self._is_open_ended = plan.rounds, plan.is_open_ended
         self.members = members_of(plan.experiment.federation.mode)
         self._empty()
@@ -157,7 +159,7 @@ class Tally:
 
     @property
     def metric(self) -> str | None:
-        return leading_metric(self.latest)
+        return leading_metric(self.latest, self.leading)
 
     def chosen(self, name: str) -> SelectedRound | None:
         """The metric at the round that the validation set chooses so far, if there is one."""

@@ -209,6 +209,11 @@ class StoredRun:
         known = declared.items() if isinstance(declared, dict) else ()
         return {printable(name): lower for name, lower in known if isinstance(lower, bool)}
 
+    @property
+    def leading(self) -> str:
+        """The metric that `training.evaluate` puts first, or ""."""
+        return printable(self.environment.get("leading", ""))
+
     def best(self, name: str) -> tuple[int, float] | None:
         """(round, value) of a metric's best value; None if it declares no better direction."""
         points = None if unlearns(self.config) else self.points.get(name)

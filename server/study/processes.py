@@ -143,9 +143,11 @@ class Reporter(Observer):
         self.rounds = 0
         self._sent_at = 0.0
         self._busy = False
+        self._leading = ""
 
     def start(self, plan: Plan) -> None:
         self.rounds = plan.rounds
+        self._leading = plan.leading
         self.connection.send(Progress(self.name, max(plan.first_round, 0), plan.rounds))
 
     def doing(self, what: str) -> None:
@@ -171,14 +173,15 @@ class Reporter(Observer):
     def round(self, record: RoundRecord) -> None:
         if time.monotonic() - self._sent_at >= PROGRESS_INTERVAL_S:
             self._sent_at = time.monotonic()
-            metric = leading(record.metrics, self.hides_test)
+            metric = leading(record.metrics, self.hides_test, self._leading)
             self.connection.send(Progress(self.name, record.round + 1, self.rounds, metric))
 
 
-def leading(metrics: object, hides_test: bool = False) -> str:
+def leading(metrics: object, hides_test: bool = False, preferred: str = "") -> str:
     """Format the leading metric, such as "accuracy 97.50 %"."""
     known = measures(metrics)
-    name = leading_metric(name for name in known if not (hides_test and MetricName.of(name).split == "test"))
+    shown = [name for name in known if not (hides_test and MetricName.of(name).split == "test")]
+    name = leading_metric(shown, preferred)
     return "" if name is None else format_metric(name, known[name])
 
 
@@ -248,7 +251,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     if job.drawn:
         with suppress_unless_bug():  # `fedgen report` draws it again, and says what is wrong
             write_report(job.folder)
-    return Ended(job.name, result.state, result.message, leading(result.metrics, job.hides_test))
+    return Ended(job.name, result.state, result.message, leading(result.metrics, job.hides_test, result.leading))
 
 
 def main(descriptor: int) -> None:

@@ -11,7 +11,6 @@ from statistics import fmean
 from typing import Any, Literal
 
 from fedgen import registry
-from fedgen.attacks.label_flip import LabelFlip
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.naming import by_name
@@ -311,7 +310,8 @@ def _result(
 ) -> StressResult:
     """Collect the scores of a finished study, given the runs of each case."""
     clean = runs["", ATTACK_FREE][0]
-    leading = leading_metric(name for name in clean.metrics if not re.search("backdoor|label_flip|poison|attack", name))
+    of_task = [name for name in clean.metrics if not re.search("backdoor|label_flip|poison|attack", name)]
+    leading = leading_metric(of_task, clean.leading)
     metric = str(MetricName.of(leading or "loss").on(request.split))
     if request.split == "validation" and MetricName.of(metric).of_clients and metric not in clean.metrics:
         metric = str(MetricName.of(metric).over("mean"))  # under differential privacy, only the global model has it
@@ -404,7 +404,7 @@ def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Scor
         obstacle=_obstacle(runs),
         diverged=bool(obstructed) and all(run.mostly_rejected for run in obstructed),
         limited=any(run.warnings_on(Topic.LIMITED) for run in runs),
-        is_flip=success.endswith(LabelFlip.success_metric),
+        is_flip="label_flip_" in success,
     )
 
 

@@ -12,13 +12,16 @@ from fedgen import registry
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.function_backdoor import FunctionBackdoor
 from fedgen.attacks.label_flip import LabelFlip
+from fedgen.attacks.sample_function import SampleAttack
 from fedgen.basics.json_types import Table
 from fedgen.data.hub import planning
+from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.federation.byzantine_bound import attackers_per_round
 from fedgen.federation.checks import check_targets
+from fedgen.federation.custom_poisoning import prepare_poisoning
 from fedgen.machine.process import process_kept
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
 from fedgen.server.compare.stress_result import UNDEFENDED
@@ -260,6 +263,7 @@ def _inapplicable_attacks(
             supplied = {"run_info": federation.run_info, "function_setup": federation.function_setup}
             built = registry.build("attack", attack.name, attack.params, **supplied)
             check_combinations(attacked, SimpleNamespace(attack=built))
+            prepare_poisoning(SamplePoisoning(), built, federation.dataset)
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {table['name']!r}").lstrip(": ")
             continue
@@ -269,7 +273,7 @@ def _inapplicable_attacks(
             reasons |= {} if schedule.has_statistics else {name: "the replies have no weights named running_..."}
         elif attack.name == "statistics" and not federation.method.layout.statistics:
             reasons[name] = "the model has no running statistics"
-        elif "accuracy" in federation.learner.model.metrics:
+        elif "accuracy" in federation.measures or isinstance(built, SampleAttack) or built.metric_prefix:
             continue
         elif _is_backdoor(attack.name):
             reasons[name] = 'the success of a backdoor needs "accuracy" among model.metrics'

@@ -42,6 +42,12 @@ def compute_loss(model: Any, batch: Any) -> Any:
     return {"loss": cross_entropy(outputs, batch[1], label_smoothing=0.05), "accuracy": right.float().mean()}
 
 
+def evaluate(model: Any, loader: Any, context: Any) -> Any:
+    """A custom test loop whose loss differs from the built-in one."""
+    x, y = map(torch.cat, zip(*loader, strict=True))
+    return compute_loss(model, (x, y))
+
+
 app = ClientApp()
 
 
@@ -176,6 +182,7 @@ SETTINGS: dict[str, Feature] = {
     "client_test": Feature({"data.client_test": 0.2}),
     "finetune": Feature({"data.client_test": 0.2, "federation.finetune_steps": 1}),
     "compute_loss": Feature({"training.compute_loss": f"{__name__}:compute_loss"}),
+    "evaluate": Feature({"training.evaluate": f"{__name__}:evaluate"}),
     "personalise": Feature({"data.client_test": 0.2, "training.personalise": f"{__name__}:fit"}),
     "fit": Feature({"training.fit": f"{__name__}:fit"}),
     "server_function": Feature({"training.server": f"{__name__}:server"}),

@@ -96,7 +96,7 @@ def _measure(federation: Federation, start: Tensor, seed: int) -> Measures:
     trainer = federation.learner.trainer
     block = _choose_block(federation, start)
     values = {}
-    if federation.declared.traits.predicts and not trainer.model.alternates:
+    if federation.declared.traits.predicts and not trainer.model.alternates and federation.custom_evaluation is None:
         x, y = federation.samples_at(federation.shards[int(block.clients[0])][: trainer.batch_size])
         for name, value in trainer.model.evaluate(block.start[0], x, y).items():
             values["loss" if name == "loss" else f"metric {name}"] = value

@@ -1,0 +1,133 @@
+"""Builds the `Evaluator` of `training.evaluate`, and tries that function on the initial model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf, nan
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.basics.lazy_samples import on_device
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.method import EvalData, Evaluator
+from fedgen.custom.arguments import declared_by
+from fedgen.custom.moving import criterion_on, cuda_as_host
+from fedgen.custom.tracebacks import format_exception
+from fedgen.errors import FedgenError, SettingError, suggest
+from fedgen.evaluation.metric_names import MetricName
+from fedgen.evaluation.scalars import SetScalar, find_direction
+from fedgen.federation.components import Components
+from fedgen.federation.custom_training import function_of
+from fedgen.machine.device import HOST
+from fedgen.models.tensor_kinds import list_module_tensors
+from fedgen.parameters import Tensors
+from fedgen.training.evaluate import KEY, EvaluateContext, EvaluateFunction
+
+
+class CustomEvaluation:
+    """The user's test loop with what it declares. It replaces the loss and the metrics on all held-out sets.
+
+    Args:
+        components: The model and the method.
+        dataset: The data set, on whose test samples the function is tried.
+        names: The keys of the function's result, if another process has tried it.
+
+    Attributes:
+        names: The keys of the function's result.
+        weight: The key whose value weights a client's result, or None for its number of samples.
+        measures: The reported metrics, which are all other keys.
+        leading: The metric that is shown first and chooses the best round.
+        evaluator: Evaluates a state with the function.
+    """
+
+    def __init__(self, components: Components, dataset: Dataset, names: tuple[str, ...] | None) -> None:
+        training = components.experiment.training
+        function = function_of(KEY, training.evaluate, "model", "loader", "context")
+        assert function is not None
+        self._model = components.learner.model
+        self._function = EvaluateFunction(criterion_on(function, self._model.device), self._model, training.batch_size)
+        self.weight: str | None = declared_by(function, "weight", None)
+        if names is None:
+            names = tuple(self._try_initial_model(components, dataset))
+            _check_declarations(function, names)
+        self.names = names
+        directions = {name: find_direction(function, name) for name in names if name != self.weight}
+        self.measures = {name: SetScalar(lower_is_better) for name, lower_is_better in directions.items()}
+        first_metric = min(self.measures, key=lambda name: MetricName(name).is_loss, default="")
+        self.leading: str = declared_by(function, "leading", first_metric)
+        known_directions = {name: lower for name, lower in directions.items() if lower is not None}
+        self.evaluator = Evaluator(self._evaluate_state, known_directions)
+
+    def _try_initial_model(self, components: Components, dataset: Dataset) -> Mapping[str, float]:
+        device = self._model.device
+        training = components.experiment.training
+        if components.method.layout != self._model.layout:
+            raise SettingError(
+                f"{KEY} needs one module, and training.method {training.method.name!r} keeps another state; override "
+                "`evaluate` or `state_evaluator` in the method instead"
+            )
+        state = {"model": self._model.initial(components.streams, 0)}
+        eval_data = EvalData(dataset.x, dataset.y, on_device(dataset.test_x, device), dataset.test_y.to(device))
+        try:
+            with cuda_as_host(training.on_gpu and device == HOST):
+                return self._evaluate_state(state, eval_data)
+        except FedgenError as error:
+            raise SettingError(str(error)) from error
+        except Exception as error:
+            raise SettingError(f"{KEY} failed on the initial model ({format_exception(error)})") from error
+
+    def _evaluate_state(self, state: Tensors, eval_data: EvalData) -> Mapping[str, float]:
+        """Call the function with a new module, so that nothing that it caches or changes reaches another call."""
+        module = self._model.module_at(state["model"])
+        tensors = list_module_tensors(module)
+        for name in self._model.local_statistics:
+            tensors[name].copy_(self._model.first_kept[name])
+        with self._model.guard_frozen(KEY, module):
+            return self.evaluate_module(module, eval_data)
+
+    def evaluate_module(self, module: nn.Module, eval_data: EvalData) -> Mapping[str, float]:
+        """Return the function's result for a module that has its own weights."""
+        split = "test" if eval_data.first else "validation"
+        context = EvaluateContext(split, eval_data.round, eval_data.client, self._model.device)
+        return self._function(module, eval_data.x, eval_data.y, context)
+
+    def per_sample(self, result: Mapping[str, float], y: Tensor) -> Tensors:
+        """Convert a result to the values {metric: float64[s, ...]} of the `measures`. A missing key is undefined."""
+        if new_names := [name for name in result if name not in self.names]:
+            raise FedgenError(
+                f"{KEY} returned {new_names[0]!r}, which its first result lacked; always return the same keys, with "
+                "None where a metric is undefined"
+            )
+        weights = [] if self.weight is None else [result.get(self.weight, nan)]
+        if weights and not 0 <= weights[0] < inf:
+            raise FedgenError(f"{KEY} returned the weight {self.weight!r} = {weights[0]}; it must be 0 or more")
+        return {
+            name: measure(torch.tensor([result.get(name, nan), *weights], dtype=torch.float64), y)
+            for name, measure in self.measures.items()
+        }
+
+
+def _check_declarations(function: object, names: tuple[str, ...]) -> None:
+    """Raise SettingError unless the names of the function's result can be reported, and its attributes name them."""
+    weight = declared_by(function, "weight", None)
+    metrics = [name for name in names if name != weight]
+    if not metrics:
+        raise SettingError(f'{KEY} returned no metric; return one, as in {{"f1": f1}}')
+    for name in metrics:
+        if not name or MetricName.of(name).measure != name:
+            raise SettingError(
+                f"{KEY} returns {name!r}; name it without a prefix such as train_, validation_, worst_ or client_, "
+                "which fedgen adds itself"
+            )
+    directions = declared_by(function, "lower_is_better", {})
+    if not isinstance(directions, Mapping):
+        raise SettingError(f'{KEY}: its lower_is_better must be a dictionary, such as {{"{metrics[0]}": {directions}}}')
+    declared = [("weight", weight, [*names]), ("leading", declared_by(function, "leading", None), metrics)]
+    declared += [("lower_is_better", name, metrics) for name in directions]
+    for attribute, name, known in declared:
+        if name is not None and name not in known:
+            raise SettingError(
+                f"{KEY}: its attribute {attribute} names {name!r}, which it does not return; "
+                f"{suggest(str(name), known)}"
+            )

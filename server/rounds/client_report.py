@@ -1,0 +1,77 @@
+"""The table and the curves of the clients' metrics on their local test sets."""
+
+from __future__ import annotations
+
+from math import isnan
+
+import numpy as np
+from torch import Tensor
+
+from fedgen.evaluation.metric_names import MetricName, in_words
+from fedgen.exhibits import Curve, Curves
+from fedgen.federation import Federation
+from fedgen.files.delimited import csv_lines
+from fedgen.parameters import Tensors
+from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.measures import honest
+from fedgen.server.store.file_names import CLIENTS
+from fedgen.server.words import members_of, metric_label, upper_first
+
+MOST_POINTS = 200
+"""The maximum number of clients on a curve, evenly spaced."""
+
+
+def log_clients(session: Session, tested: Tensor, is_counted: Tensor, values: Tensors) -> None:
+    """Log {metric: float64[N]} of the clients tested[n]. is_counted[n] marks those that the run's metrics cover."""
+    session.journal.table(CLIENTS, _format_table(session, tested, values))
+    if not session.federation.experiment.tracking.report:
+        return
+    plotted = [name for name in values if name != "loss"] or list(values)
+    for name in plotted:
+        figure = _plot_metric(session.federation, name, values[name][tested], is_counted)
+        if figure is not None:
+            session.journal.exhibit({"round": session.run_state.round, "by": "run", **figure.to_json()})
+
+
+def _format_table(session: Session, tested: Tensor, values: Tensors) -> str:
+    """Format a CSV line for each client. Undefined metrics stay empty."""
+    federation = session.federation
+    round = session.run_state.round
+    header = ["round", "client", "byzantine", "samples", "held_back", *values]
+    is_byzantine = ~honest(federation, tested, round)
+    columns = [tested, is_byzantine.long(), federation.counts[tested], session.held_out[tested]]
+    columns += [by_client[tested] for by_client in values.values()]
+    rows = []
+    for cells in zip(*(column.tolist() for column in columns), strict=True):
+        rows.append([round, *("" if isnan(cell) else cell for cell in cells)])
+    if federation.owners:
+        header.append("name")
+        for row, client in zip(rows, tested.tolist(), strict=True):
+            row.append(federation.owners[client])
+    return csv_lines([header, *rows])
+
+
+def _plot_metric(federation: Federation, name: str, values: Tensor, is_counted: Tensor) -> Curves | None:
+    """Plot the clients' sorted values[n], honest and Byzantine separately. Return None if none is defined."""
+    is_defined = ~values.isnan()
+    if not is_defined.any():
+        return None
+    members = members_of(federation.experiment.federation.mode)
+    scale = 100 if MetricName(name).is_share else 1
+    groups = {"honest": is_defined & is_counted, "Byzantine": is_defined & ~is_counted}
+    curves = tuple(_quantile_curve(group, scale * values[mask]) for group, mask in groups.items() if mask.any())
+    caption = f"Evaluated: {int(is_defined.sum())} of {len(values)}; undefined for the others."
+    return Curves(
+        f"each-client-{name}",
+        f"{upper_first(in_words(name))} of each {members[:-1]} on its own samples",
+        curves,
+        x_label=f"{members} in order (%)",
+        y_label=metric_label(name),
+        caption="" if is_defined.all() else caption,
+    )
+
+
+def _quantile_curve(group: str, values: Tensor) -> Curve:
+    ordered = values.sort().values.numpy()
+    places = np.unique(np.linspace(0, len(ordered) - 1, min(len(ordered), MOST_POINTS)).round().astype(int))
+    return Curve(group, 100 * (places + 0.5) / len(ordered), ordered[places])

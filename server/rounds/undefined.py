@@ -1,0 +1,70 @@
+"""Tells a metric that is undefined, such as the AUC of one class, from a run that has diverged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import isfinite, isnan
+
+from fedgen.basics.notes import WarningNote
+from fedgen.evaluation.metric_names import MetricName, in_words
+from fedgen.federation import Federation
+from fedgen.server.rounds.loop import Session
+from fedgen.tracking.record import Metrics
+
+SOME_BATCHES = "for some batches, which its mean leaves out; to compute it over the whole set, use training.evaluate"
+SOME_MODELS = "for some participants, which its mean leaves out; to count them, return a number in place of NaN"
+WHOLE = "and is left out where it is; check that these samples have all classes, or whatever else the metric needs"
+"""Where a metric is undefined, and the remedy."""
+
+
+def may_be_undefined(federation: Federation, name: str) -> bool:
+    """Return whether a reported number is a metric of a predictor, whose value says nothing about divergence."""
+    metric = MetricName.of(name)
+    if metric.is_loss or not federation.declared.traits.predicts:
+        return False
+    return metric.split == "train" or metric.of_attack or metric.measure in federation.measures
+
+
+def without_undefined(federation: Federation, metrics: Metrics) -> Metrics:
+    """Leave out the metrics that are NaN, unless the model has diverged."""
+    if _has_diverged(federation, metrics):
+        return metrics
+    return {name: value for name, value in metrics.items() if value is None or not isnan(value)}
+
+
+def screen_metrics(session: Session, metrics: Metrics) -> Metrics:
+    """Return the metrics `without_undefined`. Warn of those that are left out, and log a divergence."""
+    if _has_diverged(session.federation, metrics):
+        note_not_finite(session, metrics)
+    defined = without_undefined(session.federation, metrics)
+    left_out = [name for name in metrics if name not in defined and MetricName.of(name).statistic == "mean"]
+    note_undefined(session, left_out, WHOLE)
+    return defined
+
+
+def note_undefined(session: Session, names: Iterable[str], where: str) -> None:
+    """Warn once of each of these metrics."""
+    for name in names:
+        warning = WarningNote(f"the {in_words(name)} is undefined (NaN) {where}")
+        if warning not in session.noted_undefined:
+            session.noted_undefined.add(warning)
+            session.journal.event("note", None, reason=warning)
+
+
+def note_not_finite(session: Session, metrics: Metrics) -> None:
+    """Log the event that degrades a run, if any of these values is not finite."""
+    if names := _find_not_finite(metrics):
+        log_divergence(session, names, ", ".join(map(in_words, names)))
+
+
+def log_divergence(session: Session, names: list[str], what: str, **who: list[int]) -> None:
+    reason = f"{what}: training diverged, or a loss or metric is not defined for the model's outputs"
+    session.journal.event("not_finite", session.run_state.round, metrics=names, **who, reason=reason)
+
+
+def _has_diverged(federation: Federation, metrics: Metrics) -> bool:
+    return not all(may_be_undefined(federation, name) for name in _find_not_finite(metrics))
+
+
+def _find_not_finite(metrics: Metrics) -> list[str]:
+    return [name for name, value in metrics.items() if value is not None and not isfinite(value)]
