@@ -66,6 +66,6 @@ def rebase_rows(rows: Tensor, scale: float, origin: Tensor, now: Broadcast, mode
     statistics = len(now.start[model.statistics_slice])
     rows[:, model.parameters] *= scale
     rows[:, model.statistics_slice] += shift[:statistics]
-    if len(shift) > statistics:
+    if len(shift) > statistics and rows.shape[1] > model.size:  # local tensors need not be averaged at all
         rows[:, model.size :] += shift[statistics:]
     return rows

@@ -110,6 +110,7 @@ PLUGINS = {
     "module_snapshot": "fedgen.custom.module_copy:snapshot",
     "borrowed_initial_state": "fedgen.spsa.replica_tasks:borrow_initial_state",
     "build_seeded": "fedgen.custom.seeding:build_seeded",
+    "with_local_parameters": "fedgen.methods.local_parameters:WithLocalParameters",
     "with_personal_models": "fedgen.methods.algorithm:WithPersonalModels",
     "server_step": "fedgen.methods.server_step:ServerStep",
     "with_server_function": "fedgen.methods.algorithm:WithServerFunction",

@@ -18,7 +18,7 @@ VOID = 255
 SCANNED_LABELS = 1 << 25
 """The number of labels or pixels after which the search for the classes ends."""
 
-USE_FUNCTION = "write the attack as a function of one `sample`"
+USE_FUNCTION = "for other samples of training.compute_loss, write the attack as a function of one `sample`"
 
 
 @dataclass(frozen=True)

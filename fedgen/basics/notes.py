@@ -22,6 +22,7 @@ class Topic(StrEnum):
     NO_EFFECT = "no_effect"
     NOT_LEARNED = "not_learned"
     PROJECT = "project"
+    RANDOM_SPLIT = "random_split"
     REJECTED = "rejected"
     UNCHANGED = "unchanged"
     UNDEFENDED = "undefended"

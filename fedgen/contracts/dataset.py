@@ -33,10 +33,14 @@ from fedgen.errors import SettingError
 
 @dataclass(frozen=True)
 class Places:
-    """The positions `numbers` int64[s] of the training samples among the `total` samples of their file."""
+    """The positions `numbers` int64[s] of the training samples among the `total` samples of their file.
+
+    `is_random` says whether fedgen has drawn the test samples, rather than the file marking them.
+    """
 
     numbers: Array
     total: int
+    is_random: bool = True
 
 
 @dataclass(frozen=True)
@@ -105,6 +109,8 @@ class Dataset:
         validation_client: int64[validation], each given validation sample's owner, or -1, if they came by client.
         declared_classes: The names that the data set declares, if a `target_transform` has made `classes` differ.
             `sha256` covers these, so that runs from before the names followed the transform still know their data.
+        test_owner: int64[s], the owner that a file names for each test sample, or -1 if that is none of `clients`.
+            Unlike `test_client`, it yields to `data.client_test`, and `sha256` does not cover it.
     """
 
     name: str
@@ -138,6 +144,7 @@ class Dataset:
     raw_test: RawTest | None = None
     validation_client: Tensor | None = None
     declared_classes: tuple[str, ...] = ()
+    test_owner: Tensor | None = None
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):

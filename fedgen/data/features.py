@@ -20,6 +20,7 @@ from fedgen.data.targets import (
     checked_class_indices,
     class_indices,
     labels_as_read,
+    owner_indices,
     owners,
     owners_as_read,
     token_names,
@@ -92,6 +93,7 @@ class Features(Source):
             kind=kind,
             clients=clients,
             places=places_of(arrays),
+            test_owner=owner_indices(clients, arrays.get("client_test")),
             client=client,
             remarks=note_unused_arrays(path, arrays.keys() - unused),
         )

@@ -18,7 +18,14 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.dataset import Source
 from fedgen.data.images import visible
-from fedgen.data.targets import Reading, checked_class_indices, labels_as_read, name_indices, owners_as_read
+from fedgen.data.targets import (
+    Reading,
+    checked_class_indices,
+    labels_as_read,
+    name_indices,
+    owner_indices,
+    owners_as_read,
+)
 from fedgen.errors import SettingError
 from fedgen.files.folders import OwnFile, locate
 from fedgen.files.toml_json import read_json
@@ -66,7 +73,14 @@ class Leaf(Source):
             )
         clients, client = owners_as_read(self.reading, name_indices(training.users), training.users)
         remarks = note_unused(path.name, "files, folders and fields", unused)
-        dataset = partial(Dataset, path.name, client=client, clients=clients, remarks=remarks)
+        dataset = partial(
+            Dataset,
+            path.name,
+            client=client,
+            clients=clients,
+            test_owner=owner_indices(clients, test.users),
+            remarks=remarks,
+        )
         if training.x.dtype.kind == "U":
             characters, parts = _characters(path, training, test)
             (x, y), (test_x, test_y) = parts

@@ -22,7 +22,14 @@ from fedgen.data.dataset import Source
 from fedgen.data.image_files import ImageFiles
 from fedgen.data.image_folders import Listing, list_images, remarks_on_images
 from fedgen.data.images import LITTER, ImageInputReader, size_of, stored_images
-from fedgen.data.targets import ThirdReading, checked_class_indices, labels_as_read, owners, owners_as_read
+from fedgen.data.targets import (
+    ThirdReading,
+    checked_class_indices,
+    labels_as_read,
+    owner_indices,
+    owners,
+    owners_as_read,
+)
 from fedgen.data.test_part import ShareOfFile, draw_test_mask, places_of, with_test_part
 from fedgen.errors import SettingError
 from fedgen.files.categories import note_similar_classes
@@ -106,7 +113,14 @@ class OwnImages(Source):
         if images[0].dtype.kind == "f" and (dataset.looks_normalised or dataset.looks_unscaled):
             dataset = replace(dataset, intake=None)  # new samples are arrays in the same units, not pixels from 0 to 1
         remarks = note_unused_arrays(path, arrays)
-        return replace(dataset, client=client, clients=clients, places=places_of(arrays), remarks=remarks)
+        return replace(
+            dataset,
+            client=client,
+            clients=clients,
+            places=places_of(arrays),
+            test_owner=owner_indices(clients, arrays.get("client_test")),
+            remarks=remarks,
+        )
 
     def _of_clients(self, paths: Mapping[str, Path]) -> Dataset:
         """Join one folder for each client. If they have splits, each client has a test set of its own."""

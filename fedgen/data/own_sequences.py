@@ -15,7 +15,15 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.archive import Arrays, note_unused_arrays, read_user_arrays
 from fedgen.data.dataset import Source
-from fedgen.data.targets import Reading, checked_class_indices, labels_as_read, owners, owners_as_read, token_names
+from fedgen.data.targets import (
+    Reading,
+    checked_class_indices,
+    labels_as_read,
+    owner_indices,
+    owners,
+    owners_as_read,
+    token_names,
+)
 from fedgen.data.test_part import ShareOfFile, places_of, with_test_part
 from fedgen.data.texts import padding_mask
 from fedgen.errors import SettingError
@@ -86,6 +94,7 @@ class OwnSequences(Source):
             client=client,
             clients=clients,
             places=places_of(arrays),
+            test_owner=owner_indices(clients, arrays.get("client_test")),
             remarks=note_unused_arrays(path, arrays.keys() - (() if has_lengths else LENGTHS)),
         )
 

@@ -42,6 +42,20 @@ def owners(column: Array | None, samples: int, where: str) -> tuple[tuple[str, .
     return name_indices(column)
 
 
+def owner_indices(clients: tuple[str, ...], column: Array | None) -> Tensor | None:
+    """Return the index among `clients` of each owner in a column of test samples, or -1 for one that is no client.
+
+    >>> owner_indices(("a", "b"), np.array(["b", "c", "a"]))
+    tensor([ 1, -1,  0])
+    """
+    if column is None:
+        return None
+    names, indices = name_indices(column)
+    index_of = {name.strip().casefold(): index for index, name in enumerate(clients)}
+    index_of |= {name: index for index, name in enumerate(clients)}
+    return torch.tensor([index_of.get(name, index_of.get(name.strip().casefold(), -1)) for name in names])[indices]
+
+
 def class_indices(training: Array, test: Array) -> tuple[tuple[str, ...], list[Tensor]]:
     """Return the class names and the class indices of both splits, as tensors.
 

@@ -88,7 +88,7 @@ def with_test_part(arrays: Arrays, share: float, labels: Array | None, where: st
     named = ("client_train", "domain_train") if ReadingRules(reading).splits_by_group else ()
     groups = [parts[name] for name in named if name in parts and parts[name].ndim == 1]
     test = draw_test_mask(share, np.zeros(len(x)) if labels is None or labels.ndim != 1 else labels, where, groups)
-    held_out = {name.replace("_train", "_test"): array[test] for name, array in parts.items() if name != "client_train"}
+    held_out = {name.replace("_train", "_test"): array[test] for name, array in parts.items()}
     training = {name: array[~test] for name, array in parts.items()}
     return {**arrays, **training, **held_out, "places": np.flatnonzero(~test)}
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from fnmatch import fnmatchcase
 
 from torch import nn
 
@@ -11,12 +10,17 @@ from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.notes import WarningNote
 from fedgen.engines.reach import parameters_named_by
+from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.custom_training import fit_of
+from fedgen.federation.head import trace_head
+from fedgen.federation.learning import maker_of
+from fedgen.machine.generator import isolated_rng
 from fedgen.models.changing import unsaved_buffers
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.saved import SavedModel
 from fedgen.models.tensor_kinds import FROZEN_STATISTICS
+from fedgen.settings.conditions import uses_custom_head
 from fedgen.settings.sections import ModelSection, TrainingSection
 from fedgen.training.torch_optimizers import TorchOptimizer
 
@@ -27,7 +31,7 @@ NAMED = 3
 def module_notes(federation: Federation) -> list[str]:
     of_trials = [_aggregated_note, _teacher_note, _kept_note, _attribute_note, _outside_note, _decay_note]
     checks = [_lightning_note, _groups_note, _loop_note, _loop_targets_note, _metrics_note, _statistics_note]
-    checks += [_trained_local_note, _boost_note]
+    checks += [_trained_local_note, _legacy_head_note, _boost_note]
     checks = checks if is_debugging() else of_trials + checks
     model = federation.learner.model
     of_task = model.findings.notes if isinstance(model, TaskModel) else ()
@@ -94,15 +98,40 @@ def _kept_note(federation: Federation) -> str:
 
 
 def _trained_local_note(federation: Federation) -> str:
-    """Name the trained parameters that a pattern of `model.local_tensors` matches in vain."""
+    """Say what happens to the trained parameters that `model.local_tensors` matches."""
     model = federation.learner.model
-    patterns = model.policy.local
-    names = [name for name in model.parameters.shapes if any(fnmatchcase(name, pattern) for pattern in patterns)]
-    if not names or federation.method.personal:
+    names = model.policy.local_parameters(model.skeleton) if model.policy.local else []
+    if not names or federation.declared.traits.local or (model.policy.why_sent and federation.method.personal):
+        return ""
+    if model.policy.why_sent:
+        return WarningNote(
+            f"model.local_tensors matches the trained parameters {list_names(names)}, which are still aggregated, as "
+            f"{model.policy.why_sent}"
+        )
+    note = f"the parameters {list_names(names)} stay with each client, and common sets are scored with initial values"
+    if federation.run_info.gossip:
+        note += ", which also fill their place in a message and count as its bytes"
+    if federation.has_local_tests:
+        return note
+    return WarningNote(f"{note}; to score the clients' own models, give each a test set, or set data.client_test")
+
+
+def _legacy_head_note(federation: Federation) -> str:
+    """Warn if a stored run has taken another layer for the head than a new run would."""
+    experiment = federation.experiment
+    if experiment.model.head != "legacy" or not uses_custom_head(experiment.model_dump()):
+        return ""
+    try:
+        with isolated_rng():
+            used_last = trace_head(experiment, federation.dataset, maker_of(experiment, federation.dataset)())
+    except SettingError:
+        return ""
+    taken = federation.learner.model.last_layer
+    if not used_last or used_last == taken:
         return ""
     return WarningNote(
-        f"model.local_tensors also matches {list_names(names)}, but trained parameters are still aggregated; to keep "
-        'whole layers with the client, set training.method = "fedbn" or "fedrep"'
+        f'model.head = "legacy" takes {list_names(sorted(taken))} for the head, as earlier versions did, but '
+        f"the module uses {list_names(sorted(used_last))} last; repeat the run in a new folder without that setting"
     )
 
 

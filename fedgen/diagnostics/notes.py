@@ -27,6 +27,7 @@ from fedgen.diagnostics.cohort_note import idle_selection_note, small_cohort_not
 from fedgen.diagnostics.finetuning_notes import finetuning_notes
 from fedgen.diagnostics.function_notes import function_notes
 from fedgen.diagnostics.module_notes import module_notes
+from fedgen.diagnostics.split_notes import pooled_note, random_test_note, random_validation_note
 from fedgen.federation import Federation
 from fedgen.federation.auto_rule import describe_auto
 from fedgen.federation.gossip_notes import gossip_notes
@@ -74,7 +75,9 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
     if of_training_samples and not federation.declared.traits.own_data:
         checks += [
             _lists,
-            _pooled_note,
+            pooled_note,
+            random_test_note,
+            random_validation_note,
             _single,
             _classes,
             _test_classes_note,
@@ -326,17 +329,6 @@ def _lists(federation: Federation) -> str:
     return (
         f"data.partition {name!r}: its numbers count the {places.total} samples of the file of the data, of which "
         f"{samples} are for training; only lists that name exactly 0 to {samples - 1} count these alone"
-    )
-
-
-def _pooled_note(federation: Federation) -> str:
-    data, dataset = federation.experiment.data, federation.dataset
-    if not dataset.is_per_client or data.partition.name in ("natural", "file"):
-        return ""
-    return WarningNote(
-        f"data.dataset {dataset.name!r} comes divided among {len(dataset.clients):,} clients, and data.partition "
-        f"{data.partition.name!r} pools and divides it again; to keep these clients, leave out data.partition and "
-        "data.clients"
     )
 
 

@@ -116,11 +116,22 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     counts = torch.tensor([len(shard) for shard in shards])
     class_counts = _class_counts(dataset, shards) if dataset.kind == "classes" else None
     split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners)
-    if dataset.test_client is None or owners != dataset.clients:
+    test_owners = _find_test_owners(experiment, dataset)
+    if test_owners is None or owners != dataset.clients:
         return dataset, split
-    sizes = dataset.test_client.bincount(minlength=len(owners)).tolist()
-    given = [*dataset.test_client.argsort(stable=True).split(sizes)]
+    sizes = (test_owners + 1).bincount(minlength=len(owners) + 1).tolist()
+    _without_owner, *given = test_owners.argsort(stable=True).split(sizes)
     return dataset, replace(split, client_tests=given, given_tests=True)
+
+
+def _find_test_owners(experiment: Experiment, dataset: Dataset) -> Tensor | None:
+    """Return the client int64[s] of each test sample, or -1, if the test set supplies the local test sets."""
+    if dataset.test_owner is None or not (dataset.test_owner >= 0).any():
+        return dataset.test_client
+    predicts = registry.declared_class("method", experiment.training.method.name).traits.predicts
+    # The scores of single clients have no noise, so a private run reports them only on request.
+    is_private = experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none"
+    return dataset.test_owner if predicts and not (experiment.data.client_test or is_private) else None
 
 
 def check_partition(experiment: Experiment, dataset: Dataset) -> None:

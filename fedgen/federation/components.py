@@ -53,6 +53,7 @@ from fedgen.federation.custom_parts import custom_parts
 from fedgen.federation.custom_training import with_functions
 from fedgen.federation.function_setup import function_setup
 from fedgen.federation.gpu_trial import building_device, probe_for_gpu
+from fedgen.federation.head import with_head
 from fedgen.federation.learning import build_model, engine_of, is_pretrained, learner_of, with_augmenter
 from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
@@ -172,6 +173,8 @@ class Components:
 
         # 3. The resolved experiment. It includes what the probe has found, so that a run can be read without its data.
         with_findings = with_aggregated(with_output_kind(unresolved, model.form), model)
+        if probe.has_trial:
+            with_findings = with_head(with_findings, model)
         client_cost = ClientCost.of(unresolved, model, self.engine, example_data, samples_per_client, probe.operations)
         self.experiment = resolve_auto(
             with_findings,

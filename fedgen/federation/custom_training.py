@@ -51,9 +51,13 @@ def personalise_of(experiment: Experiment) -> Fit | None:
 def with_functions(
     experiment: Experiment, inner: Method, run_info: RunInfo, learner: Learner, counts: Tensor
 ) -> Method:
-    """Wrap a method for `training.fit` and `training.server`, if they are set. counts[N] are the clients' samples."""
+    """Wrap a method for local parameters, `training.fit` and `training.server`. counts[N] are the clients' samples."""
     training = experiment.training
     load = partial(function_of, "training.server", training.server, "model", "replies", "context")
+    policy = learner.model.policy
+    can_keep_parameters = policy.local and not policy.why_sent and training.effective_method.name == "sgd"
+    if can_keep_parameters and (names := frozenset(policy.local_parameters(learner.model.skeleton))):
+        inner = registry.plugin("with_local_parameters")(inner=inner, run_info=run_info, learner=learner, names=names)
     method: Method = inner
     if load() is not None:
         step = registry.plugin("server_step")(

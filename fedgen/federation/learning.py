@@ -38,6 +38,7 @@ from fedgen.evaluation.measure import declared_traits
 from fedgen.federation.checks import check_target_types, has_own_data
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_training import fit_of
+from fedgen.federation.head import head_finder
 from fedgen.federation.hugging_face_objects import check_dtypes, dataset_kind, frozen_dtype_of, prepared
 from fedgen.federation.measures import KEYS, build_measure
 from fedgen.federation.model_checks import check_tokens, first_samples
@@ -150,9 +151,22 @@ def _for_custom_code(experiment: Experiment, model: Model) -> Model:
     is_checked = ":" in section.name and section.aggregate_changes
     names = section.name, section.loss_name, *section.metric_names
     return model.replace(
-        policy=replace(model.policy, is_checked=is_checked, why_local=why_local),
+        policy=replace(
+            model.policy, is_checked=is_checked, why_local=why_local, why_sent=_why_parameters_are_sent(experiment)
+        ),
         copies_inputs=bool(experiment.training.compute_loss) or any(":" in name for name in names),
     )
+
+
+def _why_parameters_are_sent(experiment: Experiment) -> str:
+    """Return why `model.local_tensors` cannot keep trained parameters with the clients, or ""."""
+    if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
+        return "differential privacy is not known to hold with local ones; remove [privacy]"
+    if experiment.cross_silo:
+        return 'only simulated clients can keep them; set training.method = "fedbn" or "fedrep"'
+    if experiment.training.method.name not in ("sgd", "local"):
+        return 'the method decides what is sent; set training.method = "sgd"'
+    return ""
 
 
 def samples_vary(experiment: Experiment, dataset: Dataset) -> bool:
@@ -200,7 +214,13 @@ def _without_measures(
     has_gradients = traits is None or traits.gradients
     is_saved = is_pretrained(section)
     x = None if example_data.kind == "custom" else example_data.x[:2].clone()
-    last_layer = LastLayer(x, set(probe.last_layer if probe else ()), weightless=is_saved, with_autograd=has_gradients)
+    last_layer = LastLayer(
+        x,
+        set(probe.last_layer if probe else ()),
+        weightless=is_saved,
+        with_autograd=has_gradients,
+        choose=head_finder(experiment, example_data),
+    )
     seed = streams.seed_for("initial_model", 0)
     maker = maker_of(experiment, example_data, mapped=is_saved)
     make = _with_start_weights(maker, section, last_layer)

@@ -77,11 +77,17 @@ class _ReadOnce:
         return [deepcopy(self.samples[number]) for number in numbers]
 
 
+def first_batch_size(dataset: Dataset, batch_size: int) -> int:
+    """Return how many of the first samples form a batch of one client."""
+    if dataset.client is None:
+        return batch_size
+    return int((dataset.client[:batch_size] == dataset.client[0]).cumprod(0).sum())
+
+
 def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batch_size: int | None = None) -> Model:
     """Find the scalars that `compute_loss` returns and what training changes, from the first client's first batch."""
     assert isinstance(model, TaskModel)
-    size = min(model.task.batch_size, micro_batch_size or model.task.batch_size)
-    size = size if dataset.client is None else int((dataset.client[:size] == dataset.client[0]).cumprod(0).sum())
+    size = first_batch_size(dataset, min(model.task.batch_size, micro_batch_size or model.task.batch_size))
     (x, y), task = first_samples(dataset, model, size), model.task
     store = task.samples
     reads_whole_batches = task.collate and isinstance(store, CustomSamples) and store.returns_batch(x.tolist())

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from fedgen.errors import SettingError, suggest
 from fedgen.models.functional import spectral_vectors
-from fedgen.models.tensor_kinds import measured_by
+from fedgen.models.tensor_kinds import measured_by, trained_of
 from fedgen.parameters import Tensors
 
 BATCH_COUNTER = "num_batches_tracked"
@@ -37,23 +37,35 @@ class StatePolicy:
         local: Patterns of the names of tensors that stay with the client. They take precedence.
         is_checked: Whether a change of any other tensor is an error.
         why_local: The reason why the changing tensors that a trial finds are not aggregated, or "".
+        why_sent: The reason why `local` does not apply to trained parameters, with a remedy, or "".
     """
 
     aggregated: tuple[str, ...] = ()
     local: tuple[str, ...] = ()
     is_checked: bool = False
     why_local: str = ""
+    why_sent: str = ""
 
     def check_patterns(self, module: nn.Module) -> None:
-        """Raise SettingError for a pattern that matches no buffer and no frozen parameter."""
-        names = [*untrained_of(module)]
-        for key, patterns in (("aggregated_tensors", self.aggregated), ("local_tensors", self.local)):
-            for pattern in patterns:
-                if not _matching(names, [pattern]):
-                    advice = suggest(pattern, names) if names else "the model has none"
-                    if _matching([name for name, _ in module.named_parameters()], [pattern]):
-                        advice = "to keep trained parameters with the client, use fedrep or context.personal_model"
-                    raise SettingError(f"model.{key}: no buffer or frozen parameter is called {pattern!r}; {advice}")
+        """Raise SettingError for a pattern that matches no tensor to which it can apply."""
+        untrained = [*untrained_of(module)]
+        everything = [*untrained, *trained_of(module)]
+        for pattern in self.aggregated:
+            if not _matching(untrained, [pattern]):
+                advice = suggest(pattern, untrained) if untrained else "the model has none"
+                raise SettingError(
+                    f"model.aggregated_tensors: no buffer or frozen parameter is called {pattern!r}; {advice}"
+                )
+        for pattern in self.local:
+            if not _matching(everything, [pattern]):
+                advice = suggest(pattern, everything)
+                raise SettingError(f"model.local_tensors: no parameter or buffer is called {pattern!r}; {advice}")
+            if self.why_sent and not _matching(untrained, [pattern]):
+                raise SettingError(f"model.local_tensors: {pattern!r} names trained parameters, and {self.why_sent}")
+
+    def local_parameters(self, module: nn.Module) -> list[str]:
+        """Return the names of the trained parameters that `local` matches."""
+        return _matching(trained_of(module), self.local) if self.local else []
 
     def local_names(self, module: nn.Module) -> list[str]:
         return _matching(untrained_of(module), self.local) if self.local else []

@@ -26,15 +26,18 @@ FindLastLayer = Callable[[nn.Module], set[str]]
 class LastLayer:
     """Finds the last layer by running the first module on x[b, ...]; if `weightless`, on fake tensors.
 
-    Without x, it is the layer that the module creates last.
+    Without x, it is the layer that the module creates last. `choose` takes precedence, unless it finds nothing.
     """
 
     x: Tensor | None
     names: set[str] = field(default_factory=set)
     weightless: bool = False
     with_autograd: bool = True
+    choose: FindLastLayer | None = None
 
     def __call__(self, module: nn.Module) -> set[str]:
+        if not self.names and self.choose is not None:
+            self.names = self.choose(module)
         if not self.names:
             copy = fake_copy if self.weightless else deepcopy
             found = _vocabulary_layer(module) or _trace_output(module, self.x, copy, self.with_autograd)

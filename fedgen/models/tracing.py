@@ -93,7 +93,7 @@ class _OperationTracer(Tracer, TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         name = func.overloadpacket.__name__
-        if not _passes_gradients(name):
+        if not passes_gradients(name):
             return result
         inputs = [self.node_of(each) for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
         if not any(inputs):
@@ -108,7 +108,7 @@ class _OperationTracer(Tracer, TorchDispatchMode):
         return result
 
 
-def _passes_gradients(operation: str) -> bool:
+def passes_gradients(operation: str) -> bool:
     if operation == "detach" or operation.startswith("new_") or operation.endswith("_like"):
         return False
     # The forward pass of an `autograd.Function` turns both modes off, whereas `no_grad` leaves the forward mode on.

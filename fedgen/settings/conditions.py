@@ -55,6 +55,12 @@ def has_custom_model(tables: Tables) -> bool:
     return _is_custom(tables, "model")
 
 
+def uses_custom_head(tables: Tables) -> bool:
+    """Return whether the last layer of a custom module decides what is trained or sent."""
+    has_subset = get(tables, "model.trained.name", "all") not in ("all", "names")
+    return has_custom_model(tables) and (has_subset or get(tables, "training.method.name") == "fedrep")
+
+
 def has_custom_dataset(tables: Tables) -> bool:
     return _is_custom(tables, "data.dataset")
 

@@ -339,6 +339,7 @@ def _has_custom_samples(setup: ExperimentSetup) -> bool:
 
 def _lacks_local_tests(setup: ExperimentSetup) -> bool:
     may_give_them = ":" in setup["data.dataset"].name or setup["data.dataset"].name == "encoded"
+    may_give_them |= setup["data.partition"].name == "natural"
     return not (setup["data.client_test"] or (may_give_them and setup.built("has_local_tests")))
 
 

@@ -235,6 +235,9 @@ class ModelSection(Choice):
     trained: Annotated[Choice, PartKind("subset", "all")] = _component(
         "all", "parameters that are trained; the others are frozen"
     )
+    head: Annotated[str | TensorNames, Since("0.5", before="legacy", where=conditions.uses_custom_head)] = Field(
+        "auto", description="name of the last layer, for `trained` and FedRep; auto: the one that is used last"
+    )
     frozen_dropout: bool | None = Field(
         None,
         description="apply dropout in frozen layers; without it, their outputs are computed once per sample and cached",
@@ -253,7 +256,7 @@ class ModelSection(Choice):
         (), description="buffers and frozen parameters to aggregate besides those that a trial finds; * is a wildcard"
     )
     local_tensors: TensorNames = Field(
-        (), description="buffers and frozen parameters that stay with each client; * is a wildcard"
+        (), description="parameters and buffers that stay with each client; * is a wildcard"
     )
     frozen_dtype: Literal["float32", "bfloat16", "float16"] = Field(
         "float32",

@@ -271,7 +271,7 @@ class OwnTable(Source):
         answers = DeclaredColumn(roles.label, kind, kind, classes, unit=table.units.get(roles.label, ""), same=same)
         rows = FeatureRows(table, np.array(used_rows), x, labels, classes, schema, tuple(remarks), declared, answers)
         lost = tuple(lost_owners(all_rows, table, roles, column, settings))
-        return dataset_of(rows, roles, settings, test, total, lost)
+        return dataset_of(rows, roles, settings, test, total, lost, is_random=isinstance(test_split, float))
 
     def _with_test_rows(self, folder: Path, table: CellTable, roles: Roles) -> tuple[CellTable, NDArray[np.bool_]]:
         read = partial(self._read, like=table)

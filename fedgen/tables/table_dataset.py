@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fedgen.basics.arrays import Array
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset, Places
+from fedgen.data.targets import owner_indices
 from fedgen.data.test_part import draw_test_mask
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.categories import encode_names
@@ -40,7 +41,8 @@ def dataset_of(
     settings: TableSettings,
     test: NDArray[np.bool_],
     total: int,
-    lost: tuple[str, ...] = (),
+    lost: tuple[str, ...],
+    is_random: bool,
 ) -> Dataset:
     """Build the data set from encoded rows and the mask test[s]. `total` is the number of rows in the file."""
     table = rows.table
@@ -62,7 +64,10 @@ def dataset_of(
         schema=replace(rows.schema, form=table.form()),
         overview=tuple(summaries(rows.schema, rows.x, rows.labels)),
         remarks=(*remarks, *table.remarks),
-        places=Places(rows.file_rows[~test], total),
+        places=Places(rows.file_rows[~test], total, is_random),
+        test_owner=None
+        if roles.client is None
+        else owner_indices(clients, np.array(table.columns[roles.client])[test]),
         intake=intake_of(rows, roles, settings),
     )
 
@@ -165,7 +170,13 @@ class DeclaredTable:
         test = test_rows(known, rows.labels, rows.table, roles, column, settings)
         x, columns = impute_missing(rows.x, rows.schema.columns, ~test, settings.path)
         return dataset_of(
-            replace(rows, x=x, schema=replace(rows.schema, columns=columns)), roles, settings, test, total, lost
+            replace(rows, x=x, schema=replace(rows.schema, columns=columns)),
+            roles,
+            settings,
+            test,
+            total,
+            lost,
+            is_random=isinstance(known, float),
         )
 
     def _read(self, path: Path, errors: ErrorCollector | None = None) -> CellTable:

@@ -65,7 +65,8 @@ def _find_unchanged(federation: Federation, row: Tensor) -> list[str]:
         initial = model.layout.view(_initial_row(federation, 0))
     final = layout.view(on_host(row))
     tolerance = ROUNDING if federation.run_info.gossip or federation.declared.traits.replicated else 0.0
-    trained = [name for name in model.parameters.shapes if initial[name].numel()]
+    local = model.policy.local_parameters(model.skeleton)
+    trained = [name for name in model.parameters.shapes if initial[name].numel() and name not in local]
     changed = {name for name in trained if not _is_close(initial[name], final[name], tolerance)}
     if federation.experiment.merges_models and not federation.experiment.gossip.seed_agreement:
         changed -= _find_only_averaged(federation, final, changed.intersection(model.reach.unused))

@@ -210,6 +210,16 @@ CORRECTIONS: tuple[Correction, ...] = (
         "if a generator drew noise of its own, that equalled z in the samples that were scored and drawn",
         lambda run: _has_any(run, "model", "generator") or ":" in get(run.config, "model.networks.name", ""),
     ),
+    Correction(
+        "local_parameters",
+        "any trained parameters that model.local_tensors matches were aggregated",
+        lambda run: _has_any(run, "model", "local_tensors") and get(run.config, "training.method.name") == "sgd",
+    ),
+    Correction(
+        "client_weights",
+        "the weighted means over the clients ignored training.batch_weight",
+        lambda run: _has_any(run, "training", "batch_weight") and "client_loss" in run.metrics,
+    ),
 )
 """All corrections, oldest first."""
 

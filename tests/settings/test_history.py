@@ -61,14 +61,17 @@ def plan(tables, folder, **sweep):
 def store_earlier_study(tables, folder, absent="", **sweep):
     """Write a study of one run as a version up to 0.4.0 did, without the parameter `absent`. Return the run's name."""
     (run,), index, _ = plan(tables, folder, **sweep)
-    identity = frozen_hash.digest(frozen_hash.hashed_settings(with_equivalent_defaults(run.experiment.model_dump())))
+    settings = with_equivalent_defaults(run.experiment.model_dump())
+    del settings["training"]["evaluate"], settings["model"]["head"]  # which those versions lacked
+    identity = frozen_hash.digest(frozen_hash.hashed_settings(settings))
     name = run.name.replace(run.id, short_id(identity, run.experiment.federation.rounds))
     index.write()
     study = json.loads((folder / "study.json").read_text().replace(run.name, name))
     study["base"] = {key: value for key, value in study["base"].items() if not key.endswith(f".{absent}")}
     (folder / "study.json").write_text(json.dumps(study))
     (folder / "runs" / name).mkdir(parents=True)
-    (folder / "runs" / name / "experiment.toml").write_text(re.sub(rf", {absent} = \w+", "", dump(run.experiment)))
+    text = dump(run.experiment).replace('head = "auto"\n', "")
+    (folder / "runs" / name / "experiment.toml").write_text(re.sub(rf", {absent} = \w+", "", text))
     return name
 
 

@@ -214,7 +214,7 @@ def test_running_statistics_can_be_local_and_spectral_vectors_always_are():
     assert {name.rpartition(".")[2] for name in model.kept} == {"_u", "_v", "running_var", "num_batches_tracked"}
 
 
-@pytest.mark.parametrize(("pattern", "advice"), [("center", "'centre'"), ("linear.*", "personal_model")])
+@pytest.mark.parametrize(("pattern", "advice"), [("center", "'centre'"), ("linear.wieght", "linear.weight")])
 def test_a_name_that_matches_no_such_tensor_is_refused(pattern, advice):
     with pytest.raises(fedgen.SettingError) as error:
         Federation(experiment_of(make("in place"), CLIENTS, TEST, model={"local_tensors": [pattern]}))

@@ -92,8 +92,10 @@ def test_each_model_is_scored_on_the_common_set_with_its_local_statistics(tables
 
 
 def test_a_note_names_the_trained_parameters_that_a_local_pattern_matches(tiny):
-    federation = Federation(tiny(model={"name": normalised_network, "local_tensors": ["2.*"]}))
-    assert any("'2.weight'" in note and "fedbn" in note for note in notes(federation))
+    federation = Federation(
+        tiny(model={"name": normalised_network, "local_tensors": ["2.*"]}, training={"method": "scaffold"})
+    )
+    assert any("'2.weight'" in note and "sgd" in note for note in notes(federation))
 
 
 @pytest.mark.parametrize(("model", "boost"), [(normalised_network, 5.0), (normalised_network, 1.0), ("mlp", 5.0)])

@@ -1,0 +1,101 @@
+"""Chooses the head of a custom module for `model.trained` and FedRep: as `model.head` names it, or by a trial."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from copy import deepcopy
+from functools import partial
+
+from torch import nn
+
+from fedgen.basics.debugging import is_debugging
+from fedgen.contracts.dataset import Dataset
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.moving import criterion_on, cuda_as_host
+from fedgen.custom.tracebacks import format_exception
+from fedgen.errors import SettingError, suggest
+from fedgen.federation.custom_training import function_of
+from fedgen.federation.task_trial import first_batch_size
+from fedgen.machine.device import HOST
+from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.models.custom_task import CustomTask
+from fedgen.models.head_trace import find_used_last
+from fedgen.models.last_layer import FindLastLayer
+from fedgen.models.model import Model
+from fedgen.models.task_modules import Pretrained
+from fedgen.settings.conditions import uses_custom_head
+from fedgen.settings.experiment import Experiment
+
+ASK_FOR_NAME = 'name its last layer for model.trained or FedRep, as in model.head = "fc"'
+
+
+def head_finder(experiment: Experiment, dataset: Dataset) -> FindLastLayer | None:
+    """Return the function that chooses the head, or None to take the layer that is nearest to the output."""
+    head = experiment.model.head
+    if head not in ("auto", "legacy"):
+        return partial(_find_named, [head] if isinstance(head, str) else head)
+    return partial(trace_head, experiment, dataset) if _is_traced(experiment) else None
+
+
+def with_head(experiment: Experiment, model: Model) -> Experiment:
+    """Resolve `model.head` under `training.compute_loss`, as a stored run has no samples for the trial."""
+    if not (experiment.training.compute_loss and _is_traced(experiment)):
+        return experiment
+    section = experiment.model.model_copy(update={"head": tuple(sorted(model.last_layer))})
+    return experiment.model_copy(update={"model": section})
+
+
+def trace_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
+    """Return the names of the parameters that are used last; none for a model of transformers, whose head is known."""
+    if is_debugging() or isinstance(module, Pretrained) or hasattr(module, "get_output_embeddings"):
+        return set()
+    if not [*module.parameters()]:  # which is refused later
+        return set()
+    try:
+        names = _run_trial(experiment, dataset, deepcopy(module))
+    except Exception as error:
+        raise_if_bug()
+        raise SettingError(
+            f"the trial that finds the head of the module failed ({format_exception(error)}); correct that, or "
+            f"{ASK_FOR_NAME}"
+        ) from error
+    if not names:
+        raise SettingError(f"no parameter of the module could be followed to its result; {ASK_FOR_NAME}")
+    return names & dict(module.named_parameters()).keys()  # a tied parameter has only its first name
+
+
+def _run_trial(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
+    device = next(module.parameters()).device
+    training = experiment.training
+    compute_loss = function_of("training.compute_loss", training.compute_loss, "model", "batch")
+    with own_global_generators(), cuda_as_host(device == HOST):
+        seed_global_generators(0)
+        if compute_loss is None:
+            x = dataset.x[:2].to(device, copy=True)
+            return find_used_last(module.eval(), lambda module: module(x))
+        collate = function_of("data.collate", experiment.data.collate, "samples")
+        task = CustomTask(criterion_on(compute_loss, device), collate, dataset.samples, training.batch_size)
+        size = first_batch_size(dataset, training.batch_size)
+        batch = task.batch(dataset.x[:size].to(device), dataset.y[:size].to(device))
+        return find_used_last(module.train(), lambda module: _loss_of(task.compute_loss(module, batch)))
+
+
+def _loss_of(result: object) -> object:
+    return result.get("loss") if isinstance(result, Mapping) else result
+
+
+def _is_traced(experiment: Experiment) -> bool:
+    return experiment.model.head == "auto" and uses_custom_head(experiment.model_dump())
+
+
+def _find_named(heads: Collection[str], module: nn.Module) -> set[str]:
+    """Return the names of the parameters of these submodules or parameters. Raises SettingError for an unknown one."""
+    names = [name for name, _ in module.named_parameters()]
+    found: set[str] = set()
+    for head in heads:
+        matching = [name for name in names if f"{name}.".startswith(f"{head}.")]
+        if not matching:
+            layers = [*dict.fromkeys(name.rpartition(".")[0] or name for name in names)]
+            raise SettingError(f"model.head: no layer with parameters is called {head!r}; {suggest(head, layers)}")
+        found.update(matching)
+    return found

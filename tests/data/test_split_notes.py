@@ -1,0 +1,55 @@
+"""fedgen says when it splits a user's data at random, and keeps the owners that a file names."""
+
+import json
+
+import pytest
+import torch
+from torch.utils.data import TensorDataset
+
+import fedgen
+from fedgen.basics.notes import Note, Topic, WarningNote, topic_of
+from fedgen.diagnostics.notes import notes
+from fedgen.diagnostics.split_notes import pooled_note
+from fedgen.federation import Federation
+
+SAMPLES = TensorDataset(torch.linspace(0, 1, 80).view(40, 2), torch.arange(40) % 2)
+OWNERS = {"train": "aabbcc" * 5, "test": "cxac"}
+
+
+@pytest.mark.parametrize(
+    ("splits", "levels"),
+    [("", []), ("train", [WarningNote, Note]), ("train test", [Note]), ("train validation test", [])],
+)
+def test_a_random_test_set_is_a_warning_and_a_validation_set_a_note(splits, levels, tiny):
+    federation = Federation(tiny(data={"dataset": dict.fromkeys(splits.split(), SAMPLES) or "digits"}))
+    assert [type(note) for note in notes(federation) if topic_of(note) == Topic.RANDOM_SPLIT] == levels
+
+
+def leaf(folder):
+    for split, owners in OWNERS.items():
+        rows = {user: [row for row, owner in enumerate(owners) if owner == user] for user in owners}
+        users = {user: {"x": [[row] for row in own], "y": [row % 2 for row in own]} for user, own in rows.items()}
+        (folder / split).mkdir()
+        (folder / split / "all.json").write_text(json.dumps({"user_data": users}))
+    return {"name": "leaf", "path": str(folder)}, [[3], [], [0, 1]]
+
+
+def table(folder):
+    rows = [f"{owner},{split},{row / 7},{row % 2}" for split in OWNERS for row, owner in enumerate(OWNERS[split])]
+    (folder / "t.csv").write_text("\n".join(["user,part,x,y", *rows]))
+    dataset = {"name": "table", "path": str(folder / "t.csv"), "label": "y", "client": "user", "test": "part"}
+    return dataset, [[2], [], [0, 3]]
+
+
+@pytest.mark.parametrize("write", [leaf, table])
+def test_owners_keep_their_test_samples_or_a_warning_says_that_they_are_pooled(write, tmp_path):
+    dataset, expected = write(tmp_path)
+    pooled = fedgen.Experiment(data={"dataset": dataset, "clients": 2, "partition": "dirichlet"})
+    assert "natural" in pooled_note(Federation(pooled))
+    natural = pooled.replace(data={"partition": "natural", "clients": 3})
+    federation = Federation(natural)
+    assert [tests.tolist() for tests in federation.client_tests] == expected
+    assert not [
+        note for note in notes(federation) if isinstance(note, WarningNote) and note.topic == Topic.RANDOM_SPLIT
+    ]
+    assert not Federation(natural.replace(data={"client_test": 0.2})).client_split.given_tests
