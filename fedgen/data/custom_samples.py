@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import inspect
 import os
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -196,10 +197,14 @@ def _join_batches(batches: Sequence[Any]) -> Any:
 
 def have_same_contents(one: object, other: object) -> bool:
     """Return whether two samples of any form are equal."""
-    return [*_contents(one, {})] == [*_contents(other, {})]
+    return [*_contents(one, {}, _is_code)] == [*_contents(other, {}, _is_code)]
 
 
-def _contents(value: Any, seen: dict[int, object]) -> Iterator[bytes]:
+def _is_code(value: object) -> bool:
+    return inspect.isclass(value) or inspect.isroutine(value)  # a graph of PyTorch Geometric is callable too
+
+
+def _contents(value: Any, seen: dict[int, object], is_skipped: Callable[[object], bool] = callable) -> Iterator[bytes]:
     """Yield bytes that are the same for equal samples in every process. `seen` ends cycles of references."""
     if value is None or isinstance(value, str | bytes | int | float | np.generic | os.PathLike):
         yield repr(value).encode()
@@ -209,14 +214,14 @@ def _contents(value: Any, seen: dict[int, object]) -> Iterator[bytes]:
     elif hasattr(value, "__array__") or hasattr(value, "__array_interface__"):  # also Pillow's images
         array = np.asarray(value)
         yield repr((array.dtype, array.shape)).encode()
-        yield from _contents(array.tolist(), seen) if array.dtype.hasobject else [array.tobytes()]
-    elif id(value) not in seen and not callable(value) | isinstance(value, set | frozenset):
+        yield from _contents(array.tolist(), seen, is_skipped) if array.dtype.hasobject else [array.tobytes()]
+    elif id(value) not in seen and not is_skipped(value) | isinstance(value, set | frozenset):
         seen[id(value)] = value
         yield type(value).__name__.encode()
         is_container = isinstance(value, list | tuple)
         items = value.items() if isinstance(value, Mapping) else value if is_container else _attributes(value)
         for item in items:
-            yield from _contents(item, seen)
+            yield from _contents(item, seen, is_skipped)
 
 
 def _attributes(value: object) -> list[object]:

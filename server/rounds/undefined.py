@@ -11,9 +11,10 @@ from fedgen.federation import Federation
 from fedgen.server.rounds.loop import Session
 from fedgen.tracking.record import Metrics
 
-SOME_BATCHES = "for some batches, which its mean leaves out; to compute it over the whole set, use training.evaluate"
-SOME_MODELS = "for some participants, which its mean leaves out; to count them, return a number in place of NaN"
-WHOLE = "and is left out where it is; check that these samples have all classes, or whatever else the metric needs"
+SOME_BATCHES = "undefined for some batches, which its mean leaves out; for one value per set, use training.evaluate"
+SOME_MODELS = "undefined for some participants, which its mean leaves out; to count them, return no NaN"
+WHOLE = "undefined, and is left out; check that these samples have all classes, or whatever else it needs"
+INFINITE = "infinite in some rounds; return NaN for the samples that it should leave out"
 """Where a metric is undefined, and the remedy."""
 
 
@@ -36,16 +37,20 @@ def screen_metrics(session: Session, metrics: Metrics) -> Metrics:
     """Return the metrics `without_undefined`. Warn of those that are left out, and log a divergence."""
     if _has_diverged(session.federation, metrics):
         note_not_finite(session, metrics)
+        return metrics
     defined = without_undefined(session.federation, metrics)
     left_out = [name for name in metrics if name not in defined and MetricName.of(name).statistic == "mean"]
     note_undefined(session, left_out, WHOLE)
+    note_undefined(
+        session, [name for name in _find_not_finite(defined) if MetricName.of(name).statistic == "mean"], INFINITE
+    )
     return defined
 
 
 def note_undefined(session: Session, names: Iterable[str], where: str) -> None:
     """Warn once of each of these metrics."""
     for name in names:
-        warning = WarningNote(f"the {in_words(name)} is undefined (NaN) {where}")
+        warning = WarningNote(f"the {in_words(name)} is {where}")
         if warning not in session.noted_undefined:
             session.noted_undefined.add(warning)
             session.journal.event("note", None, reason=warning)

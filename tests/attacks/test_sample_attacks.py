@@ -8,6 +8,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedgen
 from fedgen.attacks.flipped_pairs import ReverseLabels
+from fedgen.data.custom_samples import have_same_contents
 from fedgen.federation import Federation
 
 
@@ -94,3 +95,14 @@ def test_a_function_of_a_sample_equals_one_of_a_batch(tiny, run_in):
 def test_what_cannot_be_poisoned_is_refused(attack, tables, named):
     with pytest.raises(fedgen.SettingError, match=named):
         Federation(experiment(byzantine={"attack": attack, "clients": 1}, **tables))
+
+
+def test_a_change_is_found_in_a_callable_sample():
+    class Graph:
+        def __init__(self, label):
+            self.y = torch.tensor([label])
+
+        def __call__(self):
+            return vars(self).items()
+
+    assert [have_same_contents(Graph(0), Graph(label)) for label in (0, 1)] == [True, False]

@@ -43,7 +43,11 @@ def experiment(training=None, **tables):
 
 @pytest.mark.parametrize(
     "tables",
-    [{}, {"training": {"fit": fit}}, {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}],
+    [
+        {},
+        {"training": {"fit": fit}},
+        {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring", "mixing": "average"}},
+    ],
     ids=["compute_loss", "fit", "gossip"],
 )
 def test_user_embeddings_are_trained_and_never_sent(tables, run_in):
@@ -64,7 +68,7 @@ def test_user_embeddings_are_trained_and_never_sent(tables, run_in):
 
 
 def test_an_attacker_cannot_reach_them_through_a_buffer(run_in):
-    result = run_in(experiment(federation={"buffer": 2}, byzantine={"attack": "noise", "clients": 1}))
+    result = run_in(experiment(federation={"buffer": 2}, byzantine={"attack": "gaussian", "clients": 1}))
     assert torch.equal(result.model().user, Recommender().user)
 
 

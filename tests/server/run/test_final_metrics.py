@@ -52,34 +52,41 @@ class Stopping(Observer):
 def broken(registered: Callable[..., Any]) -> Callable[..., Experiment]:
     """broken(value, tiny, mode) -> an experiment with a metric that is `value` everywhere."""
 
-    def make(value: float, tiny: Callable[..., Experiment], mode: str) -> Experiment:
+    def make(value: float, tiny: Callable[..., Experiment], mode: str, name: str = "odd") -> Experiment:
         def odd(outputs: Tensor, targets: Tensor) -> Tensor:
             return torch.full(targets.shape, value, dtype=torch.float64)
 
-        registered("metric", "odd")(odd)
-        return tiny(model={"name": "logistic", "metrics": ["accuracy", "odd"]}, **MODES[mode])
+        registered("metric", name)(odd)
+        return tiny(model={"name": "logistic", "metrics": ["accuracy", name]}, **MODES[mode])
 
     return make
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("value", "word"), [(math.nan, "NaN"), (math.inf, "Infinity"), (-math.inf, "-Infinity")])
-def test_a_metric_that_is_not_finite_is_reported_and_degrades(
+def test_a_loss_that_is_not_finite_is_reported_and_degrades(
     mode: str, value: float, word: str, broken: Any, tiny: Any, run_in: Callable[..., Result]
 ) -> None:
-    result = run_in(broken(value, tiny, mode))
+    result = run_in(broken(value, tiny, mode, "odd_loss"))
     assert (result.state, result.exit_code) == ("degraded", 3)
-    assert "odd" in result.message
+    assert "odd loss" in result.message
     last = read_lines(result.folder / "metrics.jsonl")[-1]["metrics"]
-    assert last["odd"] == word
+    assert last["odd_loss"] == word
     assert json.dumps(result.to_json(), allow_nan=False)
-    assert result.to_json()["metrics"]["odd"] == word
-    assert json.loads((result.folder / "result.json").read_text())["metrics"]["odd"] == word
-    np.testing.assert_equal(result.metrics["odd"], value)
-    assert result.kinds["odd"].tolist() == ["not evaluated", "not finite"]
-    np.testing.assert_equal(result.history["odd"][-1], value)
+    assert result.to_json()["metrics"]["odd_loss"] == word
+    assert json.loads((result.folder / "result.json").read_text())["metrics"]["odd_loss"] == word
+    np.testing.assert_equal(result.metrics["odd_loss"], value)
+    assert result.kinds["odd_loss"].tolist() == ["not evaluated", "not finite"]
+    np.testing.assert_equal(result.history["odd_loss"][-1], value)
     assert [event["round"] for event in events(result, "not_finite")] == [1]
-    assert "odd" in events(result, "not_finite")[0]["metrics"]
+    assert "odd_loss" in events(result, "not_finite")[0]["metrics"]
+
+
+@pytest.mark.parametrize(("value", "reported"), [(math.nan, None), (math.inf, math.inf)])
+def test_a_metric_that_is_not_finite_only_warns(value, reported, broken, tiny, run_in):
+    result = run_in(broken(value, tiny, "gossip"))
+    assert (result.state, result.metrics.get("odd")) == ("completed", reported)
+    assert any("odd" in warning for warning in result.warnings)
 
 
 def test_a_training_loss_that_is_not_finite_names_the_honest_clients(
