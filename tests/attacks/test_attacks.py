@@ -134,9 +134,9 @@ def test_alie_against_the_reference(n: int, d: int, attackers: list[int], z: flo
     if z is None:
         supporters = max(n // 2 + 1 - len(attackers), 1)
         z = max(torch.special.ndtri(torch.tensor(1 - supporters / (n - len(attackers))).double()).item(), 0)
-        sent = ALittleIsEnough()(rows, attackers)
+        sent = ALittleIsEnough(formula=True)(rows, attackers)
     else:
-        sent = ALittleIsEnough(z=z, formula=z is None)(rows, attackers)
+        sent = ALittleIsEnough(z=z)(rows, attackers)
     expected = honest.mean(0) + z * (honest - honest.mean(0)).square().mean(0).sqrt()
     torch.testing.assert_close(sent[attackers].double(), expected.expand(len(attackers), -1), rtol=1e-5, atol=1e-5)
 
