@@ -13,7 +13,7 @@ from torch import Tensor
 from fedgen.aggregation.base import squared_distances
 from fedgen.aggregation.krum import krum_order
 from fedgen.aggregation.running_statistics import without_statistics
-from fedgen.attacks.base import AttackerDraws, BaseAttack, Replace
+from fedgen.attacks.base import AttackerDraws, BaseAttack, OnUpdates, Replace, ToUpdates
 from fedgen.attacks.omniscient import Along, MeanSign, RowGeometry, honest_mean
 from fedgen.basics.classification import Classification
 from fedgen.contracts import AttackContext, Columns, Rows
@@ -53,9 +53,11 @@ class FangKrum(BaseAttack):
         if not honest.any():
             return updates, attack_context.weights, attack_context.memory
         sign = MeanSign(honest)
-        geometry = RowGeometry.of(without_statistics(updates, attack_context.context.layout), honest, sign)
+        start = attack_context.start  # of peers that send models; Krum would never select a model near 0
+        changes = updates.map(ToUpdates(start))
+        geometry = RowGeometry.of(without_statistics(changes, attack_context.context.layout), honest, sign)
         size = self._size(geometry, updates.size)
-        sent = updates.map(Replace.of(attack_context, Along(honest, 0.0, -size, sign)))
+        sent = updates.map(Replace.of(attack_context, OnUpdates(start, Along(honest, 0.0, -size, sign))))
         return sent, attack_context.weights, attack_context.memory
 
     def _size(self, geometry: RowGeometry, d: int) -> float:

@@ -13,7 +13,7 @@ from pathlib import Path
 from fedgen.basics.notes import WarningNote
 from fedgen.files.keys import get
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.settings.conditions import is_gossip, lists_edges
+from fedgen.settings.conditions import is_gossip, lists_edges, uses_spsa
 
 CORRECTED = "corrections"
 """In environment.json: the names of the corrections that the code had when the run began."""
@@ -104,6 +104,10 @@ def _has_disturbed_diffusion(run: StoredRun) -> bool:
     return get(run.config, "training.method.name") == "exact_diffusion" and (may_rise or may_miss_rounds)
 
 
+def _attacks_whole_models(run: StoredRun) -> bool:
+    return is_gossip(run.config) and not (uses_spsa(run.config) or _has_any(run, "byzantine", "per_neighbour"))
+
+
 def _may_name_nodes(run: StoredRun) -> bool:
     reads_file = get(run.config, "gossip.topology.name") == "file" and not lists_edges(run.config)
     return reads_file or _has_custom_graph(run)
@@ -190,6 +194,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         "node_order",
         "if a graph's nodes had names such as client_2 and client_10, they were sorted as text",
         _may_name_nodes,
+    ),
+    Correction(
+        "fang_krum_in_gossip",
+        "fang_krum sent a model near zero, which Krum never selected",
+        lambda run: get(run.config, "byzantine.attack.name") == "fang_krum" and _attacks_whole_models(run),
     ),
     Correction(
         "root_steps",

@@ -10,7 +10,7 @@ PEERS = 6
 
 ON_MODELS = {
     *("constant", "dropped", "gaussian", "scaling", "sign_flip", "statistics", "uniform", "zeros"),
-    *("dissensus", "drift", "fang_krum", "fang_trimmed_mean", "ipm", "veiled"),
+    *("dissensus", "drift", "fang_trimmed_mean", "ipm", "veiled"),
 }
 """The attacks whose result depends on the origin, and which act on the model that a peer sends."""
 
