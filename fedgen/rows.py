@@ -30,6 +30,9 @@ CACHED = 1 << 19
 GPU_WIDE = 1 << 22
 """The number of values that a GPU converts to float64 at a time for norms and weighted sums, which is 34 MB."""
 
+SMALLEST_ESTIMATED_LIMIT = 1e-10
+"""Below this norm, squares that underflow in float32 could matter."""
+
 HALF = (torch.float16, torch.bfloat16)
 """The dtypes that are computed in float32."""
 
@@ -182,6 +185,53 @@ class AddedRows(LocalRows):
             squares.append(_squares(wide))
             torch.mv(wide.T, weights, out=total[columns])
         return squares, total
+
+
+@dataclass(frozen=True)
+class ComputedRows:
+    """Rows whose slices have been computed and are kept on the host. Functions must not change a chunk in place."""
+
+    slices: tuple[tuple[Tensor, Columns], ...]
+    size: int
+    functions: tuple[ChunkFunction, ...] = ()
+
+    @classmethod
+    def of(cls, rows: Rows, width: int) -> ComputedRows:
+        """Apply the pending functions of rows whose slices have this `width`."""
+        return cls(tuple(zip(rows.each(canonical), columns_of(rows.size, width), strict=True)), rows.size)
+
+    def map(self, function: ChunkFunction) -> ComputedRows:
+        return ComputedRows(self.slices, self.size, (*self.functions, seed_chunks(function)))
+
+    def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:
+        return (function(apply(self.functions, chunk, columns)) for chunk, columns in self.slices)
+
+    def gram(self) -> Tensor:
+        return torch.stack(list(self.each(chunk_gram))).sum(0)
+
+    def norms(self) -> Tensor:
+        return _lengths(list(self.each(_squares)))
+
+    def collect(self) -> Tensor:
+        return torch.cat(list(self.each(Tensor.contiguous)), dim=1)
+
+
+def norms_for_limit(rows: Rows, limit: float) -> Tensor:
+    """Return norms float64[n] that are exact unless all are far below `limit`.
+
+    For rows that lie ready on the host, an estimate in float32 shows that in a third of the time.
+    """
+    is_local = type(rows) is LocalRows and not rows.functions and rows.data.device == HOST
+    if is_local or (isinstance(rows, ComputedRows) and not rows.functions):
+        estimates = _lengths(list(rows.each(_estimate_squares)))
+        if limit > SMALLEST_ESTIMATED_LIMIT and bool((estimates < limit / 2).all()):
+            return estimates
+    return rows.norms()
+
+
+def _estimate_squares(chunk: Tensor) -> Tensor:
+    norms: Tensor = torch.linalg.vector_norm(chunk.detach().float(), dim=1)
+    return norms.double().square()
 
 
 @dataclass(frozen=True)

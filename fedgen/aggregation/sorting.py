@@ -75,7 +75,7 @@ def reduce_sorted(chunk: Tensor, wanted: range, summary: Callable[[Sequence[Any]
     result = torch.empty(1, chunk.shape[1], dtype=chunk.dtype)
     for columns in columns_of(chunk.shape[1], COLUMNS):
         part = chunk[:, columns]
-        part = part.float() if chunk.dtype in HALF else part.contiguous().clone()
+        part = part.float() if chunk.dtype in HALF else part.clone(memory_format=torch.contiguous_format)
         result[0, columns] = torch.from_numpy(summary(_sort_wires(list(part.numpy()), wanted))).to(chunk.dtype)
     return result
 

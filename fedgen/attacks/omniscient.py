@@ -37,7 +37,10 @@ class Deviation:
     honest: Tensor
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        mean = honest_mean(chunk, self.honest)[0]
+        return self.around(honest_mean(chunk, self.honest)[0], chunk)
+
+    def around(self, mean: Tensor, chunk: Tensor) -> Tensor:
+        """Compute it from the known honest mean[c]."""
         total = torch.zeros_like(chunk[0])
         for row in _honest_rows(chunk, self.honest):
             apart = row - mean
@@ -76,8 +79,12 @@ class Along:
     statistic: ChunkFunction | None = None
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        replacement = self.along * honest_mean(chunk, self.honest)
-        return replacement if self.statistic is None else replacement + self.across * self.statistic(chunk, columns)
+        mean = honest_mean(chunk, self.honest)
+        if self.statistic is None:
+            return self.along * mean
+        if isinstance(self.statistic, Deviation):
+            return self.along * mean + self.across * self.statistic.around(mean[0], chunk)
+        return self.along * mean + self.across * self.statistic(chunk, columns)
 
 
 @dataclass(frozen=True)

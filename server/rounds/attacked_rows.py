@@ -7,9 +7,15 @@ from torch import Tensor
 from fedgen.aggregation.admission import AsSent
 from fedgen.clients.compressing import ROWS, Resend, resent_sizes
 from fedgen.contracts import Broadcast, Rows
-from fedgen.rows import Select
+from fedgen.rows import ComputedRows, Select
 from fedgen.server.rounds.collect_results import ExchangeResults
 from fedgen.server.rounds.loop import Session
+
+MAX_COMPUTED_VALUES = 1 << 24
+"""The largest number of attacked values that are kept beside the original ones, which is 67 MB in float32."""
+
+READERS = frozenset({"aggregation.rule", "aggregation.wrappers", "training.method", "training.wrappers"})
+"""The components that read the rows. A custom one may rely on getting new chunks in every pass."""
 
 
 def encode_attacked_rows(
@@ -18,7 +24,7 @@ def encode_attacked_rows(
     """Encode the rows that an omniscient attack has changed. Return all rows, and the sizes of compressed messages."""
     updates = updates.map(AsSent(broadcast.reply_layout.dtype))
     if not session.federation.channel(broadcast.reply_layout, broadcast.local, broadcast.phase):
-        return updates, {}
+        return _compute_once_if_small(session, updates, len(is_byzantine)), {}
     # A message is compressed as a whole row, which the storage of gossip can assemble on any backend. It compares the
     # rows before and after the attack, because those that have not changed are compressed already.
     storage = session.peer_storage
@@ -29,3 +35,12 @@ def encode_attacked_rows(
     compressed = storage.transform(compress, attackers, rows_before_attack, rows_after_attack)
     updates = storage.replace_rows(updates, is_byzantine.nonzero().flatten(), compressed[ROWS])
     return updates, resent_sizes(attackers, compressed)
+
+
+def _compute_once_if_small(session: Session, updates: Rows, count: int) -> Rows:
+    """Keep the attacked rows if they are in this process's main memory. Lazy ones repeat the attack in every pass."""
+    federation = session.federation
+    is_elsewhere = bool(session.pool.nodes) or federation.experiment.training.on_gpu
+    if is_elsewhere or count * updates.size > MAX_COMPUTED_VALUES or READERS & federation.custom.keys():
+        return updates
+    return ComputedRows.of(updates, federation.slice_width)
