@@ -21,7 +21,7 @@ from fedgen import registry
 
 def rule(name: str, f: int = 3) -> Tables:
     """Return a defence. `auto` chooses its own f, and the mean has none."""
-    bound = {} if name in ("mean", "auto") else {"f": f}
+    bound = {} if name == "auto" else {"f": 0 if name == "mean" else f}
     return {"aggregation": {"rule": name, **bound}}
 
 
