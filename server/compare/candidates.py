@@ -25,6 +25,10 @@ class Candidate:
     runs: Sequence[Run]
     scores: Mapping[int, float]
 
+    @property
+    def has_failed_seed(self) -> bool:
+        return any(run.state in ("failed", "killed", "refused") for run in self.runs)
+
     def mean(self, seeds: Collection[int]) -> float:
         return sum(self.scores[seed] for seed in seeds) / len(seeds)
 
@@ -110,8 +114,12 @@ def _scores(runs: Sequence[Run], on: str, lower_is_better: bool) -> dict[int, fl
 
 
 def _compare(candidates: Sequence[Candidate]) -> Comparison:
-    """Compare by the seeds that all have. While there is none, the candidate with the fewest seeds is left out."""
-    compared = [candidate for candidate in candidates if candidate.scores]
+    """Compare by the seeds that all have. While there is none, the candidate with the fewest seeds is left out.
+
+    Candidates with a failed seed compete only if all have one.
+    """
+    scored = [candidate for candidate in candidates if candidate.scores]
+    compared = [candidate for candidate in scored if not candidate.has_failed_seed] or scored
     if not compared:
         return Comparison(candidates, compared=[], seeds=frozenset(), winner=None)
     while not (seeds := frozenset.intersection(*(frozenset(candidate.scores) for candidate in compared))):

@@ -25,6 +25,7 @@ MAX_NAMED = 4
 """The maximum number of conditions that a caption names."""
 
 TIED, AT_END = "The best candidates tie", "A chosen value is at an end of its grid"
+FAILED = "A candidate with a failed seed was left out"
 
 
 class ChoiceText:
@@ -60,11 +61,13 @@ class ChoiceText:
         return [*sentences[:MAX_SENTENCES], f"... and {omitted} on what could not be compared.", *self.weaknesses()]
 
     def weaknesses(self) -> list[str]:
-        """Return one sentence on all ties, and one on all values at an end of their grid, where there are any."""
+        """Return one sentence each on all ties, failed candidates and values at an end of their grid, if any."""
         conditions = defaultdict[str, list[str]](list)
         for comparison in self._comparisons:
             if self._on_ties(comparison):
                 conditions[TIED].append(self._condition(comparison))
+            if any(each.has_failed_seed for each in comparison.candidates if each not in comparison.compared):
+                conditions[FAILED].append(self._condition(comparison))
             if self._on_ends(comparison):
                 conditions[AT_END].append(self._condition(comparison))
         return [f"{clause}{_name_conditions(each, len(self._comparisons))}." for clause, each in conditions.items()]
@@ -106,6 +109,8 @@ class ChoiceText:
         return remarks
 
     def _why_left_out(self, candidate: Candidate) -> str:
+        if candidate.scores and candidate.has_failed_seed:
+            return f"as {_format_seeds([run.seed for run in candidate.runs if not run.is_usable])} failed"
         if candidate.scores:
             return f"as it has {_format_seeds(candidate.scores)} alone, which others lack"
         return f"as none of its runs has a {self._metric} ({states_of(run.state for run in candidate.runs)})"
@@ -114,7 +119,7 @@ class ChoiceText:
         """Remark if other candidates have the score of the winner, so that their order has decided."""
         if (winner := comparison.winner) is None:
             return []
-        tied = [self._name(candidate) for candidate in comparison.candidates if winner.ties_with(candidate)]
+        tied = [self._name(candidate) for candidate in comparison.compared if winner.ties_with(candidate)]
         if len(tied) < 2:
             return []
         return [f"{join_words(tied)} tie in {self._metric}, so the choice of {self._name(winner)} is arbitrary."]

@@ -229,7 +229,16 @@ def value_name(key: str, label: str, config: Config, study_labels: Labels = NO_L
         return text
     if key == METHOD:
         return method_in_words(label, config, study_labels.values(key))
-    return part_in_words(key, label, study_labels.values(key))
+    return without_hashes(part_in_words(key, label, study_labels.values(key)))
+
+
+def without_hashes(text: str) -> str:
+    """Remove the hashes with which the references to Python objects end.
+
+    >>> without_hashes("Net-22207df72a51")
+    'Net'
+    """
+    return re.sub(r"-[0-9a-f]{12}\b", "", text)
 
 
 def named_value(name: str, label: str) -> str:

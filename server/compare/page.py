@@ -12,21 +12,20 @@ from urllib.parse import quote
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_text, writing
 from fedgen.server.compare.figures import figures
-from fedgen.server.compare.formats import FORMATS, as_paper_table, cells, heads, runs_as_csv
+from fedgen.server.compare.formats import FORMATS, cells, heads, runs_as_csv
 from fedgen.server.compare.labels import common_settings
+from fedgen.server.compare.paper_table import as_paper_table
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.scales import NO_SIDES, Axis, Sides
 from fedgen.server.compare.table import (
     RunTable,
     all_runs,
-    auto_rule_notes,
     count_of,
     left_out,
     legend_of,
-    outnumbered_notes,
     reason_of,
-    selection_privacy_notes,
+    table_notes,
     table_of,
 )
 from fedgen.server.drawing.chart import Chart, as_pdf
@@ -65,9 +64,8 @@ def write_comparison(
     for suffix, write in FORMATS.items():
         if f"table{suffix}" not in kept:
             write_text(folder / f"table{suffix}", write(shown))
-    latex_comments = "".join(f"% {' '.join(sentence.split())}\n" for sentence in outnumbered_notes(table))
     if PAPER_TABLE not in kept:
-        write_text(folder / PAPER_TABLE, latex_comments + as_paper_table(table, axes, sides))
+        write_text(folder / PAPER_TABLE, as_paper_table(table, axes, sides))
     write_text(folder / EVERY_RUN, runs_as_csv(table))
     for old in (folder / "figures").iterdir():
         if (
@@ -132,12 +130,7 @@ def render(folder: Path, title: str, table: RunTable, drawn: Sequence[Chart]) ->
         tried=tried and _lines(tried),
         earlier=earlier and _lines(earlier),
         left_out=left_out(table),
-        choice=(
-            *(table.choice.sentences if table.choice else ()),
-            *auto_rule_notes(table),
-            *selection_privacy_notes(table),
-            *outnumbered_notes(table),
-        ),
+        choice=table_notes(table),
         legend=legend_of(table),
         metrics=[metric_label(metric) for metric in table.metrics],
         runs=[

@@ -36,10 +36,12 @@ from fedgen.server.compare.labels import (
     names_in,
     short_names,
 )
+from fedgen.server.compare.requested import requested_settings
 from fedgen.server.early_stopping import Directions, Points, select_round, unlearns
 from fedgen.server.store.corrections import warnings_for_run
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import PARTITION, RESOLVED, RUNS, STUDY
+from fedgen.server.store.journal import OF_LAST_ROUND
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.server.words import bound_name, finite
@@ -98,6 +100,8 @@ class Run:
         automatic: The settings whose values are defaults that follow from others.
         study_warnings: The warnings about the run's study as a whole.
         leading: The metric that `training.evaluate` puts first; empty without that function.
+        requested: The settings that the rule "auto" has replaced in `config`, by dotted key.
+        has_stop_event: Whether early stopping or the privacy budget ended the run.
     """
 
     folder: Path
@@ -130,6 +134,27 @@ class Run:
     automatic: frozenset[str] = frozenset()
     study_warnings: tuple[str, ...] = ()
     leading: str = ""
+    requested: Mapping[str, object] = field(default_factory=dict)
+    has_stop_event: bool = False
+
+    @property
+    def requested_config(self) -> Mapping[str, Any]:
+        """The settings with the rule "auto" in place of what it stood for."""
+        config = self.config
+        for key, value in self.requested.items():
+            if get(config, key) is not UNSET:
+                config = put(config, key, value)
+        return config
+
+    @property
+    def rounds_run(self) -> int:
+        """The number of training rounds that have ended."""
+        return len(self.skipped)
+
+    @property
+    def ended_early(self) -> bool:
+        """Whether the run has a result, but from fewer rounds than were planned."""
+        return self.is_usable and self.has_stop_event and self.rounds_run < get(self.config, "federation.rounds", 0)
 
     @property
     def unused(self) -> tuple[str, ...]:
@@ -210,7 +235,9 @@ def _not_begun(index: Index, runs: Sequence[Run]) -> list[Run]:
     if not runs_not_begun(index):
         return []
     home = (index.folder / RUNS).resolve()
-    begun = {at.name: run.config for run in runs for at in (run.folder, *run.repeats) if at.resolve().parent == home}
+    begun = {at.name: run for run in runs for at in (run.folder, *run.repeats) if at.resolve().parent == home}
+    configs = {name: begun[name].requested_config for name in index.runs if name in begun}
+    automatic = frozenset(key for run in begun.values() for key in run.automatic)
     return [
         Run(
             folder=index.folder / RUNS / name,
@@ -224,8 +251,9 @@ def _not_begun(index: Index, runs: Sequence[Run]) -> list[Run]:
             settings={},
             identity=name,
             study_labels=Labels(index.labels),
+            automatic=automatic.difference(key for key, value in index.runs[name].items() if value != "auto"),
         )
-        for name, config in settings_of(index, {name: begun[name] for name in index.runs if name in begun}).items()
+        for name, config in settings_of(index, configs).items()
     ]
 
 
@@ -281,6 +309,8 @@ def _read(folder: Path, study: Index | None) -> Run:
         mostly_rejected=any(last.clients.rejected > last.clients.admitted for last in stored.records[-1:]),
         honest_rejected=stored.honest_rejected,
         auto_rule=stored.auto_rule,
+        requested=requested_settings(stored),
+        has_stop_event=any(events_with(folder, f'"{event}"'.encode()) for event in OF_LAST_ROUND),
         automatic=stored.automatic_settings,
         warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
@@ -308,7 +338,7 @@ def _with_config(run: Run, config: Mapping[str, object]) -> Run:
 
 def with_settings(runs: Sequence[Run], also: Collection[str] = ()) -> list[Run]:
     """Find the differing settings, add `also`, and sort the runs by them: numbers by value, others by appearance."""
-    configs = [run.config for run in runs]
+    configs = [run.requested_config for run in runs]
     columns = hide_automatic(differing(configs, also), [run.automatic - set(also) for run in runs])
     columns = merge_labels(columns, configs, also)
     columns.pop(SEED, None)

@@ -57,12 +57,16 @@ NO_SIDES = Sides()
 
 @dataclass(frozen=True)
 class Scale:
-    """An axis of a figure. `words` and `in_files` map the values of `keys` to labels and to stable file names."""
+    """An axis of a figure. `words` and `in_files` map the values of `keys` to labels and to stable file names.
+
+    `uncut_words` are the labels at any length, for tables.
+    """
 
     name: str
     keys: Axis
     words: Mapping[tuple[Hashable, ...], str]
     in_files: Mapping[tuple[Hashable, ...], str]
+    uncut_words: Mapping[tuple[Hashable, ...], str]
 
     @property
     def compared(self) -> bool:
@@ -122,7 +126,9 @@ def scales(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> li
         if len({_position(row, keys) for row in table.rows}) > 1:
             named = _naming_keys(table, axis, inner) if axis in table_sides else keys[:1]
             name = ", ".join(_shorten(table.heads[key]) for key in named)
-            varying.append(Scale(name, keys, _position_labels(table, keys, named), _in_files(table, keys, named)))
+            labels = _position_labels(table, keys, named)
+            words = _distinct_in_order({place: _shorten(label) for place, label in labels.items()})
+            varying.append(Scale(name, keys, words, _in_files(table, keys, named), _distinct_in_order(labels)))
     return varying
 
 
@@ -226,17 +232,20 @@ def _position_labels(table: RunTable, keys: Axis, named: Sequence[str]) -> dict[
         if len(named) > 1:
             short[place] = ", ".join(words[key] for key in named)
     counts = Counter(short.values())
-    chosen = {place: word if counts[word] == 1 else full[place] for place, word in short.items()}
-    cut = {place: _shorten(word) for place, word in chosen.items()}
-    counts = Counter(cut.values())
-    numbers = {place: number for number, place in enumerate(chosen, 1)}
+    return {place: word if counts[word] == 1 else full[place] for place, word in short.items()}
+
+
+def _distinct_in_order(labels: Mapping[tuple[Hashable, ...], str]) -> dict[tuple[Hashable, ...], str]:
+    """Sort the positions by the first appearance of their values, and number the labels that are equal."""
+    counts = Counter(labels.values())
+    numbers = {place: number for number, place in enumerate(labels, 1)}
     ranks = [
-        {value: number for number, value in enumerate(dict.fromkeys(values))} for values in zip(*chosen, strict=True)
+        {value: number for number, value in enumerate(dict.fromkeys(values))} for values in zip(*labels, strict=True)
     ]
     return {
         place: word if counts[word] == 1 else f"{word} ({numbers[place]})"
         for place, word in sorted(
-            cut.items(), key=lambda found: [rank[at] for rank, at in zip(ranks, found[0], strict=True)]
+            labels.items(), key=lambda found: [rank[at] for rank, at in zip(ranks, found[0], strict=True)]
         )
     }
 

@@ -43,6 +43,7 @@ class Score:
         is_flip: Whether the attack is a targeted label flip.
         clean_rates: The success rates with the mean and no attackers, if the attack's goal differs from the test's
             common trigger.
+        caveats: Missing seeds, early stops, and the warnings that the attack does not provoke on purpose.
     """
 
     values: tuple[float, ...]
@@ -55,6 +56,7 @@ class Score:
     limited: bool = False
     is_flip: bool = False
     clean_rates: tuple[float, ...] = ()
+    caveats: tuple[str, ...] = ()
 
     @property
     def value(self) -> float | None:

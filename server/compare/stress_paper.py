@@ -9,10 +9,12 @@ from pathlib import Path
 
 from fedgen.evaluation.metric_names import ATTACK_PREFIXES, SUCCESS_METRICS, MetricName, Split
 from fedgen.files.atomic import write_text, writing
+from fedgen.server.compare.caveats import Footnotes
 from fedgen.server.compare.figures import MAX_LINES, curve_lines
-from fedgen.server.compare.formats import COLUMN, GAP, LETTER, latex
+from fedgen.server.compare.formats import latex
 from fedgen.server.compare.metric_curves import curve_of
 from fedgen.server.compare.page import PAPER_TABLE
+from fedgen.server.compare.paper_table import COLUMN, GAP, LETTER, footnote_lines, superscript
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import NO_ATTACK
 from fedgen.server.compare.stress_result import Cell, Matrix, StressResult
@@ -76,6 +78,7 @@ def _float(result: StressResult) -> list[str]:
         rf"\caption{{{latex(' '.join(_sentences(result)))}}}",
         r"\label{tab:stress}",
         *([r"\resizebox{\linewidth}{!}{%", *tabular, "}"] if width > PAGE_POINTS else tabular),
+        *footnote_lines(_footnotes(matrix)),
         rf"\end{{{environment}}}",
     ]
 
@@ -83,18 +86,24 @@ def _float(result: StressResult) -> list[str]:
 def _sentences(result: StressResult) -> list[str]:
     has_spread = any("±" in cell.text for _, cells in result.matrix.rows for cell in cells)
     spread = ["Cells show the mean and the standard deviation over the seeds."] if has_spread else []
-    return [result.conditions, *spread, *result.matrix.notes, *(f"Note: {each}." for each in result.weaknesses)]
+    return [result.conditions, *spread, *result.matrix.notes]
+
+
+def _footnotes(matrix: Matrix) -> Footnotes:
+    return Footnotes([cell.caveats for _, cells in matrix.rows for cell in cells if cell.text])
 
 
 def _notes_below(result: StressResult) -> list[str]:
     letters = max(60, int(_width(result.matrix) / LETTER))
-    return [line for sentence in _sentences(result) for line in textwrap.wrap(sentence, letters)]
+    sentences = [*_sentences(result), *_footnotes(result.matrix).sentences()]
+    return [line for sentence in sentences for line in textwrap.wrap(sentence, letters)]
 
 
 def _tabular(matrix: Matrix, below: Sequence[str] = ()) -> list[str]:
     span, numbers = len(matrix.heads), len(matrix.heads) * len(matrix.columns)
     rules = [rf"\multicolumn{{{span}}}{{{'c' if span > 1 else 'r'}}}{{{latex(rule)}}}" for rule in matrix.columns]
-    worst, *others = (_row([latex(name), *map(_cell, cells)]) for name, cells in matrix.rows)
+    footnotes = _footnotes(matrix)
+    worst, *others = (_row([latex(name), *(_cell(cell, footnotes) for cell in cells)]) for name, cells in matrix.rows)
     return [
         rf"\begin{{tabular}}{{l{'r' * numbers}}}",
         r"\toprule",
@@ -115,9 +124,10 @@ def _row(cells: Sequence[str]) -> str:
     return " & ".join(cells) + r" \\"
 
 
-def _cell(cell: Cell) -> str:
+def _cell(cell: Cell, footnotes: Footnotes) -> str:
     """Format a cell. Its mark takes no width, so that the numbers stay aligned."""
-    return latex(cell.text) + (rf"\rlap{{\,{cell.mark}}}" if cell.mark else "")
+    text = latex(cell.text) + superscript(footnotes.marks(cell.caveats))
+    return text + (rf"\rlap{{\,{cell.mark}}}" if cell.mark else "")
 
 
 def _width(matrix: Matrix) -> float:

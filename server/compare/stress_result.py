@@ -10,6 +10,7 @@ from fedgen.basics.json_types import Json
 from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.atomic import write_json, write_text
+from fedgen.server.compare.caveats import ENDED_EARLY
 from fedgen.server.compare.stress_criteria import (
     ATTACK_FREE,
     HONEST_ONLY,
@@ -43,6 +44,7 @@ class Cell:
     text: str
     mark: str = ""
     link: str = ""
+    caveats: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -297,7 +299,8 @@ class StressResult:
             link = f"{scores[name].folders[0]}/{REPORT}"
             untested = self.verdict(rule, name).untested if rule in self.scores else criteria.obstacle(scores[name])
             mark = "?" if untested else "!" if beyond else ""
-            return Cell(text, mark, link if self._links_reports and (self.folder / link).exists() else "")
+            is_linked = self._links_reports and (self.folder / link).exists()
+            return Cell(text, mark, link if is_linked else "", scores[name].caveats)
 
         score = scores[attack]
         value = cell(
@@ -342,6 +345,9 @@ class StressResult:
             )
         if rules := [rule for rule, of in self.scores.items() if any(score.outnumbered for score in of.values())]:
             notes.append(f"Some rounds had more Byzantine updates than the f of {join_words(rules)}.")
+        for rule, scores in {**self._columns, "the baselines": self.baselines}.items():
+            if cases := [name for name, score in scores.items() if ENDED_EARLY in score.caveats]:
+                notes.append(f"Runs of {rule} ended early: {', '.join(cases)}.")
         notes += [f"The rule {rule} is {meaning}." for rule, meaning in self.auto_rules.items()]
         notes += [f"Note: {self.coverage}."] if self.coverage else []
         if self.partial:

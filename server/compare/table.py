@@ -16,11 +16,12 @@ from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words, meant_by
 from fedgen.files.keys import get
+from fedgen.server.compare.caveats import describe_rounds
 from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.labels import named_value
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run, heads_in, names_of, settings_key
-from fedgen.server.compare.weaknesses import describe_scoring, weaknesses_of
+from fedgen.server.compare.weaknesses import describe_scoring
 from fedgen.server.store.guarantee import model_guarantee, total_epsilon
 from fedgen.server.store.stored_run import TO_HONEST
 from fedgen.server.words import format_count, join_words, leading_metric, members_of, printable, states_of
@@ -69,7 +70,7 @@ class Row:
 
     @property
     def remark(self) -> str:
-        """Counts of the runs that are missing, degraded, diverged or not finite, and rejected honest updates."""
+        """Counts of the runs that are missing, degraded, diverged, short or not finite, and rejected honest updates."""
         return self._remark(str)
 
     @property
@@ -83,6 +84,8 @@ class Row:
         parts.append(f"{self.missed} missed the target" if self.missed else "")
         if diverged := sum(bool(run.warnings_on(Topic.DIVERGED)) for run in self.runs):
             parts.append(f"{diverged} diverged")
+        if early := sum(run.ended_early for run in self.runs):
+            parts.append(f"{early} ended early")
         if rejected := sum(run.honest_rejected for run in self.runs):
             parts.append(f"{format_count(rejected, 'honest update')} rejected")
         without = {metric: completed - len(estimate.values) for metric, estimate in self.estimates.items()}
@@ -203,14 +206,23 @@ def remarks(table: RunTable) -> list[str]:
     """Return the sentences that are printed below a table."""
     return [
         legend_of(table),
+        *table_notes(table),
+        *missing_result_notes(table),
+        *(f"Warning {printable(warning)}." for warning in describe_warnings(all_runs(table))),
+    ]
+
+
+def table_notes(table: RunTable) -> list[str]:
+    """Return the remarks besides the legend, the missing results and the warnings, which a page shows elsewhere."""
+    return [
         *(table.choice.sentences if table.choice else ()),
         *auto_rule_notes(table),
+        *bound_notes(table),
         *selection_privacy_notes(table),
         *outnumbered_notes(table),
         *rejection_notes(table),
         *different_data_notes(table),
-        *missing_result_notes(table),
-        *(f"Warning {printable(warning)}." for warning in describe_warnings(all_runs(table))),
+        *early_stop_notes(table),
     ]
 
 
@@ -225,16 +237,23 @@ def legend_of(table: RunTable) -> str:
     return " ".join([words, *describe_scoring(table.runs, table.metrics)])
 
 
-def weakness_notes(table: RunTable) -> list[str]:
-    """Name the rows whose seeds share their initial weights, or in whose runs a setting had no effect."""
-    rows_by_clause: dict[str, list[Row]] = {}
+def early_stop_notes(table: RunTable) -> list[str]:
+    """Name the rows in which runs ended before their planned round."""
+    rows = [row for row in table.rows if any(run.ended_early for run in row.runs)]
+    if not rows:
+        return []
+    rounds = describe_rounds([run for run in table.runs if run.ended_early])
+    return [f"In {_name_rows(table, rows)} runs ended early, after {rounds}."]
+
+
+def bound_notes(table: RunTable) -> list[str]:
+    """State the values of `aggregation.f` that were derived from the attackers, as no column shows them."""
+    rows_by_bound: dict[int, list[Row]] = {}
     for row in table.rows:
-        for clause in weaknesses_of(row.runs):
-            rows_by_clause.setdefault(clause, []).append(row)
-    sentences = [f"In {_name_rows(table, rows)} {clause}." for clause, rows in rows_by_clause.items()]
-    if len(sentences) > MAX_REASONS:
-        sentences[MAX_REASONS:] = [f"... and {format_count(len(sentences) - MAX_REASONS, 'more such note')}."]
-    return sentences
+        deriving = [run for run in row.runs if run.begun and "aggregation.f" in run.automatic and not run.auto_rule]
+        for f in sorted({get(run.config, "aggregation.f", 0) for run in deriving} - {0}):
+            rows_by_bound.setdefault(f, []).append(row)
+    return [f"In {_name_rows(table, rows)} f = {f}." for f, rows in rows_by_bound.items()]
 
 
 def auto_rule_notes(table: RunTable) -> list[str]:
@@ -289,10 +308,21 @@ def rejection_notes(table: RunTable) -> list[str]:
     return [f"In {_name_rows(table, rows)} honest updates were rejected; each run's report says why."] if rows else []
 
 
+def _common_setting(table: RunTable, rows: list[Row]) -> str:
+    """Name the values of one setting that exactly these rows have, or return "" if there is no such setting."""
+    for position, head in enumerate(table.heads.values()):
+        values = dict.fromkeys(row.names[position] for row in rows)
+        if len(values) < len(rows) == sum(row.names[position] in values for row in table.rows):
+            return join_words(named_value(head, value) for value in values)
+    return ""
+
+
 def _name_rows(table: RunTable, rows: list[Row]) -> str:
     """Name some rows of the table for use in a sentence."""
     if len(rows) == len(table.rows):
         return "every row"
+    if setting := _common_setting(table, rows):
+        return f"the rows of {setting},"
     names = [", ".join(map(named_value, table.heads.values(), row.names)) for row in rows]
     if len(names) > MAX_NAMED_ROWS + 1:
         names[MAX_NAMED_ROWS:] = [f"and {len(names) - MAX_NAMED_ROWS} others"]

@@ -19,6 +19,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
+from fedgen.server.compare.caveats import caveats_of
 from fedgen.server.compare.labels import LABEL
 from fedgen.server.compare.run_warnings import OUTCOMES, describe_warnings
 from fedgen.server.compare.runs import Run
@@ -405,6 +406,7 @@ def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Scor
         diverged=bool(obstructed) and all(run.mostly_rejected for run in obstructed),
         limited=any(run.warnings_on(Topic.LIMITED) for run in runs),
         is_flip="label_flip_" in success,
+        caveats=caveats_of([without_expected(run, _is_provoked) for run in runs], [metric]),
     )
 
 

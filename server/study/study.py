@@ -18,6 +18,7 @@ from fedgen.server.compare.figures import summary
 from fedgen.server.compare.formats import as_text, cells, heads
 from fedgen.server.compare.metric_curves import MetricCurve, curve_of
 from fedgen.server.compare.page import PAGE, write_comparison
+from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run, read_runs, without_earlier
 from fedgen.server.compare.scales import Sides
@@ -187,23 +188,24 @@ class Study:
         """Convert the runs to a pandas data frame.
 
         Returns:
-            One row for each run, with its settings, seed, state, folder and final metrics.
+            One row for each run that has begun, with its settings, seed, state, folder and final metrics, and the
+            other columns of runs.csv. After a selection, `chosen` is "yes" or "no".
 
         Raises:
             SettingError: pandas is not installed.
         """
-        rows: list[dict[str, Any]] = [
-            {
-                **{key: _plain(value, run.labels[key]) for key, value in run.settings.items()},
-                "seed": run.seed,
-                "state": run.state,
-                "folder": str(run.folder),
-                **run.metrics,
-                **({"auto_rule": run.auto_rule} if run.auto_rule else {}),
-            }
-            for run in self._current
-            if run.begun
-        ]
+        runs = [run for run in self._current if run.begun]
+        shown = self._shown
+        text_rows = run_rows(runs, shown if isinstance(shown, RunSelection) else None)
+        metrics = dict.fromkeys(name for run in runs for name in run.metrics)
+        rows = []
+        for run, text_row in zip(runs, text_rows, strict=True):
+            row = {key: _frame_value(value, run.labels[key]) for key, value in run.settings.items()}
+            row |= {"seed": run.seed, "state": run.state, "folder": str(run.folder)}
+            row |= {name: run.metrics.get(name) for name in metrics}
+            if "auto_rule" in text_row:
+                row["auto_rule"] = run.auto_rule or None
+            rows.append(row | {column: value for column, value in text_row.items() if column not in row})
         return frame_of(rows)
 
     def write(self, *metrics: str) -> Path:
@@ -254,8 +256,11 @@ class Study:
         )
 
 
-def _plain(value: object, label: str) -> Any:
-    return None if value is UNSET else value if isinstance(value, int | float) else label
+def _frame_value(setting: object, label: str) -> Any:
+    """Return a number as it is, None for a setting that does not apply, and otherwise the label."""
+    if setting is UNSET:
+        return None
+    return setting if isinstance(setting, int | float) else label
 
 
 class StudyStopped(Stopped):

@@ -14,9 +14,9 @@ from fedgen.errors import SettingError
 from fedgen.server.cli import main
 from fedgen.server.compare.choose import choice_of
 from fedgen.server.compare.figures import figures
-from fedgen.server.compare.formats import as_paper_table
 from fedgen.server.compare.metric_curves import curve_of
 from fedgen.server.compare.page import write_comparison
+from fedgen.server.compare.paper_table import as_paper_table
 from fedgen.server.compare.runs import Run, _distinct, with_settings
 from fedgen.server.compare.scales import Sides
 from fedgen.server.compare.table import RunTable, table_of

@@ -28,7 +28,7 @@ def test_a_study_says_where_f_is_too_low(
     assert sentence in str(study)
     for name in ("compare.html", "table.md", "table.txt"):
         assert sentence in (study.folder / name).read_text(), name
-    assert (study.folder / "paper.tex").read_text().startswith(f"% {sentence}")
+    assert "no guarantee" in (study.folder / "paper.tex").read_text().partition("bottomrule")[2]
     capsys.readouterr()
     assert main(["compare", str(study.folder)]) == 0
     assert sentence in capsys.readouterr().err

@@ -87,8 +87,9 @@ def test_a_failed_seed_is_left_out_and_reported() -> None:
     failed = run_of(0.3, 1, None, "failed")
     runs = [run_of(0.1, seed, 0.6) for seed in range(3)] + [run_of(0.3, 0, 0.9), failed, run_of(0.3, 2, 0.8)]
     found, notes = chosen(runs)
-    assert found == {0.3}
-    assert not missing(notes, "seeds 0 and 2 alone", "learning rate 0.3", "lacks seed 1")
+    assert found == {0.1}
+    assert not missing(notes, "rate 0.3 was left out", "seed 1 failed")
+    assert chosen([run_of(0.1, 0, None, "failed"), *runs[1:]])[0] == {0.3}, "without a complete one, seed 2 decides"
 
 
 def test_a_setting_without_any_result_is_reported_and_not_selected() -> None:

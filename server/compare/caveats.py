@@ -1,0 +1,96 @@
+"""What qualifies a value of a table: missing seeds, early stops and warnings. All formats take them from here."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from string import ascii_lowercase
+
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.server.compare.labels import without_hashes
+from fedgen.server.compare.runs import Run
+from fedgen.server.compare.weaknesses import SHARED_WEIGHTS, share_initial_weights
+from fedgen.server.words import format_count, printable
+
+ENDED_EARLY = "a run ended early"
+
+SUMMARIES: dict[str, str] = {
+    Topic.BOUND_BROKEN: "some rounds had more attackers than the rule's f, so it gives no guarantee",
+    Topic.DEGRADED: "a run is degraded",
+    Topic.DIVERGED: "a run diverged",
+    Topic.EXCLUDED: "the rule often excluded honest clients",
+    Topic.LIMITED: "aggregation.norm_limit rejected attackers before the rule",
+    Topic.NOT_LEARNED: "a run learned little or nothing",
+    Topic.REJECTED: "honest updates were rejected",
+    Topic.UNCHANGED: "training left some tensors unchanged",
+    Topic.WEAK_GENERATOR: "a generator is weak",
+}
+"""Short forms of the warnings that quote figures of their run, so that runs can share a footnote."""
+
+
+def caveats_of(runs: Sequence[Run], metrics: Sequence[str] = ()) -> tuple[str, ...]:
+    """Return a clause for each caveat of the mean of `metrics` over runs that differ only in their seeds."""
+    usable = [run for run in runs if run.is_usable]
+    seeds = format_count(len(runs), "seed")
+    states = Counter(run.state for run in runs if not run.is_usable)
+    caveats = [f"{count} of {seeds} {state}" for state, count in states.items()]
+    not_finite = sum(not run.broken.isdisjoint(metrics) for run in usable)
+    if not_finite:
+        caveats.append(f"{not_finite} of {seeds} without a finite value")
+    if len({(run.seed, run.data) for run in usable}) > len({run.seed for run in usable}):
+        caveats.append("runs with the same seed had different data")
+    if share_initial_weights(runs):
+        caveats.append(_summarise(SHARED_WEIGHTS))
+    for run in usable:
+        caveats += caveats_of_run(run)
+    return tuple(dict.fromkeys(caveats))
+
+
+def caveats_of_run(run: Run) -> list[str]:
+    """Return a clause for each warning of a run, and for what older runs show only in their logs."""
+    facts = {
+        ENDED_EARLY: run.ended_early,
+        SUMMARIES[Topic.BOUND_BROKEN]: run.outnumbered,
+        SUMMARIES[Topic.DEGRADED]: run.state == "degraded",
+        SUMMARIES[Topic.REJECTED]: run.honest_rejected,
+    }
+    caveats = [clause for clause, applies in facts.items() if applies]
+    caveats += map(_summarise, run.warnings)
+    return list(dict.fromkeys(caveats))
+
+
+def _summarise(warning: WarningNote) -> str:
+    """Return the finding of a warning, which precedes its remedy."""
+    if warning.topic in SUMMARIES:
+        return SUMMARIES[warning.topic]
+    one_line = " ".join(printable(warning).split())
+    return without_hashes(re.split(r"; |\. (?=[A-Z])", one_line)[0])
+
+
+def describe_rounds(runs: Sequence[Run]) -> str:
+    """Say how many rounds some runs have taken, such as "25 to 50 rounds"."""
+    fewest = min(run.rounds_run for run in runs)
+    most = max(run.rounds_run for run in runs)
+    return format_count(most, "round") if fewest == most else f"{fewest} to {most} rounds"
+
+
+class Footnotes:
+    """Gives a letter to each caveat of a table's cells. A caveat of all cells needs none."""
+
+    def __init__(self, caveats_by_cell: Sequence[Sequence[str]]) -> None:
+        counts = Counter(caveat for caveats in caveats_by_cell for caveat in caveats)
+        self.common = [caveat for caveat, count in counts.items() if count == len(caveats_by_cell)]
+        self.letters: dict[str, str] = {}
+        for caveat in counts:
+            if caveat not in self.common:
+                repeats, position = divmod(len(self.letters), len(ascii_lowercase))
+                self.letters[caveat] = ascii_lowercase[position] * (repeats + 1)
+
+    def marks(self, caveats: Sequence[str]) -> str:
+        """Return the letters of a cell, such as "a,c"."""
+        return ",".join(letter for caveat, letter in self.letters.items() if caveat in caveats)
+
+    def sentences(self) -> list[str]:
+        sentences = [f"In every cell, {caveat}." for caveat in self.common]
+        return sentences + [f"({letter}) {caveat}." for caveat, letter in self.letters.items()]

@@ -1,0 +1,38 @@
+"""The table with one row per run, from which runs.csv and `Study.frame` are made."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fedgen.files.keys import get
+from fedgen.server.compare.caveats import caveats_of_run
+from fedgen.server.compare.choose import RunSelection
+from fedgen.server.compare.labels import value_name
+from fedgen.server.compare.runs import Run
+from fedgen.server.compare.table import reason_of
+from fedgen.settings.choice import name_of
+from fedgen.settings.display_names import METHOD
+
+
+def run_rows(runs: Sequence[Run], selection: RunSelection | None) -> list[dict[str, object]]:
+    """Return {column: value} for each run, with settings and metrics as text. New columns come last."""
+    keys = dict.fromkeys(key for run in runs for key in run.settings)
+    metrics = dict.fromkeys(name for run in runs for name in run.metrics)
+    has_auto_rule = any(run.auto_rule for run in runs)
+    not_chosen = {run.folder for run in selection.others} if selection else set()
+    rows = []
+    for run in runs:
+        row: dict[str, object] = {key: run.labels.get(key, "") for key in keys}
+        row |= {"seed": run.seed, "state": run.state, "reason": reason_of(run), "chosen": ""}
+        if selection is not None:
+            row["chosen"] = "no" if run.folder in not_chosen else "yes"
+        row |= {name: repr(run.metrics[name]) if name in run.metrics else "" for name in metrics}
+        row["folder"] = run.folder.name
+        if has_auto_rule:
+            row["auto_rule"] = run.auto_rule
+        method = str(name_of(get(run.config, METHOD, "")))
+        row["method_name"] = value_name(METHOD, method, run.config, run.study_labels)
+        row["rounds_run"] = run.rounds_run
+        row["caveats"] = "; ".join(caveats_of_run(run))
+        rows.append(row)
+    return rows
