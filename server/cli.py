@@ -261,8 +261,9 @@ def _experiment_in(path: Path, settings: Mapping[str, object]) -> Experiment:
     tables = tables_of(read_text(path), str(path))
     if "sweep" not in tables:
         return experiment_of(tables, str(path), settings)
+    from fedgen.server.study.overrides import override_sweep
     from fedgen.server.study.plan import first_of
-    from fedgen.server.study.table import SEED, override_sweep, parse_sweep
+    from fedgen.server.study.table import SEED, parse_sweep
 
     tables = override_sweep(tables, {key: [value] for key, value in settings.items()})
     sweep = tables.pop("sweep")

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from fedgen.server.compare.choose import RunSelection
     from fedgen.server.compare.runs import Run
     from fedgen.server.compare.scales import Axis, Sides
+    from fedgen.server.study.concurrency import AtOnce
     from fedgen.server.study.study import Study
-    from fedgen.server.study.sweep import AtOnce
 
 Add = Callable[[str, Callable[[argparse.Namespace], int], str], argparse.ArgumentParser]
 """(name, function, help) -> the parser of a new command."""
@@ -151,8 +151,8 @@ def _sweep(parsed: argparse.Namespace) -> int:
     from fedgen.errors import SettingError
     from fedgen.registry import search_in
     from fedgen.server.experiment_file import home_of, read_text
+    from fedgen.server.study.overrides import override_sweep
     from fedgen.server.study.plan import precheck_sweep
-    from fedgen.server.study.table import override_sweep
     from fedgen.settings.experiment import parse_values, tables_of
 
     path = Path(parsed.file)
@@ -188,7 +188,8 @@ def _run_study(
     from fedgen.server.study.study import StudyStopped
 
     with study_view_for(sys.stdout, json=parsed.json) as view:
-        from fedgen.server.study.sweep import StudyOptions, study_of  # needs torch
+        from fedgen.server.study.runner import StudyOptions
+        from fedgen.server.study.sweep import study_of  # needs torch
 
         options = StudyOptions(at_once, search_path, parsed.accept_code, _part(parsed.part))
         try:

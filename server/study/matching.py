@@ -1,4 +1,8 @@
-"""Finds the stored run of a study that has the settings of a planned one, whichever version has stored it."""
+"""Finds the stored run of a study that has the settings of a planned one, whichever version has stored it.
+
+A run's id is a hash of its settings. Versions differ in the settings that they know and in their defaults, so the same
+experiment can have several ids. A *switch* is a setting that some of these ids leave out, and is compared directly.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ from fedgen.server.compare.differences import decisive, key_of
 from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, Index, StoredRun
-from fedgen.server.study.plan import Planned, Point, id_of, short_id
+from fedgen.server.study.conditions import Point
+from fedgen.server.study.plan import Planned, id_of, short_id
 from fedgen.settings import completion
 from fedgen.settings.choice import format_value
 from fedgen.settings.conditions import Tables
@@ -118,9 +123,7 @@ class StoredRuns:
         if not self._runs:
             return list(runs)
         runs = [self._with_defaults(run) for run in runs]
-        rounds_vary = any(ROUNDS in point for point in [*self._index.runs.values(), *(run.point for run in runs)])
-        stored_rounds = {settings.get(ROUNDS) for settings in (self._index.base, *self._index.unlike.values())}
-        lengths = [] if rounds_vary else [each for each in stored_rounds if isinstance(each, int)]
+        lengths = self._continuable_lengths(runs)
         exact, approximate = [], []
         for number, run in enumerate(runs):
             switches = _switches_of(run.experiment.model_dump())
@@ -136,6 +139,14 @@ class StoredRuns:
                 names.setdefault(number, name)
         return [replace(run, name=names.get(number, run.name)) for number, run in enumerate(runs)]
 
+    def _continuable_lengths(self, runs: Sequence[Planned]) -> list[int]:
+        """Return the stored runs' numbers of rounds; none if the study compares these, so that each run must stay."""
+        points = [*self._index.runs.values(), *(run.point for run in runs)]
+        if any(ROUNDS in point for point in points):
+            return []
+        lengths = {settings.get(ROUNDS) for settings in (self._index.base, *self._index.unlike.values())}
+        return [length for length in lengths if isinstance(length, int)]
+
     def _with_defaults(self, run: Planned) -> Planned:
         experiment = self.with_defaults(run.experiment, run.point)
         run_id = id_of(experiment, experiment.federation.rounds)
@@ -148,7 +159,8 @@ class StoredRuns:
         for absent in self._absent_sets:
             identities.update(stored_identities(tables, absent))
         rounds = run.experiment.federation.rounds
-        for length in [rounds, *sorted((each for each in lengths if each < rounds), reverse=True)]:
+        shorter = [length for length in lengths if length < rounds]
+        for length in sorted([rounds, *shorter], reverse=True):
             for identity in sorted(identities):
                 yield from self._names_by_id.get(short_id(identity, length), ())
 
@@ -159,7 +171,8 @@ class StoredRuns:
             kept: Table = {}
             if run.id != asked_run.id:
                 kept |= changed_settings(_declared_values(asked_run.experiment), _declared_values(run.experiment))
-            if (self._index.folder / file_names.RUNS / run.name).is_dir() and (stored := self._runs.get(run.name)):
+            stored = self._runs.get(run.name)
+            if stored and (self._index.folder / file_names.RUNS / run.name).is_dir():
                 differences = stored.differences(_switches_of(run.experiment.model_dump()))
                 kept |= {path: stored.switches.get(path) for path in sorted(differences - {LEGACY, *READING_SETTINGS})}
             counts.update(f"{path} = {format_value(value)}" for path, value in kept.items())

@@ -38,9 +38,12 @@ from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
+from fedgen.server.study.concurrency import AtOnce
+from fedgen.server.study.inputs import tables_from
 from fedgen.server.study.live_warnings import IsExpected, without_expected
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import id_of
+from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.stress_app import CohortSchedule, failure_of, note_about
 from fedgen.server.study.stress_suite import (
     MEAN,
@@ -52,9 +55,10 @@ from fedgen.server.study.stress_suite import (
     cases_of,
     split_attacks,
 )
-from fedgen.server.study.study import Study, study_view
-from fedgen.server.study.sweep import AtOnce, StudyOptions, study_of, tables_from
+from fedgen.server.study.study import Study
+from fedgen.server.study.sweep import study_of
 from fedgen.server.study.table import SEED, parse_sweep
+from fedgen.server.study.views import study_view
 from fedgen.server.words import format_count, human_metric, join_words, leading_metric
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 

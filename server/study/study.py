@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from html import escape
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.custom.origin import notebook
 from fedgen.errors import SettingError
 from fedgen.server.compare.choose import RunSelection, choice_in
 from fedgen.server.compare.differences import UNSET
@@ -25,15 +22,11 @@ from fedgen.server.compare.scales import Sides
 from fedgen.server.compare.table import At, RunTable, Spread, count_of, left_out, table_of, with_client_columns
 from fedgen.server.compare.targets import with_costs
 from fedgen.server.report.card import Card
-from fedgen.server.run.notebook import LiveOutput, RateLimiter
 from fedgen.server.run.result import Stopped
-from fedgen.server.screen.script_views import ScriptStudyView, script_study_view
-from fedgen.server.screen.study_view import GOOD, StudyTally, StudyView
-from fedgen.server.screen.view_base import Clock
 from fedgen.server.store.file_names import RESOLVED, STUDY
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.measurements import MEASURES
-from fedgen.server.words import format_count, human_seconds
+from fedgen.server.words import format_count
 from fedgen.tracking.predictions import frame_of
 from fedgen.tracking.result import EXIT_CODES
 
@@ -160,7 +153,9 @@ class Study:
         if metrics:
             return table_of(self._shown, metrics, spread, at, earlier)
         known = {name for run in self.selected for name in run.metrics}
-        wanted = [name for name in self.index.metrics if name in known or (known and name not in MEASURES)]
+        # Metrics may be missing while no run has any, and `MEASURES` until the end. `table_of` refuses all others.
+        may_be_missing = MEASURES if known else self.index.metrics
+        wanted = [name for name in self.index.metrics if name in known or name not in may_be_missing]
         table = table_of(self._shown, wanted, spread, at, earlier)
         return with_costs(table, self.index.against, self.index.target) if table.metrics else table
 
@@ -241,15 +236,21 @@ class Study:
         Returns:
             A plot and a table of the runs so far.
         """
-        table = self.table() if any(run.metrics for run in self.runs) else None
-        figure = None if table is None else summary(table, self.index.axes, self._sides)
-        shown = None if table is None else self._for_display(table)
+        title = format_count(len(self.planned), "run")
+        figure = None
+        table_lines: tuple[list[str], ...] = ()
+        if any(run.metrics for run in self.runs):
+            table = self.table()
+            title = count_of(table)
+            figure = summary(table, self.index.axes, self._sides)
+            shown = self._for_display(table)
+            table_lines = (heads(shown), *cells(shown))
         return Card(
             state="running" if progress else self.state,
-            title=progress or (format_count(len(self.planned), "run") if table is None else count_of(table)),
+            title=progress or title,
             figure="" if figure is None else figure.svg,
             caption="" if figure is None else figure.caption,
-            table=() if shown is None else (heads(shown), *cells(shown)),
+            table=table_lines,
             lines=[*dict.fromkeys(self.index.refused.values()), str(self.folder)],
             warnings=self.warnings,
             link=("comparison", str(self.page)) if self.page.exists() and not progress else None,
@@ -272,58 +273,3 @@ class StudyStopped(Stopped):
     def __init__(self, study: Study) -> None:
         super().__init__(f"the same call continues the study in {study.folder}")
         self.study = study
-
-
-def study_view(progress: bool) -> StudyView:
-    """Choose the view of a study that a script or a notebook has started."""
-    if not progress:
-        return ScriptStudyView()
-    return script_study_view() if notebook() is None else NotebookStudyView()
-
-
-class NotebookStudyView(StudyView):
-    """A study's live card. Its text follows the runs; its slower plot and table come from their folders."""
-
-    def __init__(self, clock: Clock = time.monotonic) -> None:
-        self.tally = StudyTally(clock)
-        self.notes: list[str] = []
-        self.output = LiveOutput()
-        self.drawing = RateLimiter(clock)
-        self.showing = RateLimiter(clock)
-
-    def __exit__(self, *exception: object) -> None:
-        if self.tally.runs:  # it has begun
-            seconds = human_seconds(self.tally.clock() - self.tally.began)
-            lines = [f"{self.tally.counts} in {seconds}", *self.notes]
-            self.output.show("".join(f"<div>{escape(line)}</div>" for line in lines))
-
-    def begin(self, title: str, folder: str, runs: int, done: int, at_once: int) -> None:
-        self.folder = Path(folder)
-        self.tally.begin(runs, done)
-        self._draw()
-        self._show()
-
-    def progress(self, name: str, done: int, rounds: int, metric: str) -> None:
-        self.tally.progress(name, done, rounds, metric)
-        self._refresh()
-
-    def on_run_ended(self, name: str, state: str, metric: str, message: str) -> None:
-        self.tally.on_run_ended(name, state)
-        if state not in GOOD:
-            self.notes.append(f"{name}: {state}{f', {message}' if message else ''}")
-        self._refresh()
-
-    def note(self, text: str) -> None:
-        self.notes.append(text)
-        self._show()
-
-    def _refresh(self) -> None:
-        self.drawing(self._draw)
-        self.showing(self._show)
-
-    def _draw(self) -> None:
-        self.card = Study.open(self.folder).card("running")
-
-    def _show(self) -> None:
-        lines = [*self.notes[-3:], str(self.folder)]
-        self.output.show(replace(self.card, title=self.tally.words, lines=lines).html())

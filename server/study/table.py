@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from copy import deepcopy
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal, Self, TypeGuard
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, model_validator
@@ -11,17 +10,14 @@ from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, mo
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError, suggest
 from fedgen.files.keys import paths
-from fedgen.server.compare.labels import ends_in, find_keys, heads_of, short_names
+from fedgen.server.compare.labels import find_keys, heads_of, short_names
 from fedgen.server.compare.scales import Axis, Sides
 from fedgen.server.early_stopping import complaint
 from fedgen.settings.choice import Count, Section, conflict
-from fedgen.settings.experiment import parts_first, set_in
 from fedgen.settings.explain import explain
 from fedgen.settings.old_keys import check_agreement, new_path
 
 SEED, LABEL = "experiment.seed", "experiment.label"
-VARYING = ("grid", "zip", "list", "random")
-"""The keys of [sweep] whose tables define what varies."""
 
 
 def flat(table: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
@@ -30,9 +26,12 @@ def flat(table: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     >>> dict(flat({"training": {"epochs": 2, "optimizer": {"name": "adam", "lr": 0.1}}}))
     {'training.epochs': 2, 'training.optimizer': {'name': 'adam', 'lr': 0.1}}
     """
-    yield from paths(
-        table, lambda path, inner: not inner or (path != "experiment" and not {"name", "low"}.isdisjoint(inner))
-    )
+    yield from paths(table, _is_single_value)
+
+
+def _is_single_value(path: str, table: Mapping[str, object]) -> bool:
+    is_component_or_range = path != "experiment" and ("name" in table or "low" in table)
+    return is_component_or_range or not table
 
 
 def _flatten_keys(value: object) -> object:
@@ -49,7 +48,9 @@ def _wrap_table(value: object) -> object:
 
 def _check_values(value: object) -> object:
     table = _flatten_keys(value)
-    for key, values in table.items() if isinstance(table, Mapping) else ():
+    if not isinstance(table, Mapping):
+        return table  # pydantic refuses it
+    for key, values in table.items():
         if not isinstance(values, list) or not values:
             raise conflict(f"sweep: {key}: expected a list of values, got {values!r}")
     return table
@@ -61,7 +62,8 @@ def _texts(value: object, above: str = "") -> dict[str, str]:
         inner = [_texts(each, f"{above}.{key}" if above else str(key)) for key, each in value.items()]
         return {path: text for texts in inner for path, text in texts.items()}
     if not isinstance(value, str) or not above:
-        raise conflict(f"sweep.labels{above and f'.{above}'}: expected a text, got {value!r}")
+        where = f"sweep.labels.{above}" if above else "sweep.labels"
+        raise conflict(f"{where}: expected a text, got {value!r}")
     return {new_path(above.removesuffix(".name")): " ".join(value.split())}
 
 
@@ -91,14 +93,14 @@ class Random(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _gather(cls, value: object) -> object:
+    def _gather_draws(cls, value: object) -> object:
         if not isinstance(value, Mapping):
             return value
         own = {key: item for key, item in value.items() if key in ("count", "seed")}
         return {**own, "draws": {key: item for key, item in value.items() if key not in own}}
 
     @model_validator(mode="after")
-    def _ranges(self) -> Self:
+    def _check_draws(self) -> Self:
         if not self.draws:
             raise conflict("sweep.random: name a setting to draw, such as training.optimizer.lr")
         for key, drawn in self.draws.items():
@@ -112,8 +114,8 @@ class Random(Section):
 def _check_range(key: str, drawn: Mapping[str, object]) -> None:
     low = drawn.get("low")
     high = drawn.get("high")
-    known = not drawn.keys() - {"low", "high", "log"} and isinstance(drawn.get("log", False), bool)
-    if not known or not _is_number(low) or not _is_number(high) or low >= high:
+    has_valid_keys = drawn.keys() <= {"low", "high", "log"} and isinstance(drawn.get("log", False), bool)
+    if not has_valid_keys or not _is_number(low) or not _is_number(high) or low >= high:
         raise conflict(
             f"sweep.random.{key}: expected two numbers low < high, and log = true for a logarithmic range; got "
             f"{dict(drawn)!r}"
@@ -146,7 +148,7 @@ class SelectSection(Section):
     rounds: Count | None = Field(None, description="number of rounds to which only the selected runs are continued")
 
     @model_validator(mode="after")
-    def _not_on_test(self) -> Self:
+    def _check_metric(self) -> Self:
         if wrong := complaint(self.on):
             raise conflict(f"sweep.select.{wrong}")
         return self
@@ -179,21 +181,21 @@ class Sweep(Section):
     columns: str | None = Field(None, description="setting for the columns of heat maps")
 
     @model_validator(mode="after")
-    def _consistent(self) -> Self:
-        for together in self.zip:
-            lengths = {key: len(values) for key, values in together.items()}
+    def _check_consistency(self) -> Self:
+        for paired_lists in self.zip:
+            lengths = {key: len(values) for key, values in paired_lists.items()}
             if len(set(lengths.values())) > 1:
                 counts = ", ".join(f"{key} has {count}" for key, count in lengths.items())
                 raise conflict(f"sweep.zip: the lists must have equal lengths; {counts}")
-        named = [key for keys in self.axes for key in keys]
-        if twice := sorted({key for key in named if named.count(key) > 1}):
-            raise conflict(f"sweep: {twice[0]} varies in two places; keep one of them")
-        if self.select and (missing := [key for key in self.select.over if key not in named]):
-            raise conflict(f"sweep.select.over: {missing[0]} does not vary; name one of {', '.join(named)}")
-        if self.select and self.select.rounds and "federation.rounds" in named:
-            raise conflict("sweep.select.rounds: federation.rounds varies; give all runs the same number to choose by")
-        if both := set(self.sides.rows) & set(self.sides.columns):
-            raise conflict(f"sweep.columns: {both.pop()} is the setting of the rows already; name another one")
+        varying = self.varying_keys
+        for key in sorted(varying):
+            if varying.count(key) > 1:
+                raise conflict(f"sweep: {key} varies in two places; keep one of them")
+        if self.select:
+            _check_selection(self.select, varying)
+        for key in self.sides.columns:
+            if key in self.sides.rows:
+                raise conflict(f"sweep.columns: {key} is the setting of the rows already; name another one")
         return self
 
     @property
@@ -202,10 +204,12 @@ class Sweep(Section):
 
     def _side(self, name: str, words: str | None) -> Axis:
         """Return the dotted keys of the settings that `words` names by key, suffix or heading."""
-        varying = [key for keys in self.axes for key in keys if key != SEED]
+        if words is None:
+            return ()
+        varying = [key for key in self.varying_keys if key != SEED]
         heads = heads_of(varying, [])
         keys_of_side = []
-        for word in [] if words is None else words.split("+"):
+        for word in words.split("+"):
             keys = find_keys(word, heads)
             if len(keys) != 1:
                 raise conflict(
@@ -218,11 +222,28 @@ class Sweep(Section):
     @property
     def axes(self) -> tuple[tuple[str, ...], ...]:
         """The keys that vary, grouped if they vary together. The listed cases come first, and the seeds last."""
-        single = [(key,) for key in self.grid]
-        joint = [tuple(together) for together in self.zip]
-        cases = [tuple(dict.fromkeys(key for case in self.list for key in case))] if self.list else []
-        drawn = [tuple(self.random.draws)] if self.random else []
-        return (*cases, *single, *joint, *drawn, *([(SEED,)] if self.seeds is not None else []))
+        axes = []
+        if self.list:
+            axes.append(tuple(dict.fromkeys(key for case in self.list for key in case)))
+        axes += [(key,) for key in self.grid]
+        axes += [tuple(paired_lists) for paired_lists in self.zip]
+        if self.random:
+            axes.append(tuple(self.random.draws))
+        if self.seeds is not None:
+            axes.append((SEED,))
+        return tuple(axes)
+
+    @property
+    def varying_keys(self) -> tuple[str, ...]:
+        return tuple(key for axis in self.axes for key in axis)
+
+
+def _check_selection(select: SelectSection, varying: Sequence[str]) -> None:
+    for key in select.over:
+        if key not in varying:
+            raise conflict(f"sweep.select.over: {key} does not vary; name one of {', '.join(varying)}")
+    if select.rounds and "federation.rounds" in varying:
+        raise conflict("sweep.select.rounds: federation.rounds varies; give all runs the same number to choose by")
 
 
 def parse_sweep(table: object, source: str) -> Sweep:
@@ -234,64 +255,3 @@ def parse_sweep(table: object, source: str) -> Sweep:
     except ValidationError as error:
         lines = [line if line.startswith("sweep") else f"sweep.{line}" for line in explain(error, Sweep, of="sweep")]
         raise SettingError("\n".join(f"{source}: {line}" for line in lines)) from error
-
-
-def settings_of(sweep: Mapping[str, object]) -> Iterator[str]:
-    """Yield the dotted keys, as written, of all settings that a file's table [sweep] names."""
-    rules = [rule.get(part) for rule in _tables(sweep.get("when")) for part in ("case", "set")]
-    for part in (*(sweep.get(name) for name in (*VARYING, "skip")), *rules, sweep.get("labels")):
-        yield from (key for table in _tables(part) for key, _ in flat(table))
-
-
-def override_sweep(
-    tables: Mapping[str, Any], values: Mapping[str, Sequence[object]], seeds: int | Sequence[int] | None = None
-) -> Table:
-    """Apply `--set` and `--seeds` to a file's tables: a single value is set, and several vary (except in [sweep])."""
-    values = dict(values)
-    tables = {**tables, "sweep": deepcopy(tables.get("sweep", {}))}
-    for key in [key for key in values if key.startswith("sweep.")]:
-        given = values.pop(key)
-        set_in(tables, key, given[0] if len(given) == 1 else list(given))
-    check_agreement(values)
-    single = {key: choices[0] for key, choices in values.items() if len(choices) == 1}
-    sweep = _without(tables.get("sweep", {}), set(map(new_path, values)), set(map(new_path, single)))
-    varying = {new_path(key) for part in VARYING for table in _tables(sweep.get(part)) for key, _ in flat(table)}
-    inside = {  # parameters of a component that varies
-        key for key in single if any(new_path(key).startswith(f"{other}.") for other in varying)
-    }
-    several = {key: list(choices) for key, choices in values.items() if len(choices) > 1 or key in inside}
-    sweep["grid"] = {**sweep.get("grid", {}), **several}
-    if seeds is not None:
-        sweep["seeds"] = seeds
-    changed = deepcopy({name: table for name, table in tables.items() if name != "sweep"})
-    for key, value in parts_first(single).items():
-        if key not in inside:
-            set_in(changed, key, value)
-    return {**changed, "sweep": sweep}
-
-
-def _tables(part: object) -> list[Mapping[str, object]]:
-    """Return one or several tables of [sweep] as a list. Other values are refused later."""
-    return [each for each in (part if isinstance(part, list) else [part]) if isinstance(each, Mapping)]
-
-
-def _without(sweep: Mapping[str, object], keys: Collection[str], fixed: Collection[str]) -> Table:
-    """Remove these dotted keys from what varies in [sweep], and the `fixed` ones from select, rows and columns."""
-    remaining = dict(sweep)
-    for part in VARYING:
-        if tables := _tables(sweep.get(part)):
-            kept = [{key: value for key, value in flat(table) if new_path(key) not in keys} for table in tables]
-            # these keys of `random` are not settings
-            with_settings = [table for table in kept if table.keys() - {"count", "seed"}]
-            remaining[part] = (kept if part == "list" else with_settings) if with_settings else []
-            if not isinstance(sweep[part], list):
-                remaining[part] = with_settings[0] if with_settings else None
-    select = remaining.get("select")
-    if isinstance(select, Mapping) and isinstance(select.get("over"), list):
-        over = [key for key in select["over"] if new_path(key) not in fixed]
-        remaining["select"] = {**select, "over": over} if over else None
-    for side in ("rows", "columns"):
-        words = str(remaining.get(side) or "").split("+")
-        if any(ends_in(key, new_path(word.strip())) for key in fixed for word in words):
-            remaining[side] = None
-    return {key: value for key, value in remaining.items() if value is not None}

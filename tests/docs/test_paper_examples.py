@@ -12,7 +12,8 @@ from torch.nn.utils import parameters_to_vector
 import fedgen
 from fedgen.server.run.loops import check_federation
 from fedgen.server.study.plan import plan_runs
-from fedgen.server.study.sweep import StudyOptions, study_of
+from fedgen.server.study.runner import StudyOptions
+from fedgen.server.study.sweep import study_of
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import experiment_of, set_in
 

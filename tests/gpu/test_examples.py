@@ -19,7 +19,8 @@ from paths import HELPERS, ROOT
 import fedgen
 from fedgen.files.keys import ABSENT, get
 from fedgen.server.study.plan import plan_runs
-from fedgen.server.study.sweep import StudyOptions, study_of
+from fedgen.server.study.runner import StudyOptions
+from fedgen.server.study.sweep import study_of
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import set_in
 

@@ -60,6 +60,6 @@ class Here:
 
 def play_here(patch: pytest.MonkeyPatch) -> None:
     """Libraries are not loaded beside the runs, which may import the same ones."""
-    patch.setattr("fedgen.server.study.sweep.RunPool", Here)
+    patch.setattr("fedgen.server.study.runner.RunPool", Here)
     patch.setattr("fedgen.server.study.processes._prepare", lambda job: None)  # this process has the project
-    patch.setattr("fedgen.server.study.sweep.importing_in_background", nullcontext)
+    patch.setattr("fedgen.server.study.runner.importing_in_background", nullcontext)

@@ -12,7 +12,7 @@ from fedgen.basics.notes import WarningNote
 from fedgen.diagnostics.cohort_note import small_cohort_note
 from fedgen.federation import Federation
 from fedgen.server.commands.starters import written_for
-from fedgen.server.study.sweep import tables_from
+from fedgen.server.study.inputs import tables_from
 from fedgen.server.study.table import Sweep
 
 

@@ -12,7 +12,8 @@ from fedgen.server.commands.reference import historical_table, key_table, listin
 from fedgen.server.experiment_file import dump
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS
 from fedgen.server.study.plan import short_id
-from fedgen.server.study.sweep import StudyOptions, _plan_part
+from fedgen.server.study.runner import StudyOptions
+from fedgen.server.study.sweep import _plan_part
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings import frozen_hash
 from fedgen.settings.completion import historical_notes, with_equivalent_defaults

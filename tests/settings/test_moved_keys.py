@@ -16,9 +16,10 @@ from fedgen.federation import Federation
 from fedgen.server.cli import main
 from fedgen.server.run.start import Result, resume
 from fedgen.server.store.journal import read_lines
+from fedgen.server.study.inputs import _explicit_tables
+from fedgen.server.study.overrides import override_sweep, settings_of
 from fedgen.server.study.plan import plan_runs
-from fedgen.server.study.sweep import _explicit_tables
-from fedgen.server.study.table import override_sweep, parse_sweep, settings_of
+from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import Experiment, parse_experiment
 from fedgen.settings.old_keys import MOVED, old_keys
 from fedgen.settings.sections import FederationSection

@@ -28,7 +28,7 @@ from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
 from fedgen.server.store.old_formats import FORMAT
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.earlier_runs import check_unchanged
+from fedgen.server.study.unchanged import check_unchanged
 from fedgen.settings.experiment import Experiment
 
 CORRECTED = ("c6ccffd/gan",)

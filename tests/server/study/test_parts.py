@@ -6,7 +6,8 @@ from itertools import permutations
 import pytest
 
 from fedgen.errors import SettingError
-from fedgen.server.study.sweep import StudyOptions, _plan_part
+from fedgen.server.study.runner import StudyOptions
+from fedgen.server.study.sweep import _plan_part
 from fedgen.server.study.table import parse_sweep
 
 

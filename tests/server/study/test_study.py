@@ -25,11 +25,13 @@ from fedgen.server.compare.scales import Sides
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run
 from fedgen.server.store.file_names import REPORT, RUNS
-from fedgen.server.study.earlier_runs import changed_sources
-from fedgen.server.study.plan import plan_runs, points
+from fedgen.server.study.overrides import override_sweep
+from fedgen.server.study.plan import plan_runs
+from fedgen.server.study.points import points
 from fedgen.server.study.study import Study
 from fedgen.server.study.sweep import sweep
-from fedgen.server.study.table import flat, override_sweep, parse_sweep
+from fedgen.server.study.table import flat, parse_sweep
+from fedgen.server.study.unchanged import changed_sources
 from fedgen.settings.experiment import Experiment, parse_experiment
 
 pytestmark = pytest.mark.usefixtures("empty_pdfs")

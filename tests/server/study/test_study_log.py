@@ -11,7 +11,7 @@ from studies import SMALL
 
 from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
 from fedgen.server.study.processes import Happened, Progress, Reporter
-from fedgen.server.study.sweep import _on_report
+from fedgen.server.study.runner import _on_report
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Plan
 

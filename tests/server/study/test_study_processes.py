@@ -21,7 +21,7 @@ class Counted(run_pool.RunPool):
 
 kinds = []
 torch.rand(2000, 2000).add(1).sum()  # with threads, which a copy does not have
-sys.modules["fedgen.server.study.sweep"].RunPool = Counted
+sys.modules["fedgen.server.study.runner"].RunPool = Counted
 small = Experiment(
     data={"clients": 6, "partition": "iid"}, model={"name": "logistic"}, training={"steps": 1},
     federation={"rounds": 2, "cohort": 6},

@@ -36,8 +36,8 @@ from fedgen.server.exports.folder import predict
 from fedgen.server.run.loops import check_federation
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint
+from fedgen.server.study.concurrency import count_concurrent_runs
 from fedgen.server.study.processes import RunJob, run_job
-from fedgen.server.study.sweep import _count_concurrent_runs
 from fedgen.sites.client.request import Answer, Request
 from fedgen.sites.export import export_own_model
 from fedgen.sites.server import answers as waits
@@ -369,7 +369,7 @@ def test_a_study_runs_on_sites_one_run_at_a_time(joined: Joining, tmp_path: Path
     asked = experiment(federation={"rounds": 2})
     joined(sites.shared_out(asked, tmp_path))
     with_sites = asked.replace(runtime={"sites": str(sites.sites_file(tmp_path))})
-    assert _count_concurrent_runs(4, with_sites, 2) == 1
+    assert count_concurrent_runs(4, with_sites, 2) == 1
     connection = SimpleNamespace(send=lambda said: None)
     for rule in ("mean", "median"):
         changed = {"aggregation": {"rule": rule}}

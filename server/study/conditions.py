@@ -1,0 +1,100 @@
+"""Matches runs with a sweep's conditions, and checks that conditions and labels name settings that exist."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from difflib import get_close_matches
+from types import MappingProxyType
+
+from fedgen.errors import SettingError
+from fedgen.files.keys import ABSENT, get
+from fedgen.server.compare.labels import VALUES
+from fedgen.server.study.table import Sweep
+from fedgen.settings.experiment import Experiment
+
+Point = Mapping[str, object]
+"""The {dotted key: value} that one run sets."""
+
+
+Tables = Mapping[str, object]
+"""An experiment as nested tables."""
+
+
+NOTHING: Tables = MappingProxyType({})
+
+
+def matches(point: Point, case: Point, common: Tables = NOTHING) -> bool:
+    """Return whether a run has the settings of `case`. A list matches any item; a name matches a component."""
+    for key, wanted in case.items():
+        value = _look_up(point, common, key)
+        alternatives = wanted if isinstance(wanted, list) else [wanted]
+        if not any(_is_match(value, alternative) for alternative in alternatives):
+            return False
+    return True
+
+
+def _is_match(value: object, wanted: object) -> bool:
+    if isinstance(value, bool) != isinstance(wanted, bool):
+        return False  # true is not 1
+    return value == wanted or (isinstance(value, Mapping) and value.get("name") == wanted)
+
+
+def _look_up(point: Point, common: Tables, key: str) -> object:
+    """Return a run's value of a setting, or `ABSENT`. The point may set the key itself, or a table that contains it."""
+    if key in point:
+        return point[key]
+    parents = [parent for parent in point if key.startswith(f"{parent}.")]
+    if not parents:
+        return get(common, key, ABSENT)
+    nearest = max(parents, key=len)
+    table = point[nearest]
+    return get(table, key.removeprefix(f"{nearest}."), ABSENT) if isinstance(table, Mapping) else ABSENT
+
+
+def check_conditions(sweep: Sweep, common: Tables, experiments: Iterable[Experiment], source: str) -> None:
+    """Refuse a condition on a setting that no run has, which would never hold."""
+    conditions = [("when", rule.case) for rule in sweep.when] + [("skip", case) for case in sweep.skip]
+    if not conditions:
+        return
+    tables = [common, *(experiment.model_dump() for experiment in experiments)]
+    for name, case in conditions:
+        for key in case:
+            is_varied = any(_look_up(point, NOTHING, key) is not ABSENT for point in _varied_points(sweep))
+            is_in_a_run = any(get(table, key, ABSENT) is not ABSENT for table in tables)
+            if not is_varied and not is_in_a_run:
+                known = {path for table in tables for path in _paths(table)}
+                raise _unknown_setting(f"{source}: sweep.{name}", key, known)
+
+
+def check_labels(sweep: Sweep, common: Tables, experiments: Iterable[Experiment], source: str) -> None:
+    """Refuse the label of a setting that no run has. A label may name a setting by any suffix of its key."""
+    if not sweep.labels:
+        return
+    tables = [common, *_varied_points(sweep), *(experiment.model_dump() for experiment in experiments)]
+    suffixes: set[str] = set()
+    for path in {path for table in tables for path in _paths(table)}:
+        names = path.split(".")
+        suffixes.update(".".join(names[start:]) for start in range(len(names)))
+    for label_path in sweep.labels:
+        key = label_path.partition(VALUES)[0]
+        if key not in suffixes:
+            raise _unknown_setting(f"{source}: sweep.labels", key, suffixes)
+
+
+def _unknown_setting(where: str, key: str, known: Iterable[str]) -> SettingError:
+    similar = get_close_matches(key, sorted(known), n=1)
+    advice = f"did you mean {similar[0]!r}?" if similar else "docs/reference/configuration.md lists all settings"
+    return SettingError(f"{where}: no run has a setting {key!r}; {advice}")
+
+
+def _varied_points(sweep: Sweep) -> Iterator[Point]:
+    for table in (sweep.grid, *sweep.zip):
+        yield from ({key: value} for key, values in table.items() for value in values)
+    yield from (*sweep.list, *(rule.set for rule in sweep.when))
+
+
+def _paths(table: Tables, above: str = "") -> Iterator[str]:
+    for key, value in table.items():
+        yield f"{above}{key}"
+        if isinstance(value, Mapping):
+            yield from _paths(value, f"{above}{key}.")

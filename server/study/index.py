@@ -1,0 +1,104 @@
+"""Builds a study's index, which lists the runs of this command and of earlier ones in the same folder."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from fedgen.basics.json_types import Table
+from fedgen.errors import SettingError
+from fedgen.server.compare.differences import decisive, is_within
+from fedgen.server.compare.labels import labels_of
+from fedgen.server.compare.runs import changed_settings
+from fedgen.server.store import file_names, run_folder
+from fedgen.server.store.stored_run import Index
+from fedgen.server.study.matching import ROUNDS, changed_common_settings
+from fedgen.server.study.plan import Planned
+from fedgen.server.study.table import Sweep
+from fedgen.settings.experiment import Experiment
+from fedgen.tracking.record import strict
+
+
+def build_index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
+    """Build the index, including earlier commands' runs. Raises SettingError if their common settings differ."""
+    new = _index_of_runs(folder, runs, table)
+    if not (folder / file_names.STUDY).exists():
+        run_folder.choose(folder, new.name)  # refuses the folder of a run
+        return new
+    stored = Index.read(folder)
+    _check_common_settings(stored, new, runs[0].experiment)
+    return _merge(stored, new, runs)
+
+
+def _index_of_runs(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
+    """The index has the first run's settings as its `base`, and each run's differences from them as `unlike`."""
+    settings = {run.name: decisive(run.experiment.model_dump(mode="json")) for run in runs}
+    base: Table = settings[runs[0].name]
+    points: dict[str, Any] = {run.name: strict(dict(run.point)) for run in runs}
+    return Index(
+        folder=folder,
+        name=runs[0].experiment.experiment.name,
+        base=base,
+        axes=table.axes,
+        runs=points,
+        select=None if table.select is None else table.select.model_dump(mode="json"),
+        asked=tuple(points),
+        unlike={name: changed_settings(base, of_run) for name, of_run in settings.items()},
+        rows=table.sides.rows,
+        columns=table.sides.columns,
+        labels=table.labels,
+        metrics=table.metrics,
+        against=table.against,
+        target=table.target,
+        other_labels={run.name: run.other_labels for run in runs if run.other_labels},
+    )
+
+
+def _check_common_settings(stored: Index, new: Index, experiment: Experiment) -> None:
+    """Raise SettingError if a setting has changed that varies in neither index."""
+    varying_keys = {"data.dataset.reading"}  # its default changes between versions; the samples are compared instead
+    for point in (*stored.runs.values(), *new.runs.values()):
+        varying_keys.update(point)
+    changes = []
+    for key, values in changed_common_settings(stored.base, experiment).items():
+        varies = any(is_within(key, varying) for varying in varying_keys)
+        if not varies and not _has_more_rounds(key, *values):
+            before, now = labels_of(values)
+            changes.append(f"{key} was {before}, is {now}")
+    if changes:
+        raise SettingError(
+            f"{new.folder} has a study of other settings: {'; '.join(changes)}; name another folder with --out, or let "
+            "these settings vary"
+        )
+
+
+def _has_more_rounds(key: str, old: object, new: object) -> bool:
+    """Return whether this setting is the number of rounds and has grown, so that the runs can continue."""
+    return key == ROUNDS and isinstance(old, int) and isinstance(new, int) and old < new
+
+
+def _merge(stored: Index, new: Index, runs: Sequence[Planned]) -> Index:
+    """Add the axes and runs of earlier commands to the new index."""
+    new_keys = {key for axis in new.axes for key in axis}
+    earlier_axes = [axis for axis in stored.axes if new_keys.isdisjoint(axis)]
+    points = dict(stored.runs)
+    for name, point in new.runs.items():
+        points[name] = {**points.get(name, {}), **point}
+    earlier_differences = {}  # from the new base
+    for name, differences in stored.unlike.items():
+        earlier_differences[name] = changed_settings(new.base, {**stored.base, **differences})
+    earlier_labels = {name: labels for name, labels in stored.other_labels.items() if name not in new.runs}
+    # A run that is continued for more rounds has a new id, but keeps its folder.
+    names_by_new_id = {run.id: run.name for run in runs if not run.name.endswith(run.id)}
+    return replace(
+        new,
+        axes=(*new.axes, *earlier_axes),
+        runs=points,
+        refused=stored.refused,
+        variables=stored.variables,
+        other_labels={**earlier_labels, **new.other_labels},
+        unlike={**earlier_differences, **new.unlike},
+        longer={**stored.longer, **names_by_new_id},
+    )

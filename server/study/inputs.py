@@ -1,0 +1,83 @@
+"""Converts the arguments of a study, which may hold Python objects, to the tables of an experiment file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from pathlib import Path
+
+from fedgen.basics.json_types import Table
+from fedgen.custom.naming import by_name
+from fedgen.custom.objects import Held, references_in
+from fedgen.errors import SettingError
+from fedgen.server.experiment_file import home_of, read_text
+from fedgen.server.run.given_objects import register_objects
+from fedgen.settings.choice import with_optimizer
+from fedgen.settings.experiment import Experiment, tables_of
+from fedgen.settings.sections import TrainingSection
+
+CHECKPOINTS = 4
+"""The default number of checkpoints of a run in a study."""
+
+
+def tables_from(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
+    """Return the tables of an experiment or its file, its name in messages, and the folders of the user's modules."""
+    if isinstance(experiment, Experiment):
+        register_objects(experiment)
+        return _explicit_tables(experiment), "experiment", [*experiment.search_path]
+    path = Path(experiment)
+    return tables_of(read_text(path), str(path)), str(path), [home_of(path)]
+
+
+def _explicit_tables(experiment: Experiment) -> Table:
+    """Return the tables of an experiment without defaults, so that another component brings its own."""
+    default = Experiment(model={"name": experiment.model.name}).model_dump()
+    tables = deepcopy(experiment.model_dump())
+    changed = {}
+    for name, table in tables.items():
+        changed[name] = {key: value for key, value in table.items() if key == "name" or value != default[name].get(key)}
+    if "device" in experiment.training.model_fields_set:  # only the default gets a warning about an idle GPU
+        changed["training"]["device"] = experiment.training.device
+    suggested = with_optimizer({"method": experiment.training.method}, experiment.model)
+    if experiment.training.optimizer != TrainingSection.model_validate(suggested).optimizer:
+        changed["training"]["optimizer"] = tables["training"]["optimizer"]  # even if it is another method's default
+    return experiment.old.restored(changed, {})
+
+
+def with_study_defaults(tables: Table) -> Table:
+    """Add defaults for many short runs: fewer checkpoints, and reports without report items."""
+    rounds = tables.get("federation", {}).get("rounds", Experiment().federation.rounds)
+    runtime = tables.get("runtime", {})
+    every = int(Experiment().runtime.checkpoint_every)
+    if isinstance(rounds, int):  # anything else is refused later
+        every = max(every, rounds // CHECKPOINTS)
+    return {
+        **tables,
+        "tracking": {"report": False, **tables.get("tracking", {})},
+        "runtime": {"checkpoint_every": every, **runtime},
+    }
+
+
+def values_by_name(table: object, held: list[Held], key: str = "") -> object:
+    """Apply `by_name` to each of the values in {dotted key: values}, or in a list of such tables."""
+    if isinstance(table, Mapping):
+        return {name: values_by_name(each, held, f"{key}.{name}" if key else name) for name, each in table.items()}
+    if not isinstance(table, list | tuple):
+        return table
+    if not key:
+        return [values_by_name(each, held) for each in table]
+    names = [by_name(value, held, key) for value in table]
+    if key.startswith("data"):
+        _check_data_sets_differ(key, table, names)
+    return type(table)(names)
+
+
+def _check_data_sets_differ(key: str, data_sets: Sequence[object], names: Sequence[object]) -> None:
+    """Raise SettingError if two objects have the same name, which hashes only some of their samples."""
+    for position, name in enumerate(names):
+        first_position = names.index(name)
+        if any(references_in(name)) and data_sets[first_position] is not data_sets[position]:
+            raise SettingError(
+                f"sweep: {key}: the data sets number {first_position} and {position} agree in their lengths and in the "
+                "samples that were compared; pass a function that creates each, or vary one of its arguments"
+            )

@@ -1,0 +1,238 @@
+"""Executes the missing runs of a study, shows their progress, and writes the study's results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from fedgen.basics.json_types import Table
+from fedgen.basics.lazy import lazy_property
+from fedgen.basics.notes import Topic, WarningNote, reworded, topic_of
+from fedgen.federation.pretrained import pin_revisions
+from fedgen.files.atomic import write_json
+from fedgen.files.reading_day import reading_day
+from fedgen.machine.device import chosen_gpu, device_name
+from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.project.notes import changed_file_warnings
+from fedgen.server.pools.ray_cluster import JoinedCluster
+from fedgen.server.run.backend import uses_cluster
+from fedgen.server.screen.study_view import StudyView
+from fedgen.server.screen.warning_log import print_notes
+from fedgen.server.store import file_names, run_folder
+from fedgen.server.store.guarantee import SEARCH, search_among
+from fedgen.server.store.old_formats import reading_day_of
+from fedgen.server.store.stored_run import Index
+from fedgen.server.study.concurrency import AtOnce, count_concurrent_runs, gpus_to_divide, names_cluster, size_of_job
+from fedgen.server.study.earlier_runs import (
+    begun_folders,
+    is_done,
+    revisions_of,
+    was_continued,
+    with_rounds,
+)
+from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_expected
+from fedgen.server.study.measurements import MEASURES, measure_runs
+from fedgen.server.study.plan import Planned
+from fedgen.server.study.preloading import importing_in_background
+from fedgen.server.study.processes import Ended, Happened, Progress, Report, RunJob, RunWarning, TerminalMessage
+from fedgen.server.study.project import StudyProject
+from fedgen.server.study.run_pool import RunPool
+from fedgen.server.study.study import Study
+from fedgen.server.study.table import SelectSection
+from fedgen.settings.experiment import with_reading_day
+
+
+@dataclass(frozen=True)
+class StudyOptions:
+    """How a study is executed.
+
+    Attributes:
+        part: (k, n) executes only the k-th of n shares of the runs.
+        by_label: Name runs by label and seed alone.
+        hides_test: Show no test metric, and write no comparison.
+        is_expected: Selects the warnings that are not shown.
+    """
+
+    runs_at_once: AtOnce = "auto"
+    search_path: Sequence[str] = ()
+    accept_code: bool = False
+    part: tuple[int, int] = (1, 1)
+    by_label: bool = False
+    hides_test: bool = False
+    is_expected: IsExpected = lambda config, warning: False
+
+
+class StudyRunner:
+    """Executes the planned `runs` of a study. With `writes_reports`, each gets a report when it ends.
+
+    Attributes:
+        refused: The name of a run that could not begin -> the reason.
+    """
+
+    def __init__(
+        self,
+        index: Index,
+        runs: Sequence[Planned],
+        options: StudyOptions,
+        view: StudyView,
+        interrupt: Interrupt,
+        writes_reports: bool,
+    ) -> None:
+        self.index = index
+        self.runs = runs
+        self.options = options
+        self.view = view
+        self.interrupt = interrupt
+        self.writes_reports = writes_reports
+        self.refused: dict[str, str] = {}
+        self.experiments = {run.name: run.experiment for run in runs}
+        self._warnings = LiveWarnings(len(runs))
+        # All runs use the same commits of the Hub's models, and the image sizes that `revisions_of` reads from them.
+        self._resizings: dict[str, Table] = {}
+        self._revisions = revisions_of(index, runs, self._resizings)
+
+    @lazy_property
+    def _project(self) -> StudyProject:
+        return StudyProject(list(self.experiments.values()), self.options.search_path)
+
+    @lazy_property
+    def _reading_day(self) -> str:
+        """The day on which the study's first run began, so that all runs read a table alike."""
+        begun = begun_folders(self.index)
+        days = (reading_day_of(run_folder.read_object(folder / file_names.ENVIRONMENT)) for folder in begun)
+        return min(days, default=reading_day().isoformat())
+
+    def run_study(self, name: str, selection: SelectSection | None) -> None:
+        """Execute the runs that are not done, continue the selected ones if they get more rounds, and update the index."""
+        index = self.index
+        folder = index.folder
+        index.write()
+        pending = [run for run in self.runs if not is_done(folder, run) and not was_continued(folder, run)]
+        self._execute(name, self.runs, pending)
+        if selection and selection.rounds and not self.interrupt.requested:
+            chosen = _continued_runs(Study.open(folder), self.runs, selection)
+            self._execute("chosen runs", chosen, pending=[run for run in chosen if not is_done(folder, run)])
+        refused_earlier = {run: reason for run, reason in index.refused.items() if run not in index.asked}
+        replace(index, refused=refused_earlier | self.refused).write()
+
+    def measure(self, metrics: Sequence[str]) -> None:
+        """Compute the requested `MEASURES` for the selected runs, and report any that fail."""
+        if MEASURES.keys().isdisjoint(metrics):
+            return
+        for note in measure_runs(Study.open(self.index.folder).selected, metrics):
+            self.view.alert(WarningNote(note))
+            _store_warning(self.index.folder, note)
+
+    def write_results(self) -> Study:
+        """Write the comparison and the privacy cost of the search, if any run has something to show."""
+        study = Study.open(self.index.folder)
+        if self.refused or any(run.is_usable or run.state == "failed" for run in study.runs):
+            if not self.options.hides_test:
+                study.write()
+            _record_search_cost(study)
+        return study
+
+    def _execute(self, title: str, runs: Sequence[Planned], pending: Sequence[Planned]) -> None:
+        """Execute `pending`, the subset of `runs` that is not done yet, and show the progress."""
+        if not runs:
+            return
+        on_gpus = (run.experiment for run in runs if device_name(run.experiment.training.device) != "cpu")
+        typical = next(on_gpus, runs[0].experiment)  # if any run needs a GPU, the GPUs set the limit
+        at_once = count_concurrent_runs(self.options.runs_at_once, typical, len(pending))
+        self._project.pickle_objects([run.experiment for run in pending])
+        jobs = [self._build_job(run) for run in pending]
+        with RunPool(jobs, at_once, self.index.folder / file_names.PRINTED, self._receive) as pool:
+            if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(typical):
+                pool.fill_cluster(max(jobs, key=size_of_job), self.interrupt)
+                at_once = pool.at_once
+            # The view may start a thread, so it begins after the processes.
+            self.view.begin(title, str(self.index.folder), len(runs), len(runs) - len(pending), at_once)
+            with importing_in_background():
+                pool.run(self.interrupt)
+
+    def _receive(self, report: Report) -> None:
+        if not isinstance(report, RunWarning):
+            _on_report(self.view, self.refused, report)
+        elif not self.options.is_expected(self.experiments[report.name].model_dump(), report.warning):
+            self._warnings.add(report.name, report.warning)
+        self._warnings.log_if_due()
+
+    def warn_of_changed_files(self) -> None:
+        """Name the files that have changed, unless a run has noticed that when it began."""
+        study = Study.open(self.index.folder)
+        for warning in changed_file_warnings(self._project.first):
+            if not any(warning in run.warnings for run in study.asked):
+                print_notes([warning])
+                _store_warning(study.folder, warning)
+
+    def log_warnings(self, study: Study) -> None:
+        self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked])
+
+    def _build_job(self, run: Planned) -> RunJob:
+        experiment = pin_revisions(run.experiment, self._revisions, self._resizings)
+        gpu = chosen_gpu(device_name(experiment.training.device))
+        if gpu is not None and not names_cluster(experiment):  # other processes do not inherit the current GPU
+            experiment = experiment.replace(training={"device": f"cuda:{gpu}"})
+        return RunJob(
+            run.name,
+            self.index.folder / file_names.RUNS / run.name,
+            with_reading_day(experiment, self._reading_day),
+            search_path=tuple(self.options.search_path),
+            study_project=self._project,
+            cluster=JoinedCluster.of_this_process() if uses_cluster(experiment) else None,
+            accept_code=self.options.accept_code,
+            drawn=self.writes_reports,
+            hides_test=self.options.hides_test,
+            sources=self._project.sources,
+            variables=self.index.variables.get(run.name, {}),
+            gpus=gpus_to_divide(experiment),
+        )
+
+
+def _continued_runs(study: Study, runs: Sequence[Planned], select: SelectSection) -> list[Planned]:
+    """Return the selected runs, extended to `select.rounds`."""
+    assert select.rounds is not None
+    rounds = select.rounds
+    chosen = {run.folder.name for run in study.selected if select.on in run.metrics}
+    return [with_rounds(run, rounds) for run in runs if run.name in chosen]
+
+
+def _on_report(view: StudyView, refused: dict[str, str], report: Report) -> None:
+    """Show a process's report, and add a run that could not begin to `refused`."""
+    if isinstance(report, Ended) and report.state == "refused":
+        refused[report.name] = report.message
+    if isinstance(report, TerminalMessage):
+        _show_message(view, report)
+    elif isinstance(report, Ended):
+        view.on_run_ended(report.name, report.state, report.metric, report.message)
+    elif isinstance(report, Happened):
+        view.on_run_event(report.name, report.what)
+    elif isinstance(report, Progress):
+        view.progress(report.name, report.done, report.rounds, report.metric)
+
+
+def _show_message(view: StudyView, message: TerminalMessage) -> None:
+    """Show the lines after the name of their run."""
+    show: Callable[[str], None] = view.on_output
+    if message.is_note:
+        show = view.note if topic_of(message.text) == Topic.COMMON else view.alert
+    for line in message.text.splitlines():
+        show(reworded(message.text, f"{message.name}: {line}"))
+
+
+def _store_warning(folder: Path, warning: str) -> None:
+    index = Index.read(folder)
+    replace(index, warnings=(*index.warnings, warning)).write()
+
+
+def _record_search_cost(study: Study) -> None:
+    """Add to each run's privacy record the cost of the other runs, because selecting one run depends on all of them."""
+    evaluated = [run for run in study.runs if run.points]
+    if len(evaluated) < 2:
+        return
+    for run in evaluated:
+        if run.privacy and run.state != "running":
+            search = search_among(run.privacy, [each.privacy for each in evaluated if each is not run])
+            path = run.folder / file_names.PRIVACY
+            write_json(path, {**run_folder.read_object(path), SEARCH: search})

@@ -1,0 +1,71 @@
+"""Chooses how a script or notebook shows the progress of a study, and draws it in a notebook."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from html import escape
+from pathlib import Path
+
+from fedgen.custom.origin import notebook
+from fedgen.server.run.notebook import LiveOutput, RateLimiter
+from fedgen.server.screen.script_views import ScriptStudyView, script_study_view
+from fedgen.server.screen.study_view import GOOD, StudyTally, StudyView
+from fedgen.server.screen.view_base import Clock
+from fedgen.server.study.study import Study
+from fedgen.server.words import human_seconds
+
+
+def study_view(progress: bool) -> StudyView:
+    """Choose the view of a study that a script or a notebook has started."""
+    if not progress:
+        return ScriptStudyView()
+    return script_study_view() if notebook() is None else NotebookStudyView()
+
+
+class NotebookStudyView(StudyView):
+    """A study's live card. Its text follows the runs; its slower plot and table come from their folders."""
+
+    def __init__(self, clock: Clock = time.monotonic) -> None:
+        self.tally = StudyTally(clock)
+        self.notes: list[str] = []
+        self.output = LiveOutput()
+        self.drawing = RateLimiter(clock)
+        self.showing = RateLimiter(clock)
+
+    def __exit__(self, *exception: object) -> None:
+        if self.tally.runs:  # it has begun
+            seconds = human_seconds(self.tally.clock() - self.tally.began)
+            lines = [f"{self.tally.counts} in {seconds}", *self.notes]
+            self.output.show("".join(f"<div>{escape(line)}</div>" for line in lines))
+
+    def begin(self, title: str, folder: str, runs: int, done: int, at_once: int) -> None:
+        self.folder = Path(folder)
+        self.tally.begin(runs, done)
+        self._draw()
+        self._show()
+
+    def progress(self, name: str, done: int, rounds: int, metric: str) -> None:
+        self.tally.progress(name, done, rounds, metric)
+        self._refresh()
+
+    def on_run_ended(self, name: str, state: str, metric: str, message: str) -> None:
+        self.tally.on_run_ended(name, state)
+        if state not in GOOD:
+            self.notes.append(f"{name}: {state}{f', {message}' if message else ''}")
+        self._refresh()
+
+    def note(self, text: str) -> None:
+        self.notes.append(text)
+        self._show()
+
+    def _refresh(self) -> None:
+        self.drawing(self._draw)
+        self.showing(self._show)
+
+    def _draw(self) -> None:
+        self.card = Study.open(self.folder).card("running")
+
+    def _show(self) -> None:
+        lines = [*self.notes[-3:], str(self.folder)]
+        self.output.show(replace(self.card, title=self.tally.words, lines=lines).html())
