@@ -17,6 +17,7 @@ from fedgen.aggregation.array_admission import WithoutRejected, find_invalid
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.function import FunctionRule
 from fedgen.aggregation.rare_inputs import FEWEST_CLIENTS, examined_layers
+from fedgen.aggregation.rule_traits import is_mean_without_f
 from fedgen.aggregation.update_forms import Updates, state_of, updates_of
 from fedgen.aggregation.whole_models import CUSTOM_WARNING, WARNING, look_like_models, needs_differences, surround
 from fedgen.contracts import Aggregation, Context, Rows
@@ -52,7 +53,7 @@ def aggregate(
     updates: Any,
     rule: Any = "mean",
     *,
-    f: int = 0,
+    f: int | None = None,
     weights: Any = None,
     wrappers: Sequence[str | Mapping[str, object]] = (),
     memory: Tensors | None = None,
@@ -70,7 +71,8 @@ def aggregate(
         rule: A registered name, "module:Class", a table of name and parameters as in the experiment file, a rule
             object, or a function (updates[n, d], f) -> [d].
         f: The number of Byzantine updates to tolerate. As in a run, so many may be huge or not finite, and are then
-            left out before the rule. The mean keeps huge ones.
+            left out before the rule. The mean keeps huge ones. Default: 0, with a warning if the rule then only
+            averages.
         weights: [n], the weights of the updates. Default: all 1.
         wrappers: Rule wrappers as names or tables, innermost first.
         memory: The memory from the previous call, for stateful rules.
@@ -105,6 +107,10 @@ def aggregate(
         parameters, start = {**parameters, "start": start}, None
     part = rule_of(rule, wrappers, parameters)
     flat = updates_of(updates)
+    if f is None:
+        f = 0
+        if is_mean_without_f(part):
+            warnings.warn("without f, this rule is the plain mean; pass the number of attackers as f", stacklevel=2)
     if any(_table("wrapper", each)[0] == "rare_inputs" for each in wrappers) and (why := _why_filter_is_idle(flat)):
         warnings.warn(f"rare_inputs {why}", stacklevel=2)
     rows, root, model = flat.rows, flat.row(root, "root"), flat.row(model, "model")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Callable, Mapping
 
@@ -137,7 +138,8 @@ def as_latex(table: RunTable) -> str:
 
 
 def latex(text: str) -> str:
-    """Escape text for LaTeX."""
+    """Escape text for LaTeX, and turn opening quotation marks."""
+    text = re.sub(r"""(?<![^\s(])(['"])(\S*?)\1""", r"`\2'", text)
     return "".join(SPECIAL.get(character, character) for character in text)
 
 

@@ -103,9 +103,9 @@ def superscript(marks: str) -> str:
     return rf"\textsuperscript{{{marks}}}" if marks else ""
 
 
-def footnote_lines(footnotes: Footnotes) -> list[str]:
+def footnote_lines(notes: Sequence[str]) -> list[str]:
     """Return the paragraph that follows a `tabular` inside its float, if there are footnotes."""
-    sentences = [latex(sentence) for sentence in footnotes.sentences()]
+    sentences = [latex(note) for note in notes]
     return [r"\par\smallskip", r"\parbox{\linewidth}{\footnotesize\raggedright", *sentences, "}"] if sentences else []
 
 
@@ -171,6 +171,7 @@ def _lines(
     yield r"\centering"
     yield rf"\caption{{{caption}}}"
     yield r"\label{tab:comparison}"
+    yield r"\smallskip"
     if environment == "table*":
         yield r"\providecommand{\resizebox}[3]{#3}% With graphicx, a table that is too wide shrinks."
         yield r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"
@@ -191,7 +192,7 @@ def _lines(
             )
     yield r"\bottomrule"
     yield r"\end{tabular}}" if environment == "table*" else r"\end{tabular}"
-    yield from footnote_lines(footnotes)
+    yield from footnote_lines([*footnotes.sentences(), *auto_rule_notes(table)])
     yield rf"\end{{{environment}}}"
 
 
@@ -212,7 +213,7 @@ def _caption(table: RunTable, cells: Sequence[PaperCell], conditions: Sequence[s
         what += f", mean and {SPREADS[table.spread]} over {format_count(seeds, 'seed')}"
     parts = [f"{upper_first(what)}.", *describe_scoring(table.runs, table.metrics), *_describe_setup(table)]
     parts += [table.choice.sentences[0], *table.choice.weaknesses] if table.choice else []
-    parts += [*bound_notes(table), *auto_rule_notes(table), *selection_privacy_notes(table)]
+    parts += [*bound_notes(table), *selection_privacy_notes(table)]
     if table.target:
         parts.append(f"The target is {table.target}; a dash means that a run missed it.")
     if any(each.best for each in cells):

@@ -78,7 +78,7 @@ def _float(result: StressResult) -> list[str]:
         rf"\caption{{{latex(' '.join(_sentences(result)))}}}",
         r"\label{tab:stress}",
         *([r"\resizebox{\linewidth}{!}{%", *tabular, "}"] if width > PAGE_POINTS else tabular),
-        *footnote_lines(_footnotes(matrix)),
+        *footnote_lines(_footnotes(matrix).sentences()),
         rf"\end{{{environment}}}",
     ]
 

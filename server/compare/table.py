@@ -243,7 +243,7 @@ def early_stop_notes(table: RunTable) -> list[str]:
     if not rows:
         return []
     rounds = describe_rounds([run for run in table.runs if run.ended_early])
-    return [f"In {_name_rows(table, rows)} runs ended early, after {rounds}."]
+    return [f"In {_name_rows(table, rows)} training ended early, after {rounds}."]
 
 
 def bound_notes(table: RunTable) -> list[str]:
@@ -262,6 +262,8 @@ def auto_rule_notes(table: RunTable) -> list[str]:
     for row in table.rows:
         for meaning in row.auto_rules:
             rows_by_meaning.setdefault(meaning, []).append(row)
+    if len(rows_by_meaning) == 1:
+        return [f"The rule auto is {meaning}." for meaning in rows_by_meaning]
     return [f"In {_name_rows(table, rows)} the rule auto is {meaning}." for meaning, rows in rows_by_meaning.items()]
 
 
@@ -322,7 +324,7 @@ def _name_rows(table: RunTable, rows: list[Row]) -> str:
     if len(rows) == len(table.rows):
         return "every row"
     if setting := _common_setting(table, rows):
-        return f"the rows of {setting},"
+        return f"the runs with {setting},"
     names = [", ".join(map(named_value, table.heads.values(), row.names)) for row in rows]
     if len(names) > MAX_NAMED_ROWS + 1:
         names[MAX_NAMED_ROWS:] = [f"and {len(names) - MAX_NAMED_ROWS} others"]

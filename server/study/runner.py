@@ -104,7 +104,7 @@ class StudyRunner:
         return min(days, default=reading_day().isoformat())
 
     def run_study(self, name: str, selection: SelectSection | None) -> None:
-        """Execute the runs that are not done, continue the selected ones if they get more rounds, and update the index."""
+        """Execute the runs that are not done, continue the selected ones if requested, and update the index."""
         index = self.index
         folder = index.folder
         index.write()

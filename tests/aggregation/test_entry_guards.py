@@ -30,6 +30,12 @@ def test_f_invalid_rows_are_left_out(rule):
         torch.testing.assert_close(result.aggregate, expected)
 
 
+def test_a_rule_that_only_averages_for_want_of_f_warns():
+    with pytest.warns(UserWarning, match="without f"):
+        result = aggregate(random_rows(), "trimmed_mean")
+    assert torch.equal(result.aggregate, aggregate(random_rows(), "trimmed_mean", f=0).aggregate)
+
+
 def test_the_limit_follows_the_scale_of_the_updates():
     assert aggregate(1e12 * random_rows(), "auto", f=2).rejected == ()
 
