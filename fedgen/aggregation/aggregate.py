@@ -120,7 +120,9 @@ def aggregate(
         root = None if root is None else _like_row(root, origin, "root") - origin
         model = origin if model is None else model
     rejected = find_invalid(part, rows, flat.layout, f)
-    guarded = WithoutRejected(part, rejected) if rejected and len(rows) >= part.minimum(f) else part
+    guarded = part
+    if rejected and len(rows) >= part.minimum(f):  # otherwise the rule refuses the call under its own name
+        guarded = WithoutRejected(part, rejected, huge_count=int(rows[list(rejected)].isfinite().all(1).sum()))
     result: Aggregation = BaseRule.__call__(
         guarded, rows, f=f, weights=weights, memory=memory, layout=flat.layout, root=root, model=model
     )

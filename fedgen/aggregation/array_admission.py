@@ -42,16 +42,22 @@ def find_invalid(rule: Rule, rows: Tensor, layout: Layout | None, f: int) -> tup
 
 @dataclass(frozen=True)
 class WithoutRejected(RuleWrapper):
-    """Applies a rule to all but the `rejected` rows. The others keep their numbers in its memory and its result."""
+    """Applies a rule to all but the `rejected` rows. The others keep their numbers in its memory and its result.
+
+    The `huge_count` finite ones count towards f. A row that is not finite may be an honest overflow, so it counts only
+    if too few rows remain otherwise.
+    """
 
     inner: Rule
     rejected: tuple[int, ...]
+    huge_count: int
     merges_statistics: ClassVar[bool] = True
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
         is_admitted = torch.ones(len(weights), dtype=torch.bool)
         is_admitted[list(self.rejected)] = False
-        f = quorum(self.inner, context.f, int(is_admitted.sum()), len(self.rejected)).f
+        not_finite_count = len(self.rejected) - self.huge_count
+        f = quorum(self.inner, context.f - self.huge_count, int(is_admitted.sum()), not_finite_count).f
         context = replace(context, clients=context.clients[is_admitted], f=f)
         result = apply_rule(self.inner, updates.map(Select(is_admitted)), weights[is_admitted], context)
 

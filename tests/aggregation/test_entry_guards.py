@@ -22,10 +22,11 @@ def random_rows(n=11, d=20):
 @pytest.mark.parametrize("rule", sorted(set(registry.members("rule")) - {"mean"}))
 def test_f_invalid_rows_are_left_out(rule):
     honest = random_rows()
-    arguments = {"f": 2, "root": honest[0], "model": honest[1]}
-    expected = aggregate(honest, rule, **arguments).aggregate
+    arguments = {"root": honest[0], "model": honest[1]}
     for factor in (1e8, 1e20, 1e37, torch.inf, torch.nan):
-        result = aggregate(torch.cat([honest, factor * honest[:2]]), rule, **arguments)
+        remaining_f = 0 if np.isfinite(factor) else 2
+        expected = aggregate(honest, rule, f=remaining_f, **arguments).aggregate
+        result = aggregate(torch.cat([honest, factor * honest[:2]]), rule, f=2, **arguments)
         assert result.rejected == (11, 12)
         torch.testing.assert_close(result.aggregate, expected)
 

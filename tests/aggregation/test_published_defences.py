@@ -177,7 +177,7 @@ def test_a_rule_that_needs_the_global_model_warns_without_it(rule, wrappers):
     with pytest.warns(UserWarning, match="^the rule needs .* pass it as model"):
         fedgen.aggregate(np.eye(5), rule, f=1, wrappers=wrappers)
     with warnings.catch_warnings(action="error"):
-        fedgen.aggregate(np.eye(5), "flame", compare="updates", wrappers=wrappers)
+        fedgen.aggregate(np.eye(5), "flame", compare="updates", f=0, wrappers=wrappers)
 
 
 @pytest.mark.parametrize("columns", [1000, 20])

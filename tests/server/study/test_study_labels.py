@@ -89,7 +89,7 @@ def test_a_long_label_fits_into_a_figure(study: Study, tmp_path: Path) -> None:
     runs = [replace(run, study_labels=Labels({"alpha": 40 * "long\n"})) for run in study.planned]
     found = table_of(with_settings(runs))
     assert next(iter(found.heads.values())) == 40 * "long\n"
-    assert as_text(found).count("\n") == 8  # with one warning
+    assert as_text(found).count("\n") == 9  # with two warnings
     assert all(picture.canvas and picture.canvas.width < 700 for picture in figures(found, []))
 
 
