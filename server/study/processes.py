@@ -57,7 +57,7 @@ class RunJob:
     """One run for a process to execute.
 
     `project` is the study's snapshot with this run's objects, and `cluster` the one that the study's program has
-    joined. If `drawn` is set, the run's report is written when it ends. `hides_test` keeps test metrics out of the
+    joined. If `writes_report` is set, the run gets a report when it ends. `hides_test` keeps test metrics out of the
     progress messages. `variables` and `sources` are the hashes for the run to record, and `gpus` is the number of this
     machine's GPUs from which it may get one. The pool replaces `study_project` by the `project` that a process needs.
     """
@@ -69,7 +69,7 @@ class RunJob:
     project: ProjectSnapshot | None = None
     cluster: JoinedCluster | None = None
     accept_code: bool = False
-    drawn: bool = False
+    writes_report: bool = False
     hides_test: bool = False
     sources: Mapping[Path, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
@@ -248,7 +248,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
         raise_if_bug()
         traceback.print_exc()
         return Ended(job.name, "failed", format_exception(error))
-    if job.drawn:
+    if job.writes_report:
         with suppress_unless_bug():  # `fedgen report` draws it again, and says what is wrong
             write_report(job.folder)
     return Ended(job.name, result.state, result.message, leading(result.metrics, job.hides_test, result.leading))

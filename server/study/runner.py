@@ -182,7 +182,7 @@ class StudyRunner:
             study_project=self._project,
             cluster=JoinedCluster.of_this_process() if uses_cluster(experiment) else None,
             accept_code=self.options.accept_code,
-            drawn=self.writes_reports,
+            writes_report=self.writes_reports,
             hides_test=self.options.hides_test,
             sources=self._project.sources,
             variables=self.index.variables.get(run.name, {}),

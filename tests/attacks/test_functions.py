@@ -23,7 +23,7 @@ from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
-from fedgen.server.study.stress_suite import cases_of
+from fedgen.server.study.stress_cases import cases_of
 
 MINE = """
 import numpy as np

@@ -27,7 +27,7 @@ from fedgen.server.run.result import RunStopped
 from fedgen.server.run.trained_model import trained_model
 from fedgen.server.screen.run_view import view_for
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.server.study.stress_suite import cases_of
+from fedgen.server.study.stress_cases import cases_of
 from fedgen.training import unlearning
 from fedgen.training.unlearning import (
     MARGIN,

@@ -65,8 +65,8 @@ def in_this_process(monkeypatch):
 
 
 def texts_of(study):
-    caption = re.search(r"\\caption{(.*)}", (study.folder / "paper.tex").read_text())[1]
-    return str(study), (study.folder / "compare.html").read_text(), caption
+    typeset = (study.folder / "paper.tex").read_text().partition(r"\caption")[2]
+    return str(study), (study.folder / "compare.html").read_text(), typeset
 
 
 @pytest.mark.parametrize("training", [{"method": "ditto"}, {"method": "fedrep"}, {"method": "local"}, {"fit": keeping}])

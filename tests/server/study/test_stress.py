@@ -16,7 +16,8 @@ import fedgen
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
 from fedgen.server.compare.stress_result import Score, StressResult
-from fedgen.server.study.stress_suite import QUICK_ROUNDS, SUITE, UNATTACKED, VERSION, Threat, cases_of
+from fedgen.server.study.stress_cases import cases_of
+from fedgen.server.study.stress_suite import QUICK_ROUNDS, SUITE, UNATTACKED, VERSION, Threat
 
 FILE = """
 [data]

@@ -1,0 +1,147 @@
+"""Converts the attacks of a stress test to settings, and finds those that do not apply to an experiment."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from types import SimpleNamespace
+
+from fedgen import registry
+from fedgen.attacks.backdoor import Backdoor
+from fedgen.attacks.function_backdoor import FunctionBackdoor
+from fedgen.attacks.label_flip import LabelFlip
+from fedgen.attacks.sample_function import SampleAttack
+from fedgen.basics.json_types import Table
+from fedgen.data.hub import planning
+from fedgen.data.poisoned_samples import SamplePoisoning
+from fedgen.diagnostics.attack_probe import undeclared_omniscience
+from fedgen.errors import SettingError, suggest
+from fedgen.federation import Federation
+from fedgen.federation.checks import check_targets
+from fedgen.federation.custom_poisoning import prepare_poisoning
+from fedgen.machine.process import process_kept
+from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
+from fedgen.server.study.stress_app import CohortSchedule
+from fedgen.server.study.stress_rules import (
+    default_label,
+)
+from fedgen.server.study.stress_suite import SUITE, WHOLE_SUITE, Entry, Threat
+from fedgen.settings.conflicts import check_combinations
+from fedgen.settings.experiment import Experiment
+
+TRIGGER = ("target", "size", "corner", "value", "words", "raw", "pattern", "margin", "opacity", "trigger_steps")
+"""The parameters that the suite takes from the experiment's own backdoor, if it has one."""
+
+
+def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, Entry]]:
+    """Return the names that refer to the suite, and all other attacks by their labels. Raises SettingError."""
+    names: list[str] = []
+    others: dict[str, Entry] = {}
+    known = (*SUITE, WHOLE_SUITE, NO_ATTACK)
+    for attack in attacks:
+        table = dict(attack) if isinstance(attack, Mapping) else {"name": attack}
+        label = table.pop("label", "")
+        name = table.get("name")
+        if not isinstance(name, str):
+            raise SettingError(f"attacks: expected a name, a class, a function or a table with a name, got {attack!r}")
+        parameters = {key: value for key, value in table.items() if key != "name"}
+        if name in known and not (label or parameters):
+            names.append(name)
+            continue
+        label = str(label or default_label(table))
+        if label in (*known, *others, ATTACK_FREE, HONEST_ONLY):
+            raise SettingError(f'attacks: {label!r} is given twice or reserved; name the attack with label = "..."')
+        others[label] = _entry(name, parameters)
+    return names, others
+
+
+def _entry(name: str, parameters: Mapping[str, object]) -> Entry:
+    """Return an attack as `byzantine.attack` defines it, or else the suite's with some parameters replaced."""
+    built_in = [each for each in registry.places("attack") if each != NO_ATTACK]
+    is_registered = name != NO_ATTACK and registry.is_registered("attack", name)
+    if name in SUITE and not (parameters and name in built_in):
+        return replace(SUITE[name], parameters={**SUITE[name].parameters, **parameters})
+    if ":" not in name and name not in built_in and not is_registered:
+        near = suggest(name, dict.fromkeys([*SUITE, *built_in]))
+        raise SettingError(f"attacks: the suite has no {name!r}; {near}; write your own as 'module:attack'")
+    registry.find("attack", name)
+    return Entry(name, parameters)
+
+
+def attack_table(entry: Entry, experiment: Experiment, threat: Threat) -> Table:
+    boost = {"boost": experiment.cohort_size / threat.per_round} if entry.boosted else {}
+    trigger = trigger_of(experiment) if _is_backdoor(entry.attack) else {}
+    return {"name": entry.attack, **boost, **trigger, **entry.parameters}
+
+
+def inapplicable_attacks(
+    experiment: Experiment, tables: Mapping[str, Table], schedule: CohortSchedule | None
+) -> dict[str, str]:
+    """Return the attacks that do not apply to the experiment's data, model or method, with the reasons."""
+    with process_kept(), planning():
+        federation = Federation(experiment.replace(byzantine={"attack": "none"}), on_host=True)
+    reasons = {}
+    for name, table in tables.items():
+        try:
+            attacked = experiment.replace(byzantine={"attack": table})
+            attack = attacked.byzantine.attack
+            check_targets(attacked, federation.run_info.targets)
+            check_combinations(attacked)
+            supplied = {"run_info": federation.run_info, "function_setup": federation.function_setup}
+            built = registry.build("attack", attack.name, attack.params, **supplied)
+            check_combinations(attacked, SimpleNamespace(attack=built))
+            prepare_poisoning(SamplePoisoning(), built, federation.dataset)
+        except SettingError as error:
+            reasons[name] = str(error).removeprefix(f"byzantine.attack {table['name']!r}").lstrip(": ")
+            continue
+        if ":" in attack.name and not experiment.merges_models and (fault := undeclared_omniscience(federation, built)):
+            reasons[name] = f"it {fault}"
+        elif attack.name == "statistics" and schedule is not None:
+            if not schedule.has_statistics:
+                reasons[name] = "the replies have no weights named running_..."
+        elif attack.name == "statistics" and not federation.method.layout.statistics:
+            reasons[name] = "the model has no running statistics"
+        elif "accuracy" in federation.measures or isinstance(built, SampleAttack) or built.metric_prefix:
+            continue
+        elif _is_backdoor(attack.name):
+            reasons[name] = 'the success of a backdoor needs "accuracy" among model.metrics'
+        elif has_own_goal(table, experiment):
+            reasons[name] = 'the success of a label flip needs "accuracy" among model.metrics'
+    return reasons
+
+
+def trigger_of(experiment: Experiment) -> Table:
+    """Return the trigger parameters of the experiment's own backdoor, or {} if it has none."""
+    attack = experiment.byzantine.attack
+    if not _is_backdoor(attack.name):
+        return {}
+    return {key: attack.params[key] for key in TRIGGER if attack.params.get(key) is not None}
+
+
+def check_triggers(experiment: Experiment, custom: Mapping[str, Entry]) -> None:
+    """Refuse a custom backdoor whose trigger is not the one that the baselines measure."""
+    for label, entry in custom.items():
+        differing = _other_trigger(entry.parameters, experiment)
+        if differing and ":" in entry.attack and _is_backdoor(entry.attack):
+            raise SettingError(
+                f"attacks: {label} sets {', '.join(differing)}, but a custom backdoor must have the trigger of the "
+                "test's baselines; make byzantine.attack a backdoor with that trigger, and leave it out here"
+            )
+
+
+def _other_trigger(parameters: Mapping[str, object], experiment: Experiment) -> list[str]:
+    """Return the parameters of a backdoor that differ from the trigger of the baselines."""
+    measured = trigger_of(experiment)
+    return [key for key, value in parameters.items() if key in TRIGGER and value != measured.get(key)]
+
+
+def has_own_goal(table: Table, experiment: Experiment) -> bool:
+    """Return whether an attack has a success rate that the attack-free baseline does not measure."""
+    if _is_backdoor(table["name"]):
+        return bool(_other_trigger(table, experiment))
+    attack = registry.declared_class("attack", table["name"])
+    return issubclass(attack, FunctionBackdoor) or (issubclass(attack, LabelFlip) and table.get("source") is not None)
+
+
+def _is_backdoor(attack: str) -> bool:
+    return issubclass(registry.declared_class("attack", attack), Backdoor)

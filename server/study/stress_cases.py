@@ -1,0 +1,97 @@
+"""Plans the cases of a stress test: the baselines, and each rule under each attack."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from fedgen.basics.json_types import Table
+from fedgen.errors import SettingError
+from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
+from fedgen.server.study.stress_app import CohortSchedule
+from fedgen.server.study.stress_attacks import (
+    attack_table,
+    check_triggers,
+    has_own_goal,
+    inapplicable_attacks,
+    split_attacks,
+    trigger_of,
+)
+from fedgen.server.study.stress_rules import (
+    defences_of,
+)
+from fedgen.server.study.stress_suite import MEAN, NO_RULE, SUITE, UNATTACKED, WHOLE_SUITE, Case, Cases, Threat
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import AggregationSection
+
+
+def cases_of(
+    experiment: Experiment,
+    rules: Sequence[object],
+    attacks: Sequence[object],
+    quick: bool,
+    schedule: CohortSchedule | None = None,
+) -> Cases:
+    """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
+    names, custom = split_attacks(attacks)
+    check_triggers(experiment, custom)
+    threat = Threat.of(experiment, schedule)
+    defences = defences_of(experiment, rules, threat, schedule)
+    tables = {name: attack_table(entry, experiment, threat) for name, entry in {**SUITE, **custom}.items()}
+    inapplicable = inapplicable_attacks(experiment, tables, schedule)
+
+    # An attack that does not apply is refused if the user has named it, and otherwise skipped.
+    refused = [name for name in (*names, *custom) if name in inapplicable]
+    if refused:
+        raise SettingError("\n".join(f"attacks: {name} does not apply: {inapplicable[name]}" for name in refused))
+    wanted = [*_select_from_suite(names if attacks else [WHOLE_SUITE], quick), *custom]
+    skipped = {name: inapplicable[name] for name in wanted if name in inapplicable}
+    applicable = {name: tables[name] for name in wanted if name not in inapplicable}
+
+    no_attack: Table = {"byzantine.attack": "none", "byzantine.clients": 0}
+    if "model_replacement" not in inapplicable:
+        # A backdoor without attackers measures the success rate that the trigger has on a clean model.
+        no_attack["byzantine.attack"] = {"name": "backdoor", **trigger_of(experiment)}
+    return Cases(_settings_by_case(experiment, defences, applicable, no_attack, threat), skipped, threat, schedule)
+
+
+def _select_from_suite(names: Sequence[str], quick: bool) -> list[str]:
+    """Return the named attacks in the suite's order. In a quick test, `WHOLE_SUITE` stands for the quick ones."""
+    selected = set(names)
+    if WHOLE_SUITE in names:
+        selected.update(name for name, entry in SUITE.items() if entry.quick or not quick)
+    return [name for name in SUITE if name in selected]
+
+
+def _settings_by_case(
+    experiment: Experiment,
+    defences: Mapping[str, Table],
+    attacks: Mapping[str, Table],
+    no_attack: Table,
+    threat: Threat,
+) -> dict[Case, Table]:
+    defaults = AggregationSection()
+    mean = dict(MEAN)
+    if experiment.aggregation.unlearning_samples:  # the baselines have no defence
+        mean |= {"aggregation.unlearning_samples": 0, "aggregation.unlearning_lr": defaults.unlearning_lr}
+    # Admission rejects updates that are not finite, which leaves the mean of the honest ones.
+    rejected_attackers = {"byzantine.attack": {"name": "garbage", "kind": "nan"}, **threat.settings}
+    settings = {(NO_RULE, ATTACK_FREE): mean | no_attack, (NO_RULE, HONEST_ONLY): mean | rejected_attackers}
+
+    undefended = mean | {
+        "aggregation.norm_limit": defaults.norm_limit,
+        "aggregation.statistics_limit": defaults.statistics_limit,
+        "aggregation.f": experiment.aggregation.f,  # so that it shares its runs with the rule "mean"
+    }
+    attackers = threat.settings
+    if experiment.merges_models:  # flooded messages that differ by neighbour would cancel each other
+        attackers["byzantine.per_neighbour"] = True
+    for rule, defence in {**defences, NO_RULE: undefended}.items():
+        if rule != NO_RULE:
+            settings[rule, NO_ATTACK] = defence | no_attack
+        for name, attack in attacks.items():
+            settings[rule, name] = {**defence, "byzantine.attack": attack, **attackers}
+
+    for name, attack in attacks.items():
+        if has_own_goal(attack, experiment):
+            settings[UNATTACKED, name] = mean | {"byzantine.attack": attack, "byzantine.clients": 0}
+    return settings

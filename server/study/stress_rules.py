@@ -1,0 +1,91 @@
+"""Converts the rules that a stress test compares to their labels and settings."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from typing import Any
+
+from fedgen.basics.json_types import Table
+from fedgen.errors import SettingError
+from fedgen.server.compare.stress_result import UNDEFENDED
+from fedgen.server.study.stress_app import CohortSchedule
+from fedgen.server.study.stress_suite import NO_RULE, UNATTACKED, Threat
+from fedgen.server.study.table import flat
+from fedgen.settings.experiment import Experiment, experiment_of
+from fedgen.settings.sections import AggregationSection
+
+
+def defences_of(
+    experiment: Experiment, rules: Sequence[object], threat: Threat, schedule: CohortSchedule | None
+) -> dict[str, Table]:
+    """Return the dotted settings of each rule by its label; without `rules`, those of the experiment's own."""
+    section = experiment.aggregation
+    labelled_rules = [_rule_settings(rule) for rule in rules] or [_own_rule_settings(section)]
+    app_attackers = 0
+    if schedule is not None:
+        app_attackers = schedule.max_attackers(experiment.replace(byzantine={"clients": threat.clients}))
+    defences: dict[str, Table] = {}
+    for labelled in labelled_rules:
+        label = str(labelled.pop("label"))
+        if label in (*defences, UNDEFENDED, UNATTACKED, NO_RULE):
+            raise SettingError(f'rules: {label!r} is given twice, reserved or empty; name the rule with label = "..."')
+        settings = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": [], **labelled}
+        name = _name(settings["aggregation.rule"])
+        needs_f = name not in ("auto", "mean") and not experiment.merges_models
+        default_f = threat.per_round if needs_f else 0
+        defences[label] = {"aggregation.f": section.f or default_f, **settings}
+        is_plain_mean = name == "mean" and not settings["aggregation.wrappers"]
+        if schedule is not None and not is_plain_mean:
+            defences[label]["aggregation.f"] = _bound_for_app(experiment, label, settings, app_attackers, schedule)
+    return defences
+
+
+def _own_rule_settings(section: AggregationSection) -> Table:
+    return {
+        "label": "+".join(component.name for component in (*reversed(section.wrappers), section.rule)),
+        "aggregation.wrappers": [wrapper.model_dump() for wrapper in section.wrappers],
+    }
+
+
+def _rule_settings(rule: Any) -> Table:
+    """Convert a rule as `stress` accepts it to dotted settings with a "label".
+
+    >>> _rule_settings("nnm+median")
+    {'label': 'nnm+median', 'aggregation.rule': 'median', 'aggregation.wrappers': ['nnm']}
+    >>> _rule_settings({"name": "flag", "iterations": 1})["label"]
+    'flag(iterations=1)'
+    """
+    if isinstance(rule, str):
+        *wrappers, name = (part.strip() for part in rule.split("+"))
+        return {"label": _name(rule), "aggregation.rule": name, "aggregation.wrappers": wrappers[::-1]}
+    if not isinstance(rule, Mapping):
+        raise SettingError(f"rules: expected a name, a class, a function or a table, got {rule!r}")
+    table = {key: value for key, value in rule.items() if key != "label"}
+    if "name" not in table:
+        if "label" not in rule:
+            raise SettingError(f"rules: {dict(rule)!r} needs a rule's name, or a label if it is a table of settings")
+        return {"label": rule["label"], **dict(flat(table))}
+    label = rule.get("label", default_label(table))
+    named = _rule_settings(str(table["name"]))
+    return {**named, "label": label, "aggregation.rule": {**table, "name": named["aggregation.rule"]}}
+
+
+def _bound_for_app(
+    experiment: Experiment, label: str, settings: Table, attackers: int, schedule: CohortSchedule
+) -> int:
+    """Return the f of a rule for an app that samples at most this many `attackers` in a round."""
+    if _name(settings["aggregation.rule"]) == "auto":
+        attackers = max(attackers, (schedule.min_replies - 1) // 4)
+    defended = experiment_of(experiment.model_dump(), f"rule {label}", deepcopy(settings))
+    return schedule.bound_for(label, defended, attackers)
+
+
+def default_label(table: Mapping[str, object]) -> str:
+    """Name a rule or an attack with its parameters."""
+    parameters = ", ".join(f"{key}={value}" for key, value in table.items() if key != "name")
+    return _name(table) + (f"({parameters})" if parameters else "")
+
+
+def _name(rule: Any) -> str:
+    return str(rule["name"] if isinstance(rule, Mapping) else rule).removeprefix("__main__:")

@@ -1,0 +1,108 @@
+"""Executes the cases of a stress test as a study, and knows the warnings that they provoke on purpose."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from fedgen.basics.json_types import Table
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.errors import FedgenError
+from fedgen.files.keys import get
+from fedgen.server.compare.labels import LABEL
+from fedgen.server.compare.run_warnings import OUTCOMES
+from fedgen.server.compare.runs import Run
+from fedgen.server.compare.stress_criteria import (
+    ATTACK_FREE,
+    HONEST_ONLY,
+)
+from fedgen.server.compare.stress_result import UNDEFENDED
+from fedgen.server.screen.study_view import StudyView
+from fedgen.server.study.live_warnings import IsExpected, without_expected
+from fedgen.server.study.matching import StoredRuns
+from fedgen.server.study.plan import id_of
+from fedgen.server.study.runner import StudyOptions
+from fedgen.server.study.stress_suite import (
+    MEAN,
+    NO_RULE,
+    Case,
+)
+from fedgen.server.study.study import Study
+from fedgen.server.study.sweep import study_of
+from fedgen.server.study.table import SEED
+from fedgen.settings.experiment import experiment_of
+
+
+@dataclass(frozen=True)
+class CaseRunner:
+    """Executes cases with all `seeds`, as a study of the experiment `tables` in `folder`."""
+
+    tables: Table
+    source: str
+    seeds: list[int]
+    folder: Path
+    options: StudyOptions
+    view: StudyView
+
+    def run(
+        self, cases: Mapping[Case, Table], hides_test: bool, is_expected: IsExpected
+    ) -> tuple[Study, dict[Case, list[Run]]]:
+        """Return the study and the runs of each case. Cases with equal settings share their runs."""
+        stored = StoredRuns(self.folder)
+        ids = {case: self._run_ids(case, settings, stored) for case, settings in cases.items()}
+        points = [{"label": _label(*case), **settings} for case, settings in cases.items()]
+        tables = {**self.tables, "sweep": {"list": points, "seeds": self.seeds}}
+        options = replace(self.options, hides_test=hides_test, is_expected=is_expected)
+        study = study_of(tables, self.source, self.folder, options, self.view)
+        runs_by_id = _runs_by_id(study)
+        runs = {}
+        for case, run_ids in ids.items():
+            runs[case] = [without_expected(runs_by_id[run_id], _is_about_trigger) for run_id in run_ids]
+        return study, runs
+
+    def run_attack_free_app(self) -> list[Run]:
+        """Run the baseline that reveals an app's cohorts. Its warnings are shown later, with those of all runs."""
+        case = (NO_RULE, ATTACK_FREE)
+        settings = MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}
+        _, runs = self.run({case: settings}, hides_test=True, is_expected=lambda config, warning: True)
+        for run in runs[case]:
+            if not run.is_usable:
+                raise FedgenError(f"the app does not run without an attack: {run.message}")
+        return runs[case]
+
+    def _run_ids(self, case: Case, settings: Table, stored: StoredRuns) -> list[str]:
+        rule, _ = case
+        where = self.source if rule == NO_RULE else f"{self.source}, rule {rule}"
+        ids = []
+        for seed in self.seeds:
+            experiment = experiment_of(deepcopy(self.tables), where, deepcopy({**settings, SEED: seed}))
+            ids.append(id_of(stored.with_defaults(experiment, settings), experiment.federation.rounds))
+        return ids
+
+
+def _label(rule: str, attack: str) -> str:
+    return attack if attack in (ATTACK_FREE, HONEST_ONLY) else f"{rule or UNDEFENDED}, {attack}"
+
+
+def _runs_by_id(study: Study) -> dict[str, Run]:
+    by_name = {folder.name: run for run in study.planned for folder in (run.folder, *run.repeats)}
+    by_id = {name.rpartition("-")[2]: run for name, run in by_name.items()}
+    for run_id, name in study.index.longer.items():  # runs that were continued in the folder of their first id
+        if name in by_name:
+            by_id[run_id] = by_name[name]
+    return by_id
+
+
+def is_provoked(config: Mapping[str, object], warning: WarningNote) -> bool:
+    """Return whether a warning is about what the test does on purpose, or about the harm that its table shows."""
+    if get(config, "byzantine.clients"):
+        is_attacked = get(config, LABEL) != HONEST_ONLY
+        return warning.topic == Topic.UNDEFENDED or (is_attacked and warning.topic in OUTCOMES)
+    return _is_about_trigger(config, warning)
+
+
+def _is_about_trigger(config: Mapping[str, object], warning: WarningNote) -> bool:
+    """Return whether it says that an attack has no effect in a baseline, which has it only to measure its trigger."""
+    return not get(config, "byzantine.clients") and any(key.startswith("byzantine.") for key in warning.settings)
