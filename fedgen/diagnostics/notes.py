@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.aggregation.base import RuleWrapper
 from fedgen.aggregation.rare_inputs import examined_layers
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.debugging import is_debugging
@@ -62,7 +61,6 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         _flag_note,
         _cache_note,
         _without_weights,
-        _unused_aggregate,
         _undeclared_omniscience,
         _success_note,
         _direction_note,
@@ -152,23 +150,6 @@ def _cross_evaluation_notes(federation: Federation) -> list[str]:
         f"a random sample of {len(federation.cross_evaluated)} of the {clients:,} models is scored on the common test "
         "and validation sets; the metrics client_* cover all clients"
     ]
-
-
-def _unused_aggregate(federation: Federation) -> str:
-    """Name a subclass of a rule whose `aggregate` is bypassed by a shortcut that it inherits."""
-    rule, batched = federation.rule, federation.merges_batched and federation.experiment.merges_models
-    shortcut = "batched" if batched else "linear" if rule.linear else ""
-    rules = [rule]
-    while batched and isinstance(rules[-1], RuleWrapper):
-        rules.append(rules[-1].inner)
-    for each in rules if shortcut else ():
-        defining = next((base for base in type(each).__mro__ if {"aggregate", shortcut} & vars(base).keys()), None)
-        if defining is not None and shortcut not in vars(defining):
-            remedy = "define batched() to return None" if batched else "set linear = False in the class"
-            return WarningNote(
-                f"{defining.__name__}.aggregate is bypassed, because the rule inherits `{shortcut}`; {remedy}"
-            )
-    return ""
 
 
 def _undeclared_omniscience(federation: Federation) -> str:

@@ -138,6 +138,9 @@ class Components:
             self._build_learner(unresolved, example_data, counts, probe, on_host)
             self.participants = Participants(self.experiment, counts, self.streams)
             self.run_info = _build_run_info(unresolved, example_data, counts, class_counts, self.streams)
+            self.compressor: Compressor = self._build("compression", unresolved.training.compression)
+            if unresolved.compresses and not self.compressor.error_feedback and not self.run_info.gossip:
+                self.run_info = replace(self.run_info, lossy_updates=True)
             self._build_components(unresolved, counts)
         check_combinations(unresolved, self)
 
@@ -206,7 +209,6 @@ class Components:
             self.method = self._build_method(unresolved, self.run_info, self.learner, counts)
 
         self._build_attack(unresolved, counts)
-        self.compressor: Compressor = self._build("compression", unresolved.training.compression)
         self.selection: Selection = self._build("selection", unresolved.federation.selection)
 
         if self.custom:

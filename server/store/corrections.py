@@ -54,6 +54,12 @@ def _has_any(run: StoredRun, section: str, *keys: str) -> bool:
     return any(value and value != {"name": "none"} for value in values)
 
 
+def _clips_more_than_updates(run: StoredRun) -> bool:
+    is_client_level = get(run.config, "privacy.unit") != "sample" and _has_any(run, "privacy", "epsilon")
+    has_further_parts = get(run.config, "training.method.name") in ("scaffold", "fedbn", "fedrep")
+    return has_further_parts and (is_client_level or _has_any(run, "privacy", "release"))
+
+
 def _has_failure_under_dp_sgd(run: StoredRun) -> bool:
     uses_dp_sgd = get(run.config, "privacy.unit") == "sample" and _has_any(run, "privacy", "epsilon")
     return uses_dp_sgd and any(record.clients.failed for record in run.records)
@@ -189,6 +195,16 @@ CORRECTIONS: tuple[Correction, ...] = (
         "exact_diffusion",
         "exact diffusion forgot the merge before a missed round, and a rising learning rate amplified its correction",
         _has_disturbed_diffusion,
+    ),
+    Correction(
+        "compressed_controls",
+        "SCAFFOLD's control variates kept the errors of compression",
+        lambda run: get(run.config, "training.method.name") == "scaffold" and _has_any(run, "training", "compression"),
+    ),
+    Correction(
+        "clipped_parts",
+        "control variates or local layers used up the clipping norm of the update",
+        _clips_more_than_updates,
     ),
     Correction(
         "node_order",

@@ -65,8 +65,9 @@ def build_result(
     for (rule, attack), of_case in runs.items():
         if rule != NO_RULE or attack in baselines:  # the undefended mean may fail under an attack
             needed += of_case
-        if rule in scores:
-            auto_rules |= {rule: run.auto_rule for run in of_case if run.auto_rule}
+        for run in of_case:
+            if run.auto_rule and rule in scores:
+                auto_rules[rule] = run.auto_rule
     if MetricName.of(success_metric([attack_free], request.split)).statistic == "client":
         conditions += " Success rates are those of the honest clients' own models."
     coverage = ""

@@ -158,7 +158,7 @@ def fednova_normaliser(case, client, round):
 
 def sends_control_change(case):
     """Return whether SCAFFOLD's clients send the change of their control variate, rather than its value."""
-    return case.method == "scaffold" and case.rule == "mean"
+    return case.method == "scaffold" and case.rule == "mean" and (case.compression == "none" or case.error_feedback)
 
 
 def honest_row(case, client, round, model, server_control, state):
@@ -193,7 +193,7 @@ def received_rows(case, round, answers, versions, states):
         wanted = row[alterable] + (state.get("error", 0) if case.error_feedback else 0)
         row[alterable] = compress(case, wanted)
         state["error"] = wanted - row[alterable]
-        if sends_control_change(case) and case.error_feedback:
+        if sends_control_change(case):
             state["control"] = state["control"] - state["error"][SIZE:]
             state["error"][SIZE:] = 0
         row[:SIZE] *= (1 + round - version) ** -case.staleness_exponent

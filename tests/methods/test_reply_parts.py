@@ -3,7 +3,9 @@
 import pytest
 import torch
 
+from fedgen.basics.notes import WarningNote
 from fedgen.clients.client_failures import train_survivors
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
 from fedgen.server.store import checkpoint
 
@@ -57,6 +59,7 @@ def test_the_private_global_model_keeps_its_initial_local_layers(privacy, tiny, 
     method = Federation(experiment).method
     is_unchanged = final_state(run_in(experiment))["model"] == method.initial_state(0)["model"]
     assert torch.equal(is_unchanged.nonzero().flatten(), method.own_columns)
+    assert any("data.client_test" in note for note in notes(Federation(experiment)) if isinstance(note, WarningNote))
 
 
 def test_sample_level_privacy_clips_and_noises_the_local_head(tiny):
@@ -71,7 +74,7 @@ def test_sample_level_privacy_clips_and_noises_the_local_head(tiny):
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize(("compression", "cohort"), [("top_k", 3)])
+@pytest.mark.parametrize(("compression", "cohort"), [("qsgd", 12), ("top_k", 3)])
 def test_compressed_scaffold_learns_as_well_as_fedavg(compression, cohort, tiny, run_in):
     def accuracy(method):
         training = {"method": method, "compression": compression, "steps": 4}
