@@ -10,12 +10,13 @@ from fedgen.custom.moving import cuda_as_host
 from fedgen.diagnostics.module_notes import list_names
 from fedgen.federation import Federation
 from fedgen.machine.device import HOST, on_host
+from fedgen.models.saved import SavedModel
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.store.checkpoint import RunState
 
 MAX_WEIGHTS = 1 << 27
-"""The size of the largest module that is built again for its initial weights."""
+"""The most weights that are built again for the comparison. Mapped and shared frozen ones cost nothing."""
 
 ROUNDING = 1e-6
 """The change, relative to a tensor's largest value, that averaging equal models or SPSA's grid can cause."""
@@ -32,7 +33,9 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
         return ""
     names = _find_unchanged(federation, loop.final_model(federation, run_state))
     is_whole_model = len(names) == len(federation.learner.model.parameters.shapes)
-    if not names or (federation.method.personal and not is_whole_model):  # whose clients may keep some layers
+    if federation.method.personal and not is_whole_model:  # the others may be layers that clients keep
+        names = [name for name in names if name in federation.learner.model.reach.unused]
+    if not names:
         return ""
     remedy = "if the loss does not depend on them, freeze them with requires_grad_(False)"
     rule = federation.experiment.aggregation.rule.name
@@ -53,7 +56,9 @@ def _is_comparable(federation: Federation) -> bool:
         return False
     model = federation.learner.model
     has_all_tensors = model.parameters.shapes.items() <= federation.method.layout.shapes.items()
-    return has_all_tensors and sum(each.numel() for each in model.skeleton.parameters()) <= MAX_WEIGHTS
+    builds_frozen_weights = not isinstance(model, SavedModel) and model.shared_weights is None
+    built = (each for each in model.skeleton.parameters() if each.requires_grad or builds_frozen_weights)
+    return has_all_tensors and sum(each.numel() for each in built) <= MAX_WEIGHTS
 
 
 def _find_unchanged(federation: Federation, row: Tensor) -> list[str]:

@@ -224,6 +224,12 @@ def test_a_warning_about_a_study_stays_with_it_until_it_is_remedied(tmp_path, ca
     assert "is now" not in str(fedgen.sweep(gossip, out=tmp_path, grid={"gossip.topology": ["ring"]}))
 
 
+@pytest.mark.extra
+def test_unused_tensors_are_named_under_a_personalised_method(tmp_path):
+    result = fedgen.run(experiment(model=Forgetful, training={"method": "ditto"}), tmp_path)
+    assert "tensors 'spare.weight', 'spare.bias' never changed" in " ".join(result.warnings)
+
+
 def test_tensors_that_peers_only_average_are_named(tmp_path):
     result = fedgen.run(experiment(model=Forgetful, federation={"mode": "gossip", "rounds": 4}), tmp_path)
     assert "tensors 'spare.weight', 'spare.bias' never changed" in result.warnings[-1]
