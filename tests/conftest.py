@@ -24,6 +24,7 @@ import tiers
 import torch
 from bug_log import ADVICE, BugLog
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 from paths import ROOT
 
 from fedgen import registry
@@ -50,6 +51,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Hypothesis tries a few fixed examples, and more and random ones when all slow tests run."""
+    # It would mix the constants of all imported source files into the examples, which would change with every commit.
+    providers._get_local_constants = lambda: providers._local_constants
     settings.load_profile("fedgen" if "not slow" in config.option.markexpr or config.option.short else "slow")
     if config.option.cost_log:
         config.pluginmanager.register(tiers.CostLog(config.option.cost_log.resolve()))
