@@ -37,7 +37,7 @@ from fedgen.settings.stored_parts import read_parts
 from fedgen.tables.schema_file import declaration_of
 
 DOCUMENTS = sorted(
-    [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/*.md"), *ROOT.glob("deploy/**/*.md")]
+    path for folder in (".", "docs/**", "benchmarks", "deploy/**", "examples") for path in ROOT.glob(f"{folder}/*.md")
 )
 EXAMPLES = sorted(ROOT.glob("examples/*.toml"))
 API_EXAMPLE, MODULE_EXAMPLE = ROOT / "examples/python_api.py", ROOT / "examples/own_module.py"
