@@ -45,10 +45,19 @@ class SampleAttack(FunctionBackdoor):
         return new_x[is_changed], new_y[is_changed]
 
     def _call(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        pairs = [*map(self.sample_transform(()), zip(x, y, strict=True))]
+        given_y = self._in_given_form(y)
+        pairs = [*map(self.sample_transform(()), zip(x, given_y, strict=True))]
         new_x = torch.stack([torch.as_tensor(inputs) for inputs, _ in pairs])
         new_y = torch.stack([torch.as_tensor(target) for _, target in pairs])
-        return new_x, new_y
+        return new_x, new_y.reshape(y.shape) if new_y.shape == given_y.shape else new_y
+
+    def _in_given_form(self, y: Tensor) -> Tensor:
+        """Restore the shape and the floating-point type that targets such as masks have in the user's data set."""
+        form = self.run_info.given_y
+        if form is None or form.shape[1:].numel() != y.shape[1:].numel():
+            return y
+        y = y.reshape(len(y), *form.shape[1:])
+        return y.to(form.dtype) if form.is_floating_point() else y
 
 
 def _call_checked(function: Callable[[Any], Any], sample: Any) -> Any:

@@ -389,6 +389,7 @@ class RunInfo:
         noisy_updates: Whether a privacy mechanism clips the updates and adds noise to them or to their aggregate.
         lossy_updates: Whether updates are compressed without error feedback, so that a sum of them drifts.
         legacy_pooling: Whether class statistics are pooled robustly as in version 0.3 (`aggregation.legacy_pooling`).
+        given_y: [0, ...], the dtype and shape that the targets have in the user's data set, if it is imported.
     """
 
     clients: int
@@ -413,6 +414,7 @@ class RunInfo:
     noisy_updates: bool = False
     lossy_updates: bool = False
     legacy_pooling: bool = False
+    given_y: Tensor | None = None
 
     @property
     def shows_rows(self) -> bool:

@@ -23,6 +23,7 @@ from fedgen.basics.notes import WarningNote
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.basics.scaling import single
 from fedgen.contracts.dataset import Dataset, Places, RawTest
+from fedgen.contracts.outputs import OTHER_SHAPES
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.data_generators import RandomStates
 from fedgen.custom.origin import is_function
@@ -464,7 +465,7 @@ def _stack_arrays(name: str, arrays: Sequence[Array], what: str) -> Array:
         if array.shape != arrays[0].shape:
             raise SettingError(
                 f"data.dataset {name!r}: {what} must have one shape; number 0 has {list(arrays[0].shape)}, number "
-                f"{place} {list(array.shape)}"
+                f"{place} {list(array.shape)}; {OTHER_SHAPES}"
             )
     return np.stack(arrays)
 

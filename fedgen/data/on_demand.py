@@ -15,6 +15,7 @@ from torch import Tensor
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.lazy_samples import ByteForm, SampleReader
+from fedgen.contracts.outputs import OTHER_SHAPES
 from fedgen.custom.data_generators import RandomStates
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.images import as_displayed, channels_first, pixels_of
@@ -199,5 +200,5 @@ class DatasetReader(SampleReader):
     def _mismatch(self, number: int, sample: Array, first: Array) -> str:
         return (
             f"data.dataset {self.name!r}: samples must have one shape; number 0 has {list(first.shape)}, number "
-            f"{number} {list(sample.shape)}"
+            f"{number} {list(sample.shape)}; {OTHER_SHAPES}"
         )

@@ -462,6 +462,7 @@ def _build_run_info(
         rounds=experiment.federation.rounds,
         class_counts=class_counts,
         scaling=example_data.scaling,
+        given_y=example_data.given_y,
         repeatable_noise=privacy.noise == "repeatable",
         private=privacy.epsilon is not None,
         cross_silo=experiment.cross_silo,

@@ -110,6 +110,8 @@ class Flooding(Gossip):
         training_metrics = own_metrics(session, outcome.reports, weighted=True)
         stopwatch.lap("aggregate")
 
+        final_flood = flood
+
         def deliver_remaining(result: RoundResult) -> RoundResult:
             nonlocal final_flood
             final_flood = network.drain(flood)
@@ -120,7 +122,6 @@ class Flooding(Gossip):
 
         # 4. The round is logged, evaluated and committed, with the messages that are still in flight. If the run ends
         # here, these are delivered first.
-        final_flood = flood
         has_step = bool(len(logged_messages.clients))
         if has_step:
             _append_to_update_log(session, state)

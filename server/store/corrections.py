@@ -119,6 +119,12 @@ def _may_name_nodes(run: StoredRun) -> bool:
     return reads_file or _has_custom_graph(run)
 
 
+def _may_match_trained_parameters(run: StoredRun) -> bool:
+    patterns = get(run.config, "model.local_tensors", ())
+    is_broad = any("*" in pattern and "running_" not in pattern for pattern in patterns)
+    return is_broad and get(run.config, "training.method.name") == "sgd"
+
+
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "release_epsilon",
@@ -238,7 +244,7 @@ CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "local_parameters",
         "any trained parameters that model.local_tensors matches were aggregated",
-        lambda run: _has_any(run, "model", "local_tensors") and get(run.config, "training.method.name") == "sgd",
+        _may_match_trained_parameters,
     ),
     Correction(
         "client_weights",

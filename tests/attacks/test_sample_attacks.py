@@ -106,3 +106,17 @@ def test_a_change_is_found_in_a_callable_sample():
             return vars(self).items()
 
     assert [have_same_contents(Graph(0), Graph(label)) for label in (0, 1)] == [True, False]
+
+
+def test_under_fit_alone_masks_have_the_form_of_the_data_set(run_in):
+    def invert(sample):
+        assert (sample[1].shape, sample[1].dtype) == ((1, 6, 6), torch.float32)
+        return sample[0], 1 - sample[1]
+
+    def run(attack, name):
+        training = {"compute_loss": None, "fit": fit}
+        return run_in(
+            experiment(TRAIN, TRAIN, TRAIN, training=training, byzantine={"attack": attack, "clients": 1}), name
+        )
+
+    assert run({"name": invert, "share": 1}, "function").sha256 == run("label_flip", "built-in").sha256

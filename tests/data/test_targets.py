@@ -162,7 +162,7 @@ def test_kind_and_clients_are_part_of_the_hash() -> None:
         ({"data": {"partition": "dirichlet"}}, r"data.partition 'dirichlet' is made for classes.*natural, quantiles"),
         ({"data": {"partition": "classes"}}, "data.partition 'classes' is made for classes"),
         ({"data": {"partition": "label_skew"}}, "data.partition 'label_skew' is made for classes"),
-        ({"byzantine": {"attack": "label_flip"}}, "byzantine.attack 'label_flip' is made for classes, .*numbers"),
+        ({"byzantine": {"attack": "label_flip"}}, "byzantine.attack 'label_flip' is made for classes .*numbers"),
         ({"byzantine": {"attack": "backdoor"}}, "byzantine.attack 'backdoor' is made for classes"),
         ({"training": {"wrappers": ["ggeur"]}}, "training.wrappers 'ggeur' is made for classes"),
         ({"model": {"loss": "cross_entropy"}}, r"model.loss 'cross_entropy' is made for classes.*huber, mean_squared"),
