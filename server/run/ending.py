@@ -8,6 +8,7 @@ from contextlib import suppress
 from math import isfinite, log, sqrt
 from pathlib import Path
 
+import torch
 from torch import Tensor
 
 from fedgen.basics.notes import Topic, WarningNote, reworded, topic_of
@@ -105,6 +106,29 @@ def broken_bound_warnings(folder: Path) -> list[WarningNote]:
         f"beyond {events[0]['f']}; raise {bound_name(events[0])}, or lower byzantine.clients"
     )
     return [WarningNote(text, Topic.BOUND_BROKEN)]
+
+
+def absent_attackers_warnings(federation: Federation, folder: Path) -> list[WarningNote]:
+    """Return a warning if the server has received updates, but never an attacker's in an attacked round."""
+    experiment = federation.experiment
+    section = experiment.byzantine
+    attacks = section.clients and section.attack.name != "none" and section.start < experiment.federation.rounds
+    if not attacks or experiment.federation.mode != "star" or federation.declared.traits.own_server:
+        return []
+    has_updates = False
+    for kind in ("rejected", "admitted"):
+        for event in events_with(folder, f'"{kind}"'.encode()):
+            if event["event"] != kind:
+                continue
+            senders = torch.tensor([event["client"]] if kind == "rejected" else event["clients"], dtype=torch.int64)
+            if federation.byzantine_among(senders, event["round"]).any():
+                return []
+            has_updates = True
+    text = (
+        f"byzantine.attack {section.attack.name!r} had no effect, as no attacker's update reached the server in an "
+        "attacked round; run more rounds, or raise byzantine.clients"
+    )
+    return [WarningNote(text, Topic.DISARMED)] if has_updates else []
 
 
 def _is_informative(federation: Federation, record: RoundRecord) -> bool:

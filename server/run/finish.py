@@ -16,7 +16,14 @@ from fedgen.federation.input_trial import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
 from fedgen.machine.device import on_host
 from fedgen.server.rounds.rejections import describe_limited_attackers, describe_rejections
-from fedgen.server.run.ending import broken_bound_warnings, client_sha256, closing_remarks, how_to_resume, try_report
+from fedgen.server.run.ending import (
+    absent_attackers_warnings,
+    broken_bound_warnings,
+    client_sha256,
+    closing_remarks,
+    how_to_resume,
+    try_report,
+)
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.raw_check import MISMATCH
 from fedgen.server.run.recorded import record_of
@@ -168,6 +175,7 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         warnings += [remark for remark in (rejections, limited, *remarks) if isinstance(remark, WarningNote)]
         if all(warning.topic != Topic.UNDEFENDED for warning in warnings):
             warnings += broken_bound_warnings(recovery.folder)
+        warnings += absent_attackers_warnings(recovery.federation, recovery.folder)
     privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,

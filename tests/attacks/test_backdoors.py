@@ -83,8 +83,7 @@ def test_pgd_projects_the_boosted_update(radius, boost, federation):
 def test_neurotoxin_avoids_the_largest_honest_coordinates(federation):
     rows = rows_of()
     masked = rows[BYZANTINE].index_fill(1, rows[HONEST].mean(0).abs().topk(40).indices, 0)
-    expected = masked.renorm(2, 0, float(rows[HONEST].norm(dim=1).median()))
-    torch.testing.assert_close(sent(Neurotoxin(run_info=federation.run_info, avoided=0.1), rows)[BYZANTINE], expected)
+    torch.testing.assert_close(sent(Neurotoxin(run_info=federation.run_info, avoided=0.1), rows)[BYZANTINE], masked)
 
 
 @pytest.mark.parametrize("kind", [ConstrainedBackdoor, ProjectedBackdoor, Neurotoxin, PoisonedFL])

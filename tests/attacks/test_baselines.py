@@ -7,6 +7,7 @@ from zlib import crc32
 
 import pytest
 from baseline_runs import SETTINGS, SHORT, Task, batch_norm_network, last_record
+from paths import ROOT
 
 from fedgen import registry
 
@@ -81,6 +82,12 @@ def test_every_registered_name_has_a_case():
     assert {*TARGETS, "none"} == {*registry.places("attack")}
     defences = {name.partition("+")[0] for name in THREATS}
     assert defences | NO_DEFENCES == {*registry.places("rule"), *registry.places("rule_wrapper")}
+
+
+def test_the_reference_has_a_row_for_every_name():
+    lines = (ROOT / "docs/reference/baselines.md").read_text().splitlines()
+    named = {name.strip(" `") for line in lines if line.startswith("| `") for name in line.split("|")[1].split(",")}
+    assert named | {"none"} == {name for kind in ("rule", "rule_wrapper", "attack") for name in registry.places(kind)}
 
 
 @pytest.mark.parametrize(("attack", "setting"), [*cases(TARGETS, HARMLESS)])

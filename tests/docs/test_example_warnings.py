@@ -54,7 +54,6 @@ WARNINGS = {
     "adult": ["rows break a rule"],
     "ggeur-banking": ["9 of 3,080 test samples also occur"],
     "ggeur-office": ["11 of 762 test samples also occur"],
-    "ifca": ["set aggregation.f = 2"],
     "patients": ["held out at random"],
     "tables": ["training rows are few for epsilon = 10"],
 }

@@ -9,6 +9,8 @@ import pytest
 import torch
 from drawn_rounds import BYTES_PER_SECOND, CLIENTS, draw_case, experiment_of
 
+from fedgen import run
+from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds import gossip, star, virtual_time
@@ -18,6 +20,7 @@ from fedgen.server.rounds.tick_state import ARRIVAL, RECEIVER, SENDER, TickState
 from fedgen.server.run.loops import loop_of
 from fedgen.server.store import checkpoint
 from fedgen.server.store.journal import Journal
+from fedgen.server.store.stored_run import StoredRun
 
 EDGES = np.array(list(product(range(CLIENTS), repeat=2)))
 
@@ -149,3 +152,17 @@ def test_scaffolds_server_control_is_the_mean_of_the_clients_controls(seed, tmp_
     controls = run_state.clients.take(torch.arange(CLIENTS)).get("control", torch.zeros(CLIENTS, 1))
     mean = np.average(controls.numpy(), axis=0, weights=plain_rounds.client_weights(case))
     assert abs(run_state.state["control"].numpy() - mean).max() < 1e-5
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("seed", range(20))
+def test_an_attack_changes_the_model_or_warns(seed, tmp_path):
+    case = draw_case(seed, modes=["star", "buffer", "gossip", "events"])
+    case.byzantine, case.start, case.every, case.rounds = [0, 3, 6], 0, 1, 10
+    case.attack = "none"
+    clean = run(experiment_of(case), tmp_path / "clean")
+    case.attack = ("ipm", "alie", "min_max", "drift", "sign_flip")[seed % 5]
+    attacked = run(experiment_of(case), tmp_path / "attacked")
+    has_warned = any(warning.topic == Topic.DISARMED for warning in attacked.warnings)
+    is_always_skipped = all(record.skipped for record in StoredRun(attacked.folder).records)
+    assert attacked.sha256 != clean.sha256 or has_warned or is_always_skipped
