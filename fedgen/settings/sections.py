@@ -678,8 +678,7 @@ class AggregationSection(Section):
     f: Annotated[BoundOrAuto, DefaultChanged("0.5", before=0, where=conditions.derives_f)] = Field(
         "auto",
         validate_default=True,
-        description="number of Byzantine updates to tolerate in each cohort or inbox; auto: the declared attackers "
-        "in it, as far as the rule allows",
+        description="number of Byzantine updates to tolerate in each cohort or inbox; auto: the declared attackers",
     )
     weights: Literal["samples", "equal"] | None = Field(
         None,
