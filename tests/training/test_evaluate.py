@@ -31,6 +31,7 @@ def test_all_held_out_sets_have_the_numbers_of_a_plain_loop(run_in):
     assert "dice" not in end_line(result).lower()
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize("tables", [RING, {"training": {"method": "ditto"}}, {"training": {"method": "local"}}])
 def test_own_models_are_evaluated(tables, run_in):
     result = run_in(experiment(**tables))
@@ -38,6 +39,7 @@ def test_own_models_are_evaluated(tables, run_in):
     assert result.metrics["client_dice"] == pytest.approx(fmean(scores))
 
 
+@pytest.mark.extra
 def test_the_context_names_the_samples(run_in):
     def evaluate(model, loader, context):
         assert not model.training
@@ -59,6 +61,7 @@ def accuracy_loop(model, loader, context):
     return {"accuracy": sum(int((model(x).argmax(1) == y).sum()) for x, y in loader) / len(loader.dataset)}
 
 
+@pytest.mark.extra
 def test_it_stops_early_and_rates_a_backdoor_like_the_built_in_evaluation(tiny, run_in):
     stop = {"on": "validation_accuracy", "patience": 2, "min_delta": 0.9}
     built_in = tiny(federation={"rounds": 9, "stop": stop}, byzantine={"attack": "backdoor", "clients": 3})
