@@ -55,6 +55,7 @@ WARNINGS = {
     "ggeur-banking": ["9 of 3,080 test samples also occur"],
     "ggeur-office": ["11 of 762 test samples also occur"],
     "patients": ["held out at random"],
+    "ifca": ["set aggregation.f = 2"],
     "tables": ["training rows are few for epsilon = 10"],
 }
 """Example -> a part of each of its warnings."""
