@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from scipy.stats import trim_mean
 
@@ -27,6 +27,8 @@ def context(n: int, f: int) -> Context:
     return Context(torch.zeros(3), Layout({"row": (3,)}), torch.arange(n), f)
 
 
+@pytest.mark.quick
+@example(2, 5, 1, "median")
 @given(st.integers(0, 6), st.integers(0, 12), st.integers(0, 8), st.sampled_from(["median", "krum", "mean", "bulyan"]))
 def test_f_is_the_largest_that_the_rows_allow(f: int, rows: int, rejected: int, name: str) -> None:
     rule = rule_of(name, (), {})

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from plain_flag import plain_flag
 
 from fedgen.aggregation.flag import Flag
+from fedgen.aggregation.voices import Voices
 
 
 def draw_updates(n, d, seed):
@@ -72,3 +73,23 @@ def test_uniform_noise_shifts_the_weighted_form_less_than_the_unit_form(noise_sc
     unit_shift = Flag(form="unit")(updates, f=3).aggregate.mean()
     weighted_shift = Flag(form="weighted")(updates, f=3).aggregate.mean()
     assert abs(weighted_shift) < max_ratio * unit_shift
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("parameters", [{}, {"rank": 2, "length": "unit"}, {"iterations": 3, "form": "paper"}])
+def test_the_rank_and_the_iterations_are_those_of_the_singular_value_form(parameters):
+    updates = draw_updates(8, 20, seed=3)
+    np.testing.assert_allclose(Flag(**parameters)(updates).aggregate, plain_flag(updates, **parameters), atol=1e-9)
+
+
+@pytest.mark.quick
+def test_the_weighted_form_leaves_excluded_updates_out_of_its_subspace_and_its_norm():
+    updates = draw_updates(10, 30, seed=4)
+    updates[:2] *= 1e3
+    shares = Voices()(updates, f=2).diagnostics.by_row["voice"].numpy()
+    assert (shares > 0).tolist() == [False] * 2 + [True] * 8
+    norms = np.linalg.norm(updates[2:], axis=1)
+    directions = updates[2:] / norms[:, None]
+    basis = np.linalg.svd(directions)[2][:6]
+    expected = np.median(norms) * (shares[2:] @ directions) @ basis.T @ basis
+    np.testing.assert_allclose(Flag(form="weighted")(updates, f=2).aggregate, expected, atol=1e-8)

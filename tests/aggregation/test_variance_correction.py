@@ -354,3 +354,17 @@ def test_variance_correction_around_the_mean_supports_batched_merging() -> None:
     assert isinstance(rule, VarianceCorrection)
     assert rule.batched()
     assert rule.policy == "paper"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("scale", "factor", "pending"),
+    [(1.1, 1.0, 1.1 / 1.05), (1.4, 1.4 / 1.2, 1.0), (5.0, 1.5 / 3, 1.0), (0.2, (1 / 1.5) / 0.6, 1.0)],
+)
+def test_the_tolerance_postpones_a_factor_and_the_limit_bounds_it(scale, factor, pending):
+    """Both neighbours have `scale` times the peer's model, which the merge therefore scales by (1 + scale) / 2."""
+    models = independent_models(1) * torch.tensor([1.0, scale, scale])[:, None]
+    rule = VarianceCorrection(inner=Mean(), tolerance=0.1, limit=1.5**2)
+    result = batched_form(rule).merge(build_inboxes(build_network("ring", 3).graph(0), models, rule, 0.5))
+    assert result.diagnostics.by_weight[FACTOR][0].tolist() == pytest.approx([factor] * 2, rel=1e-4)
+    assert result.memory[PENDING_LOG_FACTOR][0].exp().tolist() == pytest.approx([pending] * 2, rel=1e-4)

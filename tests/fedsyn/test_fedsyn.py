@@ -471,3 +471,24 @@ def test_servergen_uploads_discriminators_and_downloads_the_generator(tmp_path: 
     assert traffic == {"up": 6 * 4 * method.update_layout.size, "down": 6 * 4 * method.layout.size}
     assert replace(method) == method
     assert np.isfinite([value for value in result.metrics.values() if value is not None]).all()
+
+
+def first_update(**method):
+    """Return a federation of FedSyn, and the parts of its first client's update after one step of plain SGD."""
+    training = {"optimizer": {"name": "sgd", "lr": 0.1}, "steps": 1, "keep_optimizer": False}
+    federation = Federation(experiment({"name": "fedsyn", **method}, training=training))
+    fedsyn = federation.method
+    broadcast = fedsyn.broadcast(fedsyn.initial_state(0), 0)
+    (row,) = fedsyn.client_update(broadcast, federation.block(torch.tensor([0]), broadcast.start, {}, 0)).rows
+    networks = {name: row[fedsyn.columns_of(name)] for name in (GENERATOR, "discriminator")}
+    return federation, {**networks, "labels": broadcast.start[-10:] + row[-10:]}
+
+
+@pytest.mark.quick
+def test_each_network_has_its_own_rate_and_the_labels_are_sent_as_a_change():
+    federation, usual = first_update()
+    for network in (GENERATOR, "discriminator"):
+        _, faster = first_update(**{f"{network}_lr": 0.3})
+        torch.testing.assert_close(faster[network], 3 * usual[network], rtol=0, atol=1e-6)
+    labels = federation.dataset.y[federation.shards[0]]
+    torch.testing.assert_close(usual["labels"], torch.bincount(labels, minlength=10) / len(labels))

@@ -548,3 +548,10 @@ def test_impossible_statistics_leave_a_plain_pool_finite(upload: str, precision:
 def test_the_bound_is_said_to_have_no_effect_only_without_a_robust_rule(aggregation, is_noted):
     notes = without_effect(experiment({"bound": 5.0}, aggregation=aggregation), refused=False)
     assert any("bound = 5.0 has no effect" in note for note in notes) == is_noted
+
+
+@pytest.mark.quick
+def test_a_class_is_sent_from_exactly_the_minimum_count():
+    exchange = Federation(experiment({"minimum_count": 3})).method.exchange
+    labels = torch.tensor([0, 0, 1, 1, 1, 2, 2, 2, 2])
+    assert exchange.compute_statistics(torch.eye(9, 64), labels).counts[:3].tolist() == [0, 3, 4]

@@ -5,10 +5,10 @@ import numpy as np
 from fedgen.aggregation.flag import EPSILON
 
 
-def plain_flag(rows, f=0, form="unit", iterations=5, regularisation=0.0, pairs="paper", length="median"):
+def plain_flag(rows, f=0, form="unit", iterations=5, regularisation=0.0, pairs="paper", length="median", rank=None):
     """Return the aggregate [d] of rows[n, d]. The arguments are those of the rule, which does not use f."""
     n = len(rows)
-    rank = n // 2 + 1
+    rank = rank or n // 2 + 1
     norms = np.linalg.norm(rows, axis=1)
     directions = (rows / norms[:, None]).T
     basis = fit_subspace(directions, rank, iterations, regularisation, pairs)
