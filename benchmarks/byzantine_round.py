@@ -160,7 +160,7 @@ def main(tiny: bool) -> None:
                 times_ms[name].append(1000 * (ROUND_ENDS[-2] - ROUND_ENDS[0]) / rounds)
         for name, times in times_ms.items():
             speed = median(times_ms["plain loop"]) / median(times)
-            rows[name].append(f"{speed:.2f}: {median(times):.3g} ms ({min(times):.3g} to {max(times):.3g})")
+            rows[name].append(f"{speed:.2f}: {median(times):,.1f} ms ({min(times):,.1f} to {max(times):,.1f})")
     print(header("python -m benchmarks.byzantine_round", ("torch", "byzfl") if "ByzFL" in systems else ("torch",)))
     print("\nSpeed relative to the plain loop, and the median CPU time of a round with its range.\n")
     print(table(["system", *(network.__name__ for network in rounds_by_network)], [*rows.values()]))
