@@ -52,7 +52,7 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
     if section.trained.name == "all" and _trains_beside_quantised(model.skeleton):
         yield WarningNote("the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft")
     module = model.skeleton
-    if isinstance(module, LanguageModel) and getattr(module.model.config.get_text_config(), "output_router_logits", 0):
+    if _has_balancing_loss(module):
         yield WarningNote(
             "the model's config asks for the balancing loss of its experts (output_router_logits), and fedgen trains "
             "on the cross-entropy alone; to include it, return the model's own loss from training.compute_loss"
@@ -85,6 +85,11 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
                 )
     if is_pretrained(section) and (why := _why_not_exportable(section, model, dataset.x[:2])):
         yield f"`fedgen export` will write the merged model only, and refuse --adapter: {why}"
+
+
+def _has_balancing_loss(module: nn.Module) -> bool:
+    config = module.model.config.get_text_config() if isinstance(module, LanguageModel) else None
+    return bool(getattr(config, "output_router_logits", False))
 
 
 def _trains_beside_quantised(module: nn.Module) -> bool:
