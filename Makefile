@@ -118,11 +118,14 @@ extratest: extras ## install the extras and run the other tests, the slow ones i
 
 # The CUDA build of torch, 5.6 GB, hides that of .venv. It gets NVIDIA's libraries before it sees any others.
 GPU := .venv/gpu
-$(GPU)/.installed: $(EXTRAS)/.installed
-	$(BIN)/python -m venv --clear $(@D)
+$(GPU)/.torch: constraints.txt
+	$(PYTHON) -m venv --clear $(@D)
 	grep -vE '^(torch|triton)==' constraints.txt > $(GPU)/constraints.txt
 	$(GPU)/bin/pip install -qq --no-compile --disable-pip-version-check -c $(GPU)/constraints.txt \
 	  torch==2.14.1 torchvision==0.29.1
+	@touch $@
+
+$(GPU)/.installed: $(GPU)/.torch $(EXTRAS)/.installed
 	$(call SEE_PACKAGES_OF,$(EXTRAS)/bin)
 	@touch $@
 
