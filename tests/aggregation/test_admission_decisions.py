@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from scipy.stats import trim_mean
 
@@ -30,6 +30,7 @@ def context(n: int, f: int) -> Context:
 @pytest.mark.quick
 @example(2, 5, 1, "median")
 @given(st.integers(0, 6), st.integers(0, 12), st.integers(0, 8), st.sampled_from(["median", "krum", "mean", "bulyan"]))
+@settings(max_examples=100)
 def test_f_is_the_largest_that_the_rows_allow(f: int, rows: int, rejected: int, name: str) -> None:
     rule = rule_of(name, (), {})
     found = quorum(rule, f, rows, rejected)

@@ -278,6 +278,7 @@ def test_the_geometric_median_has_the_least_sum_of_distances(n: int, d: int, see
 
 
 @given(st.integers(1, 20), st.data())
+@settings(max_examples=100)
 def test_sorting_networks_sort_any_sequence_of_zeros_and_ones(n: int, data: st.DataObject) -> None:
     """A network that sorts zeros and ones sorts everything (the 0-1 principle); here, random ones of them."""
     first = data.draw(st.integers(0, n - 1))
@@ -335,6 +336,7 @@ def test_bucketing_is_the_rule_on_means_of_drawn_buckets(name: str) -> None:
 
 
 @given(st.integers(1, 4), st.integers(1, 3), st.integers(0, 999))
+@settings(max_examples=100)
 def test_dnc_leaves_rows_out_in_steps(f: int, steps: int, seed: int) -> None:
     steps = min(f, steps)
     rows = rows_of(11, 30, seed, attackers=f)
@@ -524,6 +526,7 @@ def test_a_geometric_median_of_small_updates_is_not_their_mean() -> None:
 
 
 @given(st.integers(0, 4), st.integers(1, 6), st.integers(1, 30), st.integers(0, 999), st.integers(-3, 3))
+@settings(max_examples=100)
 def test_no_attack_moves_voices_beyond_their_bound(f: int, spare: int, d: int, seed: int, power: int) -> None:
     """Attackers at any distance, who agree on a direction and hide it behind noise of their own or not."""
     generator = np.random.default_rng(seed)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
@@ -193,6 +193,7 @@ def test_variances_from_sliced_updates_equal_those_of_whole_models(seed: int) ->
 
 
 @given(factor=st.floats(0.1, 10.0), offset=st.floats(-3, 3, allow_subnormal=False))
+@settings(max_examples=100)
 def test_rescaling_multiplies_deviations_and_keeps_the_mean(factor: float, offset: float) -> None:
     models = independent_models(2) + offset
     changed = models.clone()

@@ -8,7 +8,7 @@ from math import ceil, floor, log2, sqrt
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -40,6 +40,7 @@ def passed(compressor: Compressor, update: Tensor, coding: Coding = CODING) -> t
 
 
 @given(st.integers(1, 40), st.data())
+@settings(max_examples=100)
 def test_integers_survive_packing(bits: int, data: st.DataObject) -> None:
     values = data.draw(st.lists(st.integers(0, 2**bits - 1), min_size=1, max_size=30))
     message = pack(np.array(values), bits)
@@ -48,6 +49,7 @@ def test_integers_survive_packing(bits: int, data: st.DataObject) -> None:
 
 
 @given(st.integers(1, 300), st.floats(0.001, 1), st.booleans())
+@settings(max_examples=100)
 def test_top_k_keeps_the_largest_coordinates_and_counts_their_indices(size: int, fraction: float, ties: bool) -> None:
     update = vector(size).round() if ties else vector(size)
     k = max(1, floor(fraction * size + 0.5))
@@ -67,6 +69,7 @@ def test_random_k_keeps_k_coordinates_and_scales_them_without_feedback() -> None
 
 
 @given(st.integers(1, 100), st.sampled_from([1, 2, 7, 127, 300]), st.integers(1, 64), st.booleans())
+@settings(max_examples=100)
 def test_qsgd_rounds_stochastically(size: int, levels: int, bucket: int, feedback: bool) -> None:
     update, coding = vector(size), replace(flat(size), feedback=feedback)
     values, uniform, expected = update.tolist(), coding.uniform(size).tolist(), []

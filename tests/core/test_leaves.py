@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -47,6 +47,7 @@ def records() -> st.SearchStrategy[Any]:
 
 
 @given(records(), st.integers(0, 5))
+@settings(max_examples=100)
 def test_extracting_and_restoring_leaves_gives_the_same_record(record: Any, first: int) -> None:
     outline, leaves = extract_leaves(record, int, first)
     assert restore_leaves(outline, [None] * first + leaves) == record
@@ -57,6 +58,7 @@ def test_extracting_and_restoring_leaves_gives_the_same_record(record: Any, firs
 
 
 @given(records())
+@settings(max_examples=100)
 def test_a_record_without_leaves_is_the_same_object(record: Any) -> None:
     assert with_leaves(record, float, lambda leaf: leaf + 1) is record
 

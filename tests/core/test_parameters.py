@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -23,6 +23,7 @@ def rows_of(layout: Layout, lead: tuple[int, ...], dtype: torch.dtype = torch.fl
 
 
 @given(LAYOUTS, LEADS, st.sampled_from([torch.float32, torch.float64, torch.int8]))
+@settings(max_examples=100)
 def test_view_and_flatten_are_inverse(layout: Layout, lead: tuple[int, ...], dtype: torch.dtype) -> None:
     rows = rows_of(layout, lead, dtype)
     tensors = layout.view(rows)
@@ -42,6 +43,7 @@ def test_columns_follow_the_order_of_the_names() -> None:
 
 
 @given(LAYOUTS, LEADS)
+@settings(max_examples=100)
 def test_views_share_the_rows_memory(layout: Layout, lead: tuple[int, ...]) -> None:
     rows = rows_of(layout, lead)
     for tensor in layout.view(rows).values():
@@ -50,6 +52,7 @@ def test_views_share_the_rows_memory(layout: Layout, lead: tuple[int, ...]) -> N
 
 
 @given(LAYOUTS, LEADS)
+@settings(max_examples=100)
 def test_flatten_copies(layout: Layout, lead: tuple[int, ...]) -> None:
     tensors = layout.view(rows_of(layout, lead))
     layout.flatten(tensors).fill_(-1)
@@ -72,6 +75,7 @@ def test_columns_that_do_not_fit_are_refused() -> None:
 
 
 @given(st.integers(0, 40), st.integers(0, 5), st.sampled_from([torch.float32, torch.float64, torch.int64, torch.bool]))
+@settings(max_examples=100)
 def test_canonical_is_contiguous_and_aligned_with_the_same_numbers(offset: int, rows: int, dtype: torch.dtype) -> None:
     numbers = torch.arange(300).to(dtype)
     for tensor in (numbers[offset:], numbers[offset : offset + 2 * rows].reshape(2, rows).T, numbers[offset::3]):

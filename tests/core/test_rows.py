@@ -60,6 +60,7 @@ def bytes_of(tensor: Tensor) -> bytes:
 
 
 @given(st.integers(0, 500), st.integers(1, 200))
+@settings(max_examples=100)
 def test_slices_cover_every_column_once(size: int, width: int) -> None:
     columns = columns_of(size, width)
     assert [number for each in columns for number in range(size)[each]] == list(range(size))
@@ -150,6 +151,7 @@ def test_sliced_rows_give_the_bits_of_local_rows(
 
 
 @given(n=st.integers(1, 9), d=st.sampled_from([1, 63, 64, 200, 8_193]), width=st.sampled_from([64, 65_536]))
+@settings(max_examples=100)
 def test_adding_in_the_pass_that_measures_gives_the_same_bits(n: int, d: int, width: int) -> None:
     numbers = matrix(n, d, torch.float32)
     weights = torch.arange(1, n + 1, dtype=torch.float64) / 3

@@ -67,6 +67,7 @@ def test_words_are_those_of_the_scalar_reference(
 
 @needs_kernels
 @given(SEEDS, st.text(max_size=8), ROUNDS, st.lists(CLIENTS, max_size=4), st.integers(0, 2**32 - 9), st.integers(0, 9))
+@settings(max_examples=100)
 def test_compiled_words_have_the_bits_of_the_plain_ones(
     seed: int, purpose: str, round: int, clients: list[int], begin: int, blocks: int
 ) -> None:
@@ -164,6 +165,7 @@ def test_different_streams_do_not_correlate(other: object) -> None:
 
 
 @given(SEEDS, st.integers(0, 2**32 - 1))
+@settings(max_examples=100)
 def test_a_seed_for_a_library_has_63_bits(seed: int, client: int) -> None:
     streams = Streams(seed)
     assert 0 <= streams.seed_for("partition", client) < 2**63

@@ -6,7 +6,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import sparse
 
@@ -48,6 +48,7 @@ def test_leaves_in_order_keep_few_sums():
 
 
 @given(st.lists(st.integers(1, 50), min_size=1, max_size=70), st.integers(1, 6), st.integers(1, 9))
+@settings(max_examples=100)
 def test_groups_cover_all_blocks_and_nodes_get_equal_shares(costs, workers, most):
     costs = np.array(costs)
     groups = [list(group.leaves(len(costs))) for group in groups_of(costs, workers, most)]

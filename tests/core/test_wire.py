@@ -6,7 +6,7 @@ from math import inf, isnan, nan
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from paths import ROOT
 from safetensors.torch import load
@@ -107,12 +107,14 @@ def test_every_forgery_is_malformed(kind: str, dtype: torch.dtype) -> None:
 
 
 @given(st.binary(max_size=80))
+@settings(max_examples=100)
 def test_any_bytes_are_malformed(message: bytes) -> None:
     with pytest.raises(Malformed):
         decode(message, LAYOUT, 3, 7)
 
 
 @given(st.integers(0, len(MESSAGE) - 1), st.integers(1, 255))
+@settings(max_examples=100)
 def test_a_changed_byte_is_found_or_is_a_number(place: int, change: int) -> None:
     """Nothing but Malformed comes out; a change of the numbers themselves is admission's business."""
     changed = bytearray(MESSAGE)

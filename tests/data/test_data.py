@@ -129,6 +129,7 @@ def test_digits_has_the_test_set_that_published_figures_use() -> None:
 
 
 @given(st.lists(st.integers(0, 99), min_size=1))
+@settings(max_examples=100)
 def test_small_numbers_are_read_as_numpy_reads_them(numbers: list[int]) -> None:
     text = ",".join(map(str, numbers)) + "\n"
     assert np.array_equal(small_numbers(text.encode()), np.loadtxt([text], delimiter=",", ndmin=1))
@@ -529,6 +530,7 @@ def test_a_model_that_does_not_fit_the_data_is_refused(tiny: Callable[..., Exper
 
 
 @given(st.integers(1, 4), st.integers(5, 30), st.integers(0, 9))
+@settings(max_examples=100)
 def test_classes_per_client_are_few_and_evenly_held(per_client: int, clients: int, seed: int) -> None:
     """40 samples of each of five classes: a client has `per_client` of them, all as many holders, up to one."""
     labels = np.arange(200) % 5

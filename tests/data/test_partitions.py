@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.data.client_dirichlet import ClientDirichlet
@@ -35,6 +35,7 @@ def draws(seed: int) -> np.random.Generator:
 
 
 @given(st.integers(1, 4), st.integers(1, 12), SEEDS)
+@settings(max_examples=100)
 def test_shards_are_pieces_of_the_sorted_samples(per_client: int, clients: int, seed: int) -> None:
     """A piece is no longer than a class here, so that it holds one or two neighbours."""
     labels = np.arange(240) % 5
@@ -46,6 +47,7 @@ def test_shards_are_pieces_of_the_sorted_samples(per_client: int, clients: int, 
 
 
 @given(st.floats(0.1, 3), st.integers(2, 20), SEEDS)
+@settings(max_examples=100)
 def test_sizes_follow_a_power_law(alpha: float, clients: int, seed: int) -> None:
     shards = Quantity(law="power", alpha=alpha).split(np.zeros(10_000), clients, draws(seed))
     shares = np.arange(1.0, clients + 1) ** -alpha
@@ -54,6 +56,7 @@ def test_sizes_follow_a_power_law(alpha: float, clients: int, seed: int) -> None
 
 
 @given(st.sampled_from([0.01, 0.5, 100.0]), st.integers(1, 12), st.integers(1, 8), SEEDS)
+@settings(max_examples=100)
 def test_dirichlet_sizes_have_a_minimum(alpha: float, clients: int, minimum: int, seed: int) -> None:
     labels = np.arange(100) % 4
     sizes = [len(shard) for shard in Quantity(alpha=alpha, minimum=minimum).split(labels, clients, draws(seed))]
@@ -63,6 +66,7 @@ def test_dirichlet_sizes_have_a_minimum(alpha: float, clients: int, minimum: int
 
 
 @given(st.sampled_from([1e-6, 0.1, 1.0, 1e6]), st.integers(1, 30), SEEDS)
+@settings(max_examples=100)
 def test_clients_with_classes_of_their_own_have_equal_sizes(alpha: float, clients: int, seed: int) -> None:
     labels = np.sort(np.arange(300) % 7 % 5)
     shards = ClientDirichlet(alpha=alpha).split(labels, clients, draws(seed))
@@ -85,6 +89,7 @@ def test_clients_are_more_alike_with_more_concentration() -> None:
 
 
 @given(st.data())
+@settings(max_examples=100)
 def test_index_lists_are_the_shards_without_the_held_out_samples(tmp_path_factory: Any, data: st.DataObject) -> None:
     order = data.draw(st.permutations(range(20)))
     cuts = sorted(data.draw(st.sets(st.integers(1, 19), min_size=1, max_size=4)))
@@ -140,6 +145,7 @@ def test_noise_grows_from_client_to_client(federation: Federation, variance: flo
 
 
 @given(st.integers(0, 5), st.integers(1, 6), st.integers(1, 6))
+@settings(max_examples=100)
 def test_rotations_by_right_angles_are_exact(quarters: int, height: int, width: int) -> None:
     size = max(height, width) if quarters % 2 else None
     x = torch.rand(2, 3, size or height, size or width, generator=torch.Generator().manual_seed(height))

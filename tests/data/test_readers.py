@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from messages import missing
 from PIL import Image
@@ -507,6 +507,7 @@ def test_waiting_is_reported_above_a_third(training_s, waited_s, is_last, share)
         st.tuples(st.lists(st.integers(0, 3), max_size=3), st.sampled_from([torch.bool, torch.bfloat16, torch.int64]))
     )
 )
+@settings(max_examples=100)
 def test_packed_tensors_keep_their_values_strides_and_identity(forms):
     tensors = [(3 * torch.rand(shape)).to(dtype).permute([*range(len(shape))][::-1]) for shape, dtype in forms]
     value = Packed.of({"twice": (tensors, [*tensors]), "text": "a"}, False).value()

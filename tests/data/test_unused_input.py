@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image
 
@@ -158,6 +158,7 @@ def test_unused_columns_of_texts_are_named(file, content, unused, tmp_path):
     st.lists(st.text('a\\", N', min_size=1).map(lambda text: f"b{text}"), min_size=1, max_size=4),
     st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
 )
+@settings(max_examples=100)
 def test_standard_csv_keeps_every_backslash(texts, quoting):
     written = io.StringIO()
     csv.writer(written, quoting=quoting).writerows(rows := [["text", "label"], *([text, "x"] for text in texts)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.nn import CrossEntropyLoss
 
@@ -21,6 +21,7 @@ from fedgen.settings.experiment import Experiment
     smoothing=st.floats(0, 0.9, allow_subnormal=False),
     seed=st.integers(0, 100),
 )
+@settings(max_examples=100)
 def test_loss_and_stacked_gradient_match_torch(weights: list[float], smoothing: float, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     outputs = torch.randn(6, len(weights), generator=generator, requires_grad=True)

@@ -234,6 +234,7 @@ def test_upload_sizes() -> None:
 
 
 @given(partitions, st.booleans())
+@settings(max_examples=100)
 def test_a_shape_is_the_eigendecomposition(case: tuple[int, int, int, int, int], dense: bool) -> None:
     count, features, _, _, seed = case
     x, y, _ = samples_of(count, features, 1, seed)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from cases import quick
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file
 
@@ -146,6 +146,7 @@ def test_rows_that_the_server_derives_are_clipped(tiny: Callable[..., Experiment
 
 
 @given(st.floats(0.01, 100), st.integers(0, 2**32))
+@settings(max_examples=100)
 def test_no_update_norm_exceeds_the_clipping_bound(length: float, seed: int) -> None:
     rows = torch.randn(5, 7, generator=torch.Generator().manual_seed(seed)) * length
     short = clip_rows(rows, length)

@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
@@ -123,6 +123,7 @@ def test_parquet_keeps_rows_without_cells(filling: Result, tmp_path: Path) -> No
 
 
 @given(st.lists(st.sampled_from(["1;2", "3;", ";", ""]), min_size=3, max_size=60), st.integers(20, 60))
+@settings(max_examples=100)
 def test_long_files_keep_blank_rows_as_short_ones_do(lines: list[str], size: int) -> None:
     lines = ["5;6", "7;8", *lines, "9;1"]
     with TemporaryDirectory() as folder:

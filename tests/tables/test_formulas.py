@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.errors import SettingError
@@ -28,6 +28,7 @@ def plain(text: str, cells: dict[str, float]) -> float:
 
 
 @given(texts(), st.tuples(NUMBERS, NUMBERS, NUMBERS))
+@settings(max_examples=100)
 def test_a_formula_gives_what_python_does_however_it_is_written(text: str, numbers: tuple[float, ...]) -> None:
     cells = dict(zip(NAMES, numbers, strict=True))
     arrays = {name: np.array([value]) for name, value in cells.items()}
@@ -41,6 +42,7 @@ def test_a_formula_gives_what_python_does_however_it_is_written(text: str, numbe
 
 
 @given(texts(), st.lists(st.tuples(NUMBERS, NUMBERS), min_size=3, max_size=3), st.sampled_from([0, 0.3, 0.7, 1]))
+@settings(max_examples=100)
 def test_no_number_lies_beyond_the_bounds(text: str, ends: list[tuple[float, float]], part: float) -> None:
     ranges = {name: (min(pair), max(pair)) for name, pair in zip(NAMES, ends, strict=True)}
     try:

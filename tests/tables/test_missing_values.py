@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 from data_files import load, write
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import fedgen
@@ -118,6 +118,7 @@ CELLS = st.none() | st.floats(-1e6, 1e6, width=32, allow_subnormal=False)
 
 
 @given(st.lists(st.tuples(CELLS, st.booleans()), min_size=1), st.booleans())
+@settings(max_examples=100)
 def test_imputation_matches_numpy(rows: list[tuple[float | None, bool]], mean: bool) -> None:
     known = [value for value, training in rows if training and value is not None]
     x = np.array([[np.nan if value is None else value] for value, _ in rows])

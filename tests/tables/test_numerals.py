@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.files.numerals import Numerals
@@ -23,6 +23,7 @@ def written(number: float, marks: tuple[str, str], places: int = 2) -> str:
 
 
 @given(st.lists(FRACTIONS, min_size=1, max_size=20), st.sampled_from(MARKS), st.sampled_from(["", " kg", "%", "CHF"]))
+@settings(max_examples=100)
 def test_number_formats_of_all_countries_give_the_same_numbers(
     numbers: list[float], marks: tuple[str, str], unit: str
 ) -> None:
@@ -34,6 +35,7 @@ def test_number_formats_of_all_countries_give_the_same_numbers(
 
 
 @given(st.lists(st.integers(0, 10**6), min_size=2, max_size=20), st.sampled_from(MARKS[1:3] + MARKS[5:]))
+@settings(max_examples=100)
 def test_other_columns_decide_an_ambiguous_decimal_mark(numbers: list[int], marks: tuple[str, str]) -> None:
     columns = {
         "count": [written(number, marks, 0) for number in numbers],
@@ -44,6 +46,7 @@ def test_other_columns_decide_an_ambiguous_decimal_mark(numbers: list[int], mark
 
 
 @given(st.lists(st.text("0123456789.,' e-+%kg", max_size=12), min_size=1, max_size=5))
+@settings(max_examples=100)
 def test_any_column_is_parsed_or_left_unchanged(cells: list[str]) -> None:
     found = Numerals.of({*cells})
     for readings in {} if found is None else found.readings.values():

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.basics.scaling import Scaling
@@ -81,6 +81,7 @@ SEVERAL = st.lists(CONDITIONS, min_size=1, max_size=2).map(tuple)
 
 
 @given(st.builds(Implication, SEVERAL, st.one_of(st.just(()), SEVERAL)))
+@settings(max_examples=100)
 def test_every_rule_round_trips_through_its_text(rule: Implication) -> None:
     assert read_rule(str(rule)) == rule
 

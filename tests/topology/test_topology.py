@@ -9,7 +9,7 @@ from pathlib import Path
 import networkx as nx
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen import registry
@@ -134,6 +134,7 @@ def test_push_and_pull_set_the_direction_of_edges(network: Callable[..., GossipN
 
 
 @given(st.integers(2, 40), st.integers(0, 10_000))
+@settings(max_examples=100)
 def test_effective_neighbours_of_any_graph_are_those_of_its_eigenvalues(peers: int, seed: int) -> None:
     """1 / (1 - g) / mean_i l_i^2 / (1 - g l_i^2), for symmetric W."""
     graph = Graph.of(nx.gnp_random_graph(peers, 0.3, seed=seed), peers)

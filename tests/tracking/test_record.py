@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from paths import ROOT
 
@@ -46,6 +46,7 @@ RECORDS = st.builds(
 
 
 @given(RECORDS)
+@settings(max_examples=100)
 def test_a_line_reads_back_to_the_record(record: RoundRecord) -> None:
     assert RoundRecord.from_json(json.loads(json.dumps(strict(record.to_json())))) == record
 

@@ -55,6 +55,7 @@ LENGTH = st.one_of(st.tuples(st.integers(1, 3), st.none()), st.tuples(st.none(),
 
 
 @given(COUNTS, st.integers(1, 10), LENGTH, st.integers(0, 99), st.integers(1, 3))
+@settings(max_examples=100)
 def test_batches_are_those_of_the_plain_list(
     counts: list[int], batch_size: int, length: tuple[int | None, int | None], seed: int, smallest: int
 ) -> None:
@@ -72,6 +73,7 @@ def test_batches_are_those_of_the_plain_list(
 
 
 @given(COUNTS, st.integers(1, 10), st.integers(1, 3))
+@settings(max_examples=100)
 def test_every_epoch_visits_each_sample_once(counts: list[int], batch_size: int, epochs: int) -> None:
     batches = draw_batches(block_of(counts), batch_size, epochs, None)
     for row, count in enumerate(counts):
@@ -124,6 +126,7 @@ def test_epochs_are_shuffled_differently_and_so_are_rounds() -> None:
 
 
 @given(COUNTS, COUNTS, st.integers(1, 4), LENGTH)
+@settings(max_examples=100)
 def test_a_clients_batches_do_not_depend_on_block_mates(
     counts: list[int], others: list[int], batch_size: int, length: tuple[int | None, int | None]
 ) -> None:

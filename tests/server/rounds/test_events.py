@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen import Experiment, Result, run
@@ -174,6 +174,7 @@ def _tick_state(generator: np.random.Generator, deliveries: int, ticks: int) -> 
 
 
 @given(seed=st.integers(0, 1000))
+@settings(max_examples=100)
 def test_entries_are_those_of_the_dense_matrix(seed: int) -> None:
     generator = np.random.default_rng(seed)
     weights = NETWORK

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -345,6 +345,7 @@ def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
 
 
 @given(seed=st.integers(0, 100), away=st.integers(1, 5), first=st.integers(0, 5))
+@settings(max_examples=100)
 def test_a_peer_that_leaves_is_absent_for_the_configured_rounds(seed: int, away: int, first: int) -> None:
     churn = Churn(FaultsSection(churn=0.2, away=away, churn_rounds=(first, first + 8)), 40, Streams(seed))
     assert not churn.find_absent(first + 8 + away).any()

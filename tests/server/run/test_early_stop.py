@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from messages import missing
 from safetensors.torch import load_file
@@ -154,6 +154,7 @@ def end_of(values: Sequence[float | None], patience: int, margin: float) -> int 
     st.sampled_from([0.0, 0.25]),
     st.booleans(),
 )
+@settings(max_examples=100)
 def test_patience_counts_rounds_without_a_gain(
     values: list[float | None], patience: int, margin: float, lower: bool
 ) -> None:

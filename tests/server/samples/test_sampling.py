@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from messages import missing
 from torch import Tensor, nn
@@ -96,6 +96,7 @@ def echo(channels: int = 1, generators: int = 1, shape: tuple[int, ...] | None =
 
 
 @given(st.integers(1, 60), st.integers(0, 3))
+@settings(max_examples=100)
 def test_balanced_counts_differ_by_one_at_most_and_labels_are_guaranteed(n: int, seed: int) -> None:
     x, y = echo().sample(n, "balanced", seed)
     counts = np.bincount(y, minlength=10)

@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -63,6 +63,7 @@ def _compare(store: ClientStore, cohorts: list[tuple[list[int], str, bool]]) -> 
 
 
 @given(rounds=st.lists(st.tuples(COHORT, st.booleans()), max_size=12))
+@settings(max_examples=100)
 def test_files_hold_what_the_newest_checkpoints_need(rounds: list[tuple[list[int], bool]]) -> None:
     """The two newest ones can always be restored, to the hash of the same state in memory; older rows are replaced."""
     kept: list[tuple[Tensors, str]] = []

@@ -16,7 +16,7 @@ from typing import Any
 from urllib.parse import unquote
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.aggregation.median import Median
@@ -70,6 +70,7 @@ def test_settings_can_be_zipped_conditional_or_skipped() -> None:
 
 
 @given(st.integers(1, 12), st.integers(0, 3), st.booleans())
+@settings(max_examples=100)
 def test_a_longer_random_search_begins_with_the_shorter_one(count: int, more: int, log: bool) -> None:
     ranges = {"training.optimizer.lr": {"low": 0.001, "high": 1.0, "log": log}, "training.batch_size": [8, 16]}
     short, long = (

@@ -169,6 +169,7 @@ def test_a_site_answers_any_request(tmp_path_factory: pytest.TempPathFactory, bo
 
 
 @given(st.binary(max_size=300))
+@settings(max_examples=100)
 def test_bytes_that_are_not_a_bundle_are_malformed(body: bytes) -> None:
     with pytest.raises(Malformed):
         unbundle(body)
