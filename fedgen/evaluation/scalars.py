@@ -14,9 +14,6 @@ from fedgen import registry
 from fedgen.custom.arguments import declared_by
 from fedgen.evaluation.measure import Measure, declared_traits, mean
 
-WHOLE_SET = 1 << 40
-"""A number of samples that no held-out set reaches, so that blocks of this size split none."""
-
 
 class Scalar(Measure):
     """The base of these measures. A call gives the number of a batch to each of its samples."""

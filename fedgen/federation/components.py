@@ -46,7 +46,6 @@ from fedgen.data.hub import is_planning
 from fedgen.data.texts import Embedded
 from fedgen.data.token_format import infer_token_format
 from fedgen.evaluation.measure import BLOCK
-from fedgen.evaluation.scalars import WHOLE_SET
 from fedgen.federation.blocks import ClientCost
 from fedgen.federation.byzantine_bound import with_byzantine_bound
 from fedgen.federation.custom_parts import custom_parts
@@ -69,6 +68,7 @@ from fedgen.federation.resolve import (
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, lacks_bfloat16
 from fedgen.machine.gpu_notes import add_gpu_note
+from fedgen.models.custom_task import WHOLE_SET
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample

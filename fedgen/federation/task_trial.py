@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,10 +24,10 @@ from fedgen.engines.choose import TRIED
 from fedgen.engines.trial import measure_model
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.adapting import adapted, without_padding
-from fedgen.evaluation.measure import Measure, Weigh, declared_traits, is_mean
+from fedgen.evaluation.measure import Measure, Weigh, declared_traits, finish_metric, is_mean
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.outputs import find_outputs
-from fedgen.evaluation.scalars import BatchMetric, WeightedScalar, find_direction
+from fedgen.evaluation.scalars import BatchMetric, SetScalar, WeightedScalar, find_direction
 from fedgen.federation.custom_training import function_of
 from fedgen.federation.measures import build_measure
 from fedgen.federation.model_checks import first_samples
@@ -37,6 +38,7 @@ from fedgen.models.custom_task import (
     PREDICTIONS,
     BatchScalar,
     CustomTask,
+    RowMetric,
     TaskFindings,
     TaskModel,
     predictions_of,
@@ -152,7 +154,13 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
 
     scalars = {name: scalar(name, find_direction(task.compute_loss, name)) for name in findings.evaluated}
     computed = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
-    return model.replace(findings=findings, loss=scalar("loss", True), metrics={**computed, **scalars})
+    row_metrics = {}
+    if findings.has_other_rows:  # the model reduces these itself, and gives each sample the result
+        row_metrics = {name: RowMetric(metric, partial(finish_metric, metric)) for name, metric in computed.items()}
+        computed = {name: SetScalar(declared_traits(metric).lower_is_better) for name, metric in computed.items()}
+    return model.replace(
+        findings=findings, row_metrics=row_metrics, loss=scalar("loss", True), metrics={**computed, **scalars}
+    )
 
 
 def _with_metrics(

@@ -24,14 +24,15 @@ from fedgen.custom.moving import to_device, to_host
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.data.poisoned_samples import SamplePoisoning, has_poisoned, unmarked
 from fedgen.errors import FedgenError
-from fedgen.evaluation.measure import declared_traits, finish_metric
-from fedgen.evaluation.scalars import WHOLE_SET, SetScalar
 from fedgen.machine.device import HOST, to_without_waiting, without_autocast
 from fedgen.machine.generator import own_global_generators, seed_global_generators, seed_rng, torch_seed
 from fedgen.models.functional import singular_vectors
 from fedgen.models.model import Model, PerSample
 from fedgen.models.objectives import Call, TrainingObjective
 from fedgen.parameters import Tensors
+
+WHOLE_SET = 1 << 40
+"""A number of samples that no held-out set reaches, so that blocks of this size split none."""
 
 PREDICTIONS = ("outputs", "targets")
 """The keys of the result of `compute_loss` from which `model.metrics` are computed."""
@@ -161,6 +162,14 @@ class BatchScalar:
 
 
 @dataclass(frozen=True)
+class RowMetric:
+    """A metric of outputs with other rows than samples: its values for each row, and their reduction over a set."""
+
+    of_rows: PerSample
+    finish: Callable[[Tensor], float]
+
+
+@dataclass(frozen=True)
 class TaskFindings:
     """What `compute_loss` has returned in a trial.
 
@@ -192,6 +201,7 @@ class TaskModel(Model):
 
     task: CustomTask
     findings: TaskFindings = TaskFindings()
+    row_metrics: Mapping[str, RowMetric] = field(default_factory=dict)
 
     @lazy_property
     def objectives(self) -> tuple[TrainingObjective, ...]:
@@ -246,9 +256,9 @@ class TaskModel(Model):
             with _restoring_attributes(module) if self.remembers else nullcontext():
                 batches += map(partial(self._of_batch, module), own_x.split(size), own_y.split(size))
         values = {name: torch.cat([batch[name] for batch in batches]) for name in batches[0]}
-        for name in self.findings.metrics if self.findings.has_other_rows else ():
-            value = finish_metric(self.metrics[name], values[name].cpu())
-            values[name] = self.measures[name](values[name].new_tensor([value]), y)
+        for name, metric in self.row_metrics.items():
+            value = metric.finish(values[name].cpu())
+            values[name] = self.metrics[name](values[name].new_tensor([value]), y)
         return values
 
     def _count_by_data_set(self, x: Tensor) -> list[int]:
@@ -257,13 +267,6 @@ class TaskModel(Model):
         if self.remembers and isinstance(store, CustomSamples):
             return store.count_by_data_set(unmarked(x.tolist()))
         return [len(x)]
-
-    @property
-    def measures(self) -> dict[str, PerSample]:
-        """The loss and the metrics. Those over other rows than samples are already reduced when they are measured."""
-        reduced = self.findings.metrics if self.findings.has_other_rows else ()
-        of_set = {name: SetScalar(declared_traits(self.metrics[name]).lower_is_better) for name in reduced}
-        return {**super().measures, **of_set}
 
     def _of_batch(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
         result = self.task(module, x, y)
@@ -275,9 +278,10 @@ class TaskModel(Model):
         predictions = predictions_of(result, rows, self.findings.form) if self.findings.metrics else ()
         if (weight := self.task.batch_weight) is not None:
             scalars |= {name: torch.stack([scalars[name], scalars[weight]]) for name in scalars.keys() - {weight}}
+        measures = self.measures | {name: metric.of_rows for name, metric in self.row_metrics.items()}
         return {
             name: (measure(scalars[name], y) if name in scalars else measure(*map(torch.clone, predictions))).double()
-            for name, measure in super().measures.items()
+            for name, measure in measures.items()
         }
 
 

@@ -67,7 +67,7 @@ class SingleTaskModel(SingleModel, TaskModel):
 def as_single(model: Model) -> Model:
     """Return the model with one module in place of two, if its class has such a form."""
     if type(model) is TaskModel:
-        return model.as_a(SingleTaskModel, task=model.task, findings=model.findings)
+        return model.as_a(SingleTaskModel, task=model.task, findings=model.findings, row_metrics=model.row_metrics)
     return model.as_a(SingleModel) if type(model) is Model else model
 
 

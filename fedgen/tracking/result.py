@@ -238,6 +238,7 @@ class Result:
             "saved_metrics": strict(self.saved_metrics),
             "initial_metrics": strict(self.initial_metrics),
             "auto_rule": self.auto_rule,
+            "leading": self.leading,
             "classes": [*self.classes],
             "warnings": [warning.to_json() for warning in self.warnings],
         }
