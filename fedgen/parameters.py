@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import prod
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -161,3 +162,10 @@ def canonical(tensor: Tensor) -> Tensor:
     if tensor.is_contiguous() and tensor.data_ptr() % ALIGNMENT_BYTES == 0:
         return tensor
     return tensor.clone(memory_format=torch.contiguous_format)
+
+
+def lazy_zeros(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return zeros [size]. On the host, their pages take no memory until they are written, unlike `torch.zeros`."""
+    if device.type != "cpu" or not size:
+        return torch.zeros(size, dtype=dtype, device=device)
+    return torch.from_numpy(np.zeros(size * dtype.itemsize, np.uint8)).view(dtype)

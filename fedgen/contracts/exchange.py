@@ -20,7 +20,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.reply import ReplyPart, reply_parts
 from fedgen.contracts.samples import Samples
 from fedgen.old_names import old_functions, with_old_members
-from fedgen.parameters import Layout, Tensors
+from fedgen.parameters import Layout, Tensors, lazy_zeros
 from fedgen.streams import Streams
 
 Reduce = Literal["aggregate", "derive", "sum", "gather"]
@@ -102,11 +102,12 @@ class Broadcast:
     @property
     def reference(self) -> Tensor:
         """The point [reply_layout.size] from which a server's rows are differences; zero outside the model."""
-        if self.changes and len(self.start) == self.reply_layout.size:
+        if not self.changes:
+            return lazy_zeros(self.reply_layout.size, torch.float32, self.start.device)
+        if len(self.start) == self.reply_layout.size:
             return self.start
         reference = torch.zeros(self.reply_layout.size, device=self.start.device)
-        if self.changes:
-            reference[: len(self.start)] = self.start
+        reference[: len(self.start)] = self.start
         return reference
 
 

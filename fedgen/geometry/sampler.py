@@ -142,6 +142,8 @@ def draw(out: Tensor, centres: Tensor, root: Tensor, remainder: float, generator
 
 def _trim_zero_rows(root: Tensor) -> Tensor:
     """Return the rows up to the last non-zero one."""
+    if root[-1:].any():
+        return root
     nonzero_rows = root.abs().sum(1).nonzero()  # `any` is ten times slower on floats
     return root[: int(nonzero_rows[-1]) + 1] if len(nonzero_rows) else root[:0]
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from fedgen.geometry.shapes import principal_axes
 from fedgen.geometry.statistics import Scatter, Statistics
 from fedgen.old_names import old_functions
-from fedgen.parameters import Layout
+from fedgen.parameters import Layout, lazy_zeros
 
 DIGIT = 1_024.0
 """Counts travel as two digits of this base, so that half precision holds them exactly, up to two million."""
@@ -77,7 +77,7 @@ class SumsUpload:
         statistics = statistics.with_shared() if self.shared else statistics
         between = statistics.counts.sqrt()[:, None] * statistics.means
         rows = [between] if self.shared else [row[None] for row in between]
-        encoded = statistics.means.new_zeros(self.layout.size)
+        encoded = lazy_zeros(self.layout.size, torch.float64, statistics.means.device)
         parts = self.layout.view(encoded)
         parts["count"].copy_(statistics.counts)
         parts["sum"].copy_(statistics.counts[:, None] * statistics.means)

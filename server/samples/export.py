@@ -216,8 +216,8 @@ def _verify(folder: Path, original: StandaloneGenerator, classes: int, has_progr
         selection, other = original.sample_filter, loaded.sample_filter
         original, loaded = replace(original, sample_filter=None), replace(loaded, sample_filter=None)
         x = original.draw(y, 0)
-        scores = [each.discriminators.score(each.gan.eval(), x, y) for each in (other, selection)]
-        compare("the scores of its jury", *scores)
+        loaded_scores, scores = (each.discriminators.score(each.gan.eval(), x, y) for each in (other, selection))
+        compare("the scores of its jury", loaded_scores, scores)
     expected = original.draw_values(y, 0)
     compare("the samples of fedgen.load_generator", loaded.draw_values(y, 0), expected)
     if has_programs:
