@@ -92,7 +92,7 @@ class Group:
 
 
 @dataclass(frozen=True)
-class TrainedPlan:
+class TrainedGroup:
     """The reports of a group's blocks, the pages of their client state, and their sum or one chunk per stripe."""
 
     reports: dict[int, BlockReport]
@@ -101,10 +101,10 @@ class TrainedPlan:
     total: RemoteRef[Tensor] | Tensor | None
 
 
-def train_group(federation: Federation, shared: GroupTraining, group: Group) -> TrainedPlan:
+def train_group(federation: Federation, shared: GroupTraining, group: Group) -> TrainedGroup:
     """Train the blocks of a group one after another, and add their sums."""
     tree = TreeSum(shared.blocks)
-    result = TrainedPlan({}, {}, [], None)
+    result = TrainedGroup({}, {}, [], None)
     chunks = []
     for number, members in zip(group.members, link_following_blocks(group.members.values()), strict=True):
         trained = train_block(federation, shared.inputs, members)

@@ -20,7 +20,7 @@ from fedgen.federation.components import Components
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Layout
 from fedgen.rows import LocalRows
-from fedgen.topology.graph import Matrix, by_row, mixing_of, normalise_rows, with_data
+from fedgen.topology.graph import Matrix, list_edges, mixing_of, normalise_rows, with_data
 
 
 def admit_messages(components: Components, layout: Layout, peers: Receivers) -> tuple[Matrix, Refused]:
@@ -33,8 +33,7 @@ def admit_messages(components: Components, layout: Layout, peers: Receivers) -> 
     messages = peers.mail.messages
     received = peers.mail.received
     # These arrays have one entry per edge, that is, per delivery of a message to a receiver.
-    message_indices = received.indices
-    receiver_indices = by_row(received, np.arange(len(peers.base_models)))
+    receiver_indices, message_indices = list_edges(received)
     reported_weights = messages.weights[message_indices]
     norm_bounds = peers.seen[NORM].numpy()[receiver_indices] + messages.seen[NORM].numpy()[message_indices]
     is_admitted = (norm_bounds <= limits.norm) & (reported_weights > 0) & (reported_weights <= WEIGHT_LIMIT)

@@ -15,14 +15,18 @@ from fedgen.machine.generator import own_global_generators, seed_global_generato
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
 
-HONEST, MOST_COLUMNS = 6, 1 << 22
+HONEST = 6
+"""The number of honest updates in the trial. The attacker's row follows them."""
+
+MOST_COLUMNS = 1 << 22
+"""A model with more parameters is replaced by a small one in the trial."""
 
 
 def undeclared_omniscience(components: Components, attack: Attack) -> str:
     """Say what to change in an attack that reads honest updates without `omniscient`; "" for any other attack."""
     rounds = {0, max(components.experiment.federation.rounds - 1, 0)}
     layout = components.method.layout
-    if attack.omniscient or not any(_reads_honest_updates(attack, components.rule, layout, at) for at in rounds):
+    if attack.omniscient or not any(_reads_honest_updates(attack, components.rule, layout, round) for round in rounds):
         return ""
     return (
         "uses honest updates, but sees only those of its own block, which weakens it; set omniscient = True in the "
@@ -36,7 +40,8 @@ def _reads_honest_updates(attack: Attack, rule: Rule, layout: Layout, round: int
     layout = layout if layout.size <= MOST_COLUMNS else Layout({"weight": (8, 8)})
     byzantine = torch.arange(HONEST + 1) == HONEST
 
-    def sent(seed: int) -> Tensor:
+    def run_attack(seed: int) -> Tensor:
+        """Return the attack on honest rows that depend on the seed. All other random numbers are fixed."""
         seed_global_generators(seed)
         rows = seed * torch.randn(HONEST + 1, layout.size) + seed
         seed_global_generators(0)
@@ -47,8 +52,8 @@ def _reads_honest_updates(attack: Attack, rule: Rule, layout: Layout, round: int
 
     try:
         with own_global_generators():
-            first, again, other = sent(1), sent(1), sent(2)
+            first, repeated, with_other_rows = run_attack(1), run_attack(1), run_attack(2)
     except Exception:  # the run reports what is wrong with the attack
         raise_if_bug()
         return False
-    return torch.equal(first, again) and not torch.equal(first, other)
+    return torch.equal(first, repeated) and not torch.equal(first, with_other_rows)

@@ -54,28 +54,28 @@ def low_f_note(federation: Components) -> str:
         return ""
     if federation.declared.traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
         return ""
-    return _in_inboxes(federation) if experiment.merges_models else _in_cohorts(federation, byzantine)
+    return _check_inboxes(federation) if experiment.merges_models else _check_cohorts(federation, byzantine)
 
 
-def _in_cohorts(federation: Components, byzantine: int) -> str:
+def _check_cohorts(federation: Components, byzantine: int) -> str:
     clients = federation.experiment.data.clients
     cohort = federation.experiment.cohort_size
-    fixed = federation.experiment.byzantine.per_cohort
-    expected = byzantine * cohort / clients if fixed is None else fixed
+    per_cohort = federation.experiment.byzantine.per_cohort
+    expected = byzantine * cohort / clients if per_cohort is None else per_cohort
     if expected <= federation.tolerated[1]:
         return ""
-    if fixed is not None:
-        return _describe_excess(federation, f"byzantine.per_cohort = {fixed}", fixed, cohort)
+    if per_cohort is not None:
+        return _describe_excess(federation, f"byzantine.per_cohort = {per_cohort}", per_cohort, cohort)
     if cohort == clients:
         return _describe_excess(federation, f"{byzantine} of {clients} clients are Byzantine", byzantine, cohort)
     # Few cohorts have more than two standard deviations of the hypergeometric distribution above its mean.
-    spread = sqrt(expected * (1 - byzantine / clients) * (clients - cohort) / (clients - 1))
-    most = min(byzantine, cohort, ceil(expected + 2 * spread))
-    who = f"{byzantine} of {clients} clients are Byzantine, about {expected:.3g} in a cohort of {cohort}"
-    return _describe_excess(federation, who, most, cohort)
+    deviation = sqrt(expected * (1 - byzantine / clients) * (clients - cohort) / (clients - 1))
+    likely_maximum = min(byzantine, cohort, ceil(expected + 2 * deviation))
+    finding = f"{byzantine} of {clients} clients are Byzantine, about {expected:.3g} in a cohort of {cohort}"
+    return _describe_excess(federation, finding, likely_maximum, cohort)
 
 
-def _in_inboxes(federation: Components) -> str:
+def _check_inboxes(federation: Components) -> str:
     """Check the bound f on the first attacked graph, if peers wait for all their neighbours."""
     experiment = federation.experiment
     start = experiment.byzantine.start
@@ -83,23 +83,25 @@ def _in_inboxes(federation: Components) -> str:
         return ""
     graph = federation.network.graph(start)
     counts = byzantine_exposure(federation.participants, graph.in_weights, torch.arange(graph.peers), start)
-    hit = int((counts > federation.tolerated[1]).sum())
-    if not hit:
+    exposed_peers = int((counts > federation.tolerated[1]).sum())
+    if not exposed_peers:
         return ""
     most = int(counts.max())
-    who = f"{hit} honest peers have more Byzantine neighbours than that, up to {most}"
-    return _describe_excess(federation, who, most, int(graph.degrees.max()))
+    finding = f"{exposed_peers} honest peers have more Byzantine neighbours than that, up to {most}"
+    return _describe_excess(federation, finding, most, int(graph.degrees.max()))
 
 
-def _describe_excess(federation: Components, who: str, most: int, rows: int) -> str:
+def _describe_excess(federation: Components, finding: str, most: int, rows: int) -> str:
     """Word the warning for up to `most` Byzantine rows among `rows`."""
     aggregation = federation.experiment.aggregation
     rule = within(aggregation.rule, aggregation.wrappers)
-    possible = next((f for f in range(most, 0, -1) if federation.rule.minimum(f) <= rows), 0)
+    largest_f = next((f for f in range(most, 0, -1) if federation.rule.minimum(f) <= rows), 0)
     setting, f = federation.tolerated
     remedy = f"set {setting} = {most}"
-    if possible < most:
-        remedy = f"of {rows} updates it withstands {possible or 'none'}; lower byzantine.clients or choose another rule"
+    if largest_f < most:
+        remedy = (
+            f"of {rows} updates it withstands {largest_f or 'none'}; lower byzantine.clients or choose another rule"
+        )
     return WarningNote(
-        f"{setting} = {f} is all that {rule} is configured to tolerate, but {who}; {remedy}", Topic.UNDEFENDED
+        f"{setting} = {f} is all that {rule} is configured to tolerate, but {finding}; {remedy}", Topic.UNDEFENDED
     )

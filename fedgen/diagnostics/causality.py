@@ -28,27 +28,28 @@ def check_causal(experiment: Experiment, model: Model, dataset: Dataset) -> None
     """Raise SettingError if the targets are the next tokens, and an output depends on a later input."""
     if not _predicts_next_token(dataset):
         return
-    named = f"model.name {experiment.model.name!r}"
+    subject = f"model.name {experiment.model.name!r}"
     remedy = 'choose a causal language model, such as "distilbert/distilgpt2"'
     module, is_bidirectional = model.skeleton, False
     if isinstance(module, LanguageModel):
         if module.is_decoder_alone:
             raise SettingError(
-                f"{named} is an encoder-decoder model, and needs a prompt for its encoder; use the data set chat, or "
+                f"{subject} is an encoder-decoder model, and needs a prompt for its encoder; use the data set chat, or "
                 f"{remedy}"
             )
         config = module.model.config
         is_masked = type(config) in package("transformers").MODEL_FOR_MASKED_LM_MAPPING
         if is_masked and not (getattr(config, "is_decoder", False) or getattr(config, "causal", False)):
             raise SettingError(
-                f"{named} is a masked language model, which reads the next token instead of predicting it; {remedy}"
+                f"{subject} is a masked language model, which reads the next token instead of predicting it; {remedy}"
             )
         is_bidirectional = any(getattr(config, key, None) in values for key, values in BIDIRECTIONAL.items())
         if not (is_bidirectional or model.can_be_tried):
             return
     if is_bidirectional or _reads_ahead(model, dataset):
         raise SettingError(
-            f"{named} is not causal: its outputs depend on later tokens, which are the targets; mask them, or {remedy}"
+            f"{subject} is not causal: its outputs depend on later tokens, which are the targets; mask them, or "
+            f"{remedy}"
         )
 
 
@@ -56,11 +57,11 @@ def _predicts_next_token(dataset: Dataset) -> bool:
     """Tokens can also be tagged, as in named-entity recognition, where the model may read the whole text."""
     if dataset.kind != "tokens" or dataset.x.is_floating_point() or dataset.x.shape != dataset.y.shape:
         return False
-    following, targets = dataset.x[:SAMPLES][:, 1:], dataset.y[:SAMPLES, :-1]
-    scored = targets != IGNORED
+    next_inputs, targets = dataset.x[:SAMPLES][:, 1:], dataset.y[:SAMPLES, :-1]
+    is_scored = targets != IGNORED
     # The last target of a padded sample is not among its inputs.
-    inner = scored & (dataset.y[:SAMPLES, 1:] != IGNORED)
-    return dataset.has_answers or (bool(inner.any()) and bool((following == targets)[inner].all()))
+    is_comparable = is_scored & (dataset.y[:SAMPLES, 1:] != IGNORED)
+    return dataset.has_answers or (bool(is_comparable.any()) and bool((next_inputs == targets)[is_comparable].all()))
 
 
 @skipped_when_debugging(False)
@@ -68,12 +69,13 @@ def _reads_ahead(model: Model, dataset: Dataset) -> bool:
     """Return whether changing the second half of a sample changes the outputs of the first half."""
     x = dataset.x[:1, :TOKENS] if isinstance(model.skeleton, LanguageModel) else dataset.x[:1]
     half = x.shape[1] // 2
-    other = x.clone()
+    altered_x = x.clone()
     # Only tokens of the data are sure to have an embedding, so each is replaced by the next larger of these.
     tokens = dataset.x[:SAMPLES].unique()
-    other[:, half:] = tokens[(torch.searchsorted(tokens, x[:, half:].contiguous()) + 1) % len(tokens)]
+    ranks = torch.searchsorted(tokens, x[:, half:].contiguous())
+    altered_x[:, half:] = tokens[(ranks + 1) % len(tokens)]
     outputs = []
-    for sample in (x, other):
+    for sample in (x, altered_x):
         with model.trial_module() as module, torch.no_grad(), isolated_rng(), evaluating(module):
             seed_rng(model.seed)
             try:
@@ -82,4 +84,8 @@ def _reads_ahead(model: Model, dataset: Dataset) -> bool:
             except Exception:  # it may reject the changed tokens; other checks report a module that always fails
                 raise_if_bug()
                 return False
-    return bool(half) and float((outputs[0] - outputs[1]).abs().max()) > 1e-4 * float(outputs[0].abs().max())
+    if not half:
+        return False
+    original, altered = outputs
+    largest_change = float((original - altered).abs().max())
+    return largest_change > 1e-4 * float(original.abs().max())

@@ -1,4 +1,7 @@
-"""Notes on the arguments that rules and attacks receive if they are functions."""
+"""Notes on the arguments that rules and attacks receive if they are functions.
+
+Most are about f, the number of Byzantine updates. `f_text` is how a message names its value.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +28,14 @@ def function_notes(components: Components) -> Iterator[str]:
         yield from _gradient_notes(components, function)
         if "clients" in function.binding.supplied and any(each.name == "bucketing" for each in aggregation.wrappers):
             yield f"{function.name} gets the means of buckets, so `clients` numbers the buckets of each round"
-    if isinstance(of_attack := getattr(attack, "function", None), OwnCallable):
-        yield from _receiver_notes(of_attack, "the number of attackers")
-        yield from _kept_count_notes(of_attack, "the number of attackers")
-        yield from _gradient_notes(components, of_attack)
+    attack_function = getattr(attack, "function", None)
+    if isinstance(attack_function, OwnCallable):
+        yield from _receiver_notes(attack_function, "the number of attackers")
+        yield from _kept_count_notes(attack_function, "the number of attackers")
+        yield from _gradient_notes(components, attack_function)
 
 
-def _second_parameter_notes(function: OwnCallable, f: str) -> Iterator[str]:
+def _second_parameter_notes(function: OwnCallable, f_text: str) -> Iterator[str]:
     """Say what a rule's second parameter receives, unless its name or a setting leaves no doubt."""
     binding = function.binding
     second = next(iter(binding.accepted.values()), None)
@@ -40,35 +44,40 @@ def _second_parameter_notes(function: OwnCallable, f: str) -> Iterator[str]:
     if second.kind == second.VAR_POSITIONAL:
         if binding.receiver_of_f:
             yield WarningNote(
-                f"{function.name} takes *{second.name}, and gets {f} as its second argument; if that is not meant, "
-                "name its parameters or use functools.wraps"
+                f"{function.name} takes *{second.name}, and gets {f_text} as its second argument; if that is not "
+                "meant, name its parameters or use functools.wraps"
             )
     elif second.name == binding.second:
-        yield from _receiver_notes(function, f)
+        yield from _receiver_notes(function, f_text)
     elif second.name not in binding.supplied:
-        yield _default_note(function, second, f)
+        yield _default_note(function, second, f_text)
 
 
-def _kept_count_notes(function: OwnCallable, f: str) -> Iterator[str]:
+def _kept_count_notes(function: OwnCallable, f_text: str) -> Iterator[str]:
     """Name the other parameters that look like f, but keep their default."""
     binding = function.binding
     if binding.receiver_of_f or function.own_f is not None:
         return
-    for place, parameter in enumerate(binding.accepted.values()):
-        has_note = function.key == CONVENTIONS["rule"].key and place == 0 and parameter.kind in POSITIONAL
+    for position, parameter in enumerate(binding.accepted.values()):
+        is_noted_as_second = function.key == CONVENTIONS["rule"].key and position == 0 and parameter.kind in POSITIONAL
         is_count = parameter.default is None or type(parameter.default) is int
-        if is_count and LIKE_F.search(parameter.name) and not has_note and parameter.name not in binding.settings:
-            yield _default_note(function, parameter, f)
+        if (
+            is_count
+            and LIKE_F.search(parameter.name)
+            and not is_noted_as_second
+            and parameter.name not in binding.settings
+        ):
+            yield _default_note(function, parameter, f_text)
 
 
-def _default_note(function: OwnCallable, parameter: Parameter, f: str) -> str:
+def _default_note(function: OwnCallable, parameter: Parameter, f_text: str) -> str:
     return WarningNote(
-        f"{function.name}: {parameter.name} keeps its default {parameter.default!r}; to get {f} instead, name it f, "
-        f"and for another value, set {function.key}.{parameter.name}"
+        f"{function.name}: {parameter.name} keeps its default {parameter.default!r}; to get {f_text} instead, name it "
+        f"f, and for another value, set {function.key}.{parameter.name}"
     )
 
 
-def _receiver_notes(function: OwnCallable, f: str) -> Iterator[str]:
+def _receiver_notes(function: OwnCallable, f_text: str) -> Iterator[str]:
     """Say that a parameter receives f, if it has a default or a name that suggests something else."""
     parameter = function.binding.accepted.get(function.binding.receiver_of_f)
     if parameter is None:
@@ -76,11 +85,11 @@ def _receiver_notes(function: OwnCallable, f: str) -> Iterator[str]:
     setting = f"{function.key}.{parameter.name}"
     if parameter.default is not parameter.empty:
         yield (
-            f"{function.name}: {parameter.name} gets {f} in place of its default {parameter.default!r}; for a fixed "
-            f"value, set {setting}"
+            f"{function.name}: {parameter.name} gets {f_text} in place of its default {parameter.default!r}; for a "
+            f"fixed value, set {setting}"
         )
     elif not LIKE_F.search(parameter.name):
-        yield f"{function.name}: {parameter.name} gets {f}; for another value, set {setting}"
+        yield f"{function.name}: {parameter.name} gets {f_text}; for another value, set {setting}"
 
 
 def _gradient_notes(components: Components, function: OwnCallable) -> Iterator[str]:

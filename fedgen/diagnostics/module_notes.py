@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torch import nn
+from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.debugging import is_debugging
@@ -24,18 +24,36 @@ from fedgen.settings.conditions import uses_custom_head
 from fedgen.settings.sections import ModelSection, TrainingSection
 from fedgen.training.torch_optimizers import TorchOptimizer
 
-NAMED = 3
+LISTED_NAMES = 3
 """The number of tensors that a note names."""
 
 
 def module_notes(federation: Federation) -> list[str]:
-    of_trials = [_aggregated_note, _teacher_note, _kept_note, _attribute_note, _outside_note, _decay_note]
-    checks = [_lightning_note, _groups_note, _loop_note, _loop_targets_note, _metrics_note, _statistics_note]
-    checks += [_trained_local_note, _legacy_head_note, _boost_note]
-    checks = checks if is_debugging() else of_trials + checks
+    checks = [
+        _lightning_note,
+        _parameter_groups_note,
+        _fit_parameters_note,
+        _fit_targets_note,
+        _metrics_note,
+        _initial_statistics_note,
+        _trained_local_note,
+        _legacy_head_note,
+        _boost_note,
+    ]
+    if not is_debugging():  # these need a trial step of the module, which debug mode skips
+        checks = [
+            _aggregated_buffers_note,
+            _frozen_batch_norm_note,
+            _local_buffers_note,
+            _attribute_note,
+            _outside_parameters_note,
+            _weight_decay_note,
+            *checks,
+        ]
     model = federation.learner.model
-    of_task = model.findings.notes if isinstance(model, TaskModel) else ()
-    return [*filter(None, (check(federation) for check in checks)), *of_task]
+    custom_loss_notes = model.findings.notes if isinstance(model, TaskModel) else ()
+    results = [check(federation) for check in checks]
+    return [*filter(None, results), *custom_loss_notes]
 
 
 def attribute_note(name: str) -> str:
@@ -46,12 +64,12 @@ def attribute_note(name: str) -> str:
 
 
 def list_names(names: Sequence[str]) -> str:
-    if len(names) <= NAMED + 1:
+    if len(names) <= LISTED_NAMES + 1:
         return ", ".join(map(repr, names))
-    return f"{', '.join(map(repr, names[:NAMED]))} and {len(names) - NAMED} others"
+    return f"{', '.join(map(repr, names[:LISTED_NAMES]))} and {len(names) - LISTED_NAMES} others"
 
 
-def _aggregated_note(federation: Federation) -> str:
+def _aggregated_buffers_note(federation: Federation) -> str:
     names = [*federation.learner.model.changed]
     if not names:
         return ""
@@ -61,7 +79,7 @@ def _aggregated_note(federation: Federation) -> str:
     )
 
 
-def _teacher_note(federation: Federation) -> str:
+def _frozen_batch_norm_note(federation: Federation) -> str:
     """Name the BatchNorm layers that count as frozen, although training changes their weights."""
     model = federation.learner.model
     layers = {name.rpartition(".")[0] for name in model.changed}
@@ -76,18 +94,18 @@ def _teacher_note(federation: Federation) -> str:
     )
 
 
-def _kept_note(federation: Federation) -> str:
+def _local_buffers_note(federation: Federation) -> str:
     model = federation.learner.model
     if not model.policy.is_checked:
         return ""
     names = model.local_statistics
     if not names:
         return ""
-    named = model.policy.local_names(model.skeleton)
-    others = {name for name in names if name not in named}
-    if not others:
+    requested = model.policy.local_names(model.skeleton)
+    unrequested = {name for name in names if name not in requested}
+    if not unrequested:
         why = "as model.local_tensors asks"
-    elif others <= unsaved_buffers(model.skeleton):
+    elif unrequested <= unsaved_buffers(model.skeleton):
         why = "as state_dict() leaves them out"
     else:
         why = model.policy.why_local or "as integers do unless model.aggregated_tensors lists them"
@@ -126,11 +144,11 @@ def _legacy_head_note(federation: Federation) -> str:
             used_last = trace_head(experiment, federation.dataset, maker_of(experiment, federation.dataset)())
     except SettingError:
         return ""
-    taken = federation.learner.model.last_layer
-    if not used_last or used_last == taken:
+    legacy_head = federation.learner.model.last_layer
+    if not used_last or used_last == legacy_head:
         return ""
     return WarningNote(
-        f'model.head = "legacy" takes {list_names(sorted(taken))} for the head, as earlier versions did, but '
+        f'model.head = "legacy" takes {list_names(sorted(legacy_head))} for the head, as earlier versions did, but '
         f"the module uses {list_names(sorted(used_last))} last; repeat the run in a new folder without that setting"
     )
 
@@ -150,7 +168,7 @@ def _boost_note(federation: Federation) -> str:
     )
 
 
-def _statistics_note(federation: Federation) -> str:
+def _initial_statistics_note(federation: Federation) -> str:
     """Name the BatchNorm layers that have measured nothing, and never will under a method without gradients."""
     model, traits = federation.learner.model, federation.declared.traits
     if traits.gradients or not traits.predicts or isinstance(model, SavedModel):
@@ -176,7 +194,7 @@ def _attribute_note(federation: Federation) -> str:
     return attribute_note(model.remembers) if model.remembers and model.policy.is_checked else ""
 
 
-def _outside_note(federation: Federation) -> str:
+def _outside_parameters_note(federation: Federation) -> str:
     names = federation.learner.model.reach.outside
     if not names:
         return ""
@@ -187,7 +205,7 @@ def _outside_note(federation: Federation) -> str:
     )
 
 
-def _loop_note(federation: Federation) -> str:
+def _fit_parameters_note(federation: Federation) -> str:
     fit = fit_of(federation.experiment)
     names = parameters_named_by(fit.function) if fit else []
     if not names:
@@ -198,7 +216,7 @@ def _loop_note(federation: Federation) -> str:
     )
 
 
-def _decay_note(federation: Federation) -> str:
+def _weight_decay_note(federation: Federation) -> str:
     """torch's optimisers skip parameters without a gradient, whereas fedgen's take that gradient as zero."""
     experiment, names = federation.experiment, federation.learner.model.reach.unused
     optimizer = federation.learner.trainer.optimizer
@@ -212,12 +230,13 @@ def _decay_note(federation: Federation) -> str:
     )
 
 
-def _groups_note(federation: Federation) -> str:
+def _parameter_groups_note(federation: Federation) -> str:
     optimizer = federation.learner.trainer.optimizer
     if not isinstance(optimizer, TorchOptimizer):
         return ""
     problems = [f"its parameter group {number} is empty" for number in optimizer.empty_groups]
-    problems += [f"it leaves out {list_names(optimizer.left_out)}"] if optimizer.left_out else []
+    if optimizer.left_out:
+        problems.append(f"it leaves out {list_names(optimizer.left_out)}")
     if not problems:
         return ""
     return WarningNote(
@@ -227,18 +246,25 @@ def _groups_note(federation: Federation) -> str:
     )
 
 
-def _loop_targets_note(federation: Federation) -> str:
+def _fit_targets_note(federation: Federation) -> str:
     dataset, training = federation.dataset, federation.experiment.training
     if not training.fit or training.compute_loss or dataset.given_y is None or dataset.raw_test is None:
         return ""
     _, y = federation.learner.model.batch_of(dataset.y[:1], dataset.y[:1])
-    given, got = (f"{str(each.dtype).removeprefix('torch.')}{[*each.shape[1:]]}" for each in (dataset.given_y, y))
-    if given == got:
+    original = _describe_target(dataset.given_y)
+    converted = _describe_target(y)
+    if original == converted:
         return ""
     return (
-        f"training.fit gets each target as {got}, the form of {dataset.kind}, and the data set has {given}; to get "
-        "them unchanged, set training.compute_loss too"
+        f"training.fit gets each target as {converted}, the form of {dataset.kind}, and the data set has {original}; "
+        "to get them unchanged, set training.compute_loss too"
     )
+
+
+def _describe_target(targets: Tensor) -> str:
+    """Return the dtype and shape of one target of a batch, such as "float32[1]"."""
+    dtype = str(targets.dtype).removeprefix("torch.")
+    return f"{dtype}{list(targets.shape[1:])}"
 
 
 def _metrics_note(federation: Federation) -> str:

@@ -62,3 +62,40 @@ def _scores_users_data(federation: Federation) -> bool:
     inner = source.params.get("dataset", "") if source.name == "encoded" else source.name
     name = inner["name"] if isinstance(inner, dict) else inner
     return federation.declared.traits.predicts and (":" in name or name in READERS)
+
+
+def index_lists_note(federation: Federation) -> str:
+    file_positions = federation.dataset.places
+    samples = len(federation.dataset.y)
+    name = federation.experiment.data.partition.name
+    if name not in ("file", "indices") or file_positions is None or file_positions.total == samples:
+        return ""
+    return (
+        f"data.partition {name!r}: its numbers count the {file_positions.total} samples of the file of the data, of "
+        f"which {samples} are for training; only lists that name exactly 0 to {samples - 1} count these alone"
+    )
+
+
+def small_validation_note(federation: Federation) -> str:
+    fraction = federation.experiment.data.validation
+    samples = len(federation.dataset.y)
+    held_out = samples - len(federation.training) - sum(map(len, federation.client_split.held_out_locally))
+    planned = int(fraction * samples + 0.5)
+    if held_out >= planned or federation.dataset.validation:
+        return ""
+    return (
+        f"data.validation = {fraction} holds out {held_out:,} samples instead of {planned:,}, as every owner and every "
+        "class keeps one to train on"
+    )
+
+
+def client_test_note(federation: Federation) -> str:
+    fraction = federation.experiment.data.client_test
+    untested = [client for client, test_set in enumerate(federation.client_tests) if not len(test_set)]
+    if not fraction or not untested:
+        return ""
+    listing = ", ".join(map(str, untested[:5])) + (", ..." if len(untested) > 5 else "")
+    return (
+        f"data.client_test = {fraction}: {len(untested)} of {len(federation.client_tests)} clients have too few "
+        f"samples to hold one out ({listing}); they train on all of them, and are not evaluated"
+    )

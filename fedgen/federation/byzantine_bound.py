@@ -14,7 +14,7 @@ from fedgen.federation.participants import Participants
 from fedgen.parameters import Array
 from fedgen.settings.conditions import derives_f
 from fedgen.settings.experiment import Experiment
-from fedgen.topology.graph import Matrix, by_row
+from fedgen.topology.graph import Matrix, list_edges
 from fedgen.topology.network import GossipNetwork, count_awaited_messages
 
 EXAMINED_ROUNDS = 10
@@ -51,7 +51,8 @@ def byzantine_exposure(participants: Participants, received: Matrix, senders: Te
     """Count the Byzantine messages int64[k] of each honest peer. received csr[N, m] has the messages of senders[m]."""
     peers = received.shape[0]
     byzantine = participants.byzantine_among(senders, round).numpy()
-    counts = np.bincount(by_row(received, np.arange(peers)), byzantine[received.indices], peers).astype(np.int64)
+    receivers, messages = list_edges(received)
+    counts = np.bincount(receivers, weights=byzantine[messages], minlength=peers).astype(np.int64)
     of_honest: Array = counts[~participants.is_compromised(torch.arange(peers), max(round, 0)).numpy()]
     return of_honest
 

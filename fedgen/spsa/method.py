@@ -178,7 +178,8 @@ class Spsa(SpsaParameters):
                 )
 
         if isinstance(self.probe, ModuleProbe):
-            self._announce_reads(block)
+            # Let samples on disk be loaded ahead.
+            expect_clients(block, lambda upcoming: [self.draw_batches(upcoming)], self._list_custom_requests)
         numbers, losses = self.probe.measure(replica, block, self.draw_batches(block), check_weights)
         replies = decode(self.recipe, numbers) if self._sends_floats else numbers
         rows = torch.from_numpy(replies).to(block.start.device)
@@ -189,14 +190,6 @@ class Spsa(SpsaParameters):
         trainer = self.learner.trainer
         batches = draw_batches(block, trainer.batch_size, epochs=None, steps=1)
         return batches if trainer.augmenter is None else batches.with_draws(block, trainer.augmenter)
-
-    def _announce_reads(self, block: Block) -> None:
-        """Tell the readers which samples the clients will need, so that those on disk are loaded ahead."""
-
-        def list_passes(upcoming_block: Block) -> list[Batches]:
-            return [self.draw_batches(upcoming_block)]
-
-        expect_clients(block, list_passes, self._list_custom_requests)
 
     def _list_custom_requests(self, block: Block, index: int, batches: Iterable[Tensor]) -> Iterator[SampleRequest]:
         """List the reads of one client of the block with `training.compute_loss`, where each loss reads the batch."""

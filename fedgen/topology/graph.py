@@ -46,7 +46,8 @@ def entries(matrix: Matrix, rows: Array, columns: Array) -> Array:
     """Look up the entries float64[e] of csr[k, N] at these positions; 0 if absent."""
     width = matrix.shape[1]
     matrix = matrix.sorted_indices()
-    known = by_row(matrix, np.arange(matrix.shape[0])) * width + matrix.indices
+    stored_rows, stored_columns = list_edges(matrix)
+    known = stored_rows * width + stored_columns
     if not len(known):
         return np.zeros(len(rows))
     wanted = rows * width + columns
@@ -255,7 +256,8 @@ def mixing_of(name: str, self_weight: float | None) -> Mixing:
 def normalise_rows(weights: Matrix) -> tuple[Matrix, Array]:
     """Normalise the non-empty rows of weights[k, N] to sum 1, and also return their sums float64[k]."""
     peers = weights.shape[0]
-    received = np.bincount(by_row(weights, np.arange(peers)), weights.data, peers).astype(np.float64)  # int if empty
+    receivers, _ = list_edges(weights)
+    received = np.bincount(receivers, weights.data, peers).astype(np.float64)  # int if empty
     scale = np.divide(1, received, out=np.zeros_like(received), where=received > 0)
     return with_data(weights, weights.data * by_row(weights, scale)), received
 

@@ -155,8 +155,9 @@ class Trainer:
         task = self._build_task(block, control, objectives)
         if extra_loss:
             task = self._add_loss_term(task, extra_loss)
-        if self.noisy is None:
-            self._announce_reads(block)
+        if self.noisy is None and isinstance(self.engine, ClientByClient):
+            # Let samples on disk be loaded ahead. That needs their order, which only these engines keep.
+            expect_clients(block, lambda upcoming: [self.batches(upcoming)], self._list_custom_requests)
             trained = self._run_engine(task)
         else:
             trained = self._run_dp_sgd(self.noisy, task, block.counts)
@@ -171,16 +172,6 @@ class Trainer:
         self.model.check_per_sample("extra_loss")
         optimizer_steps = [replace(step, objective=add_term(step.objective, term)) for step in task.optimizer_steps]
         return replace(task, optimizer_steps=tuple(optimizer_steps))
-
-    def _announce_reads(self, block: Block) -> None:
-        """Let samples on disk be loaded ahead. That needs their order, which only some engines keep."""
-        if not isinstance(self.engine, ClientByClient):
-            return
-
-        def list_passes(upcoming_block: Block) -> list[Batches]:
-            return [self.batches(upcoming_block)]
-
-        expect_clients(block, list_passes, self._list_custom_requests)
 
     def _list_custom_requests(self, block: Block, index: int, batches: Iterable[Tensor]) -> Iterator[SampleRequest]:
         """List the reads of one client of the block. This is called only for the samples of `training.compute_loss`."""

@@ -19,7 +19,7 @@ from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.groups import (
     Group,
     GroupTraining,
-    TrainedPlan,
+    TrainedGroup,
     train_group,
 )
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging
@@ -56,7 +56,7 @@ class BlockPlanner:
         self._has_small_results = inputs.summed or self._has_tiny_rows  # a plan then returns no more than a block
         self._subtree_by_block: dict[int, Subtree] = {}
 
-    def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
+    def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedGroup | BlockFailure]]:
         """Train all blocks but the skipped ones, and yield each plan with its result."""
         block_nodes = self._find_nodes_with_state()
         max_plan_size = self._limit_plan_size(is_state_on_nodes=all(block_nodes))
@@ -139,7 +139,7 @@ class BlockPlanner:
             return Paging(rows_per_page=1, pages_per_block=max(self._block_sizes, default=1))
         return None
 
-    def _send_plans(self, block_nodes: list[str], plans: list[Plan]) -> Iterator[TrainedPlan | BlockFailure]:
+    def _send_plans(self, block_nodes: list[str], plans: list[Plan]) -> Iterator[TrainedGroup | BlockFailure]:
         """Send each plan to a node, and yield the results in the order of the plans."""
         session = self._session
         training = GroupTraining(

@@ -24,8 +24,9 @@ from fedgen.parameters import Tensors
 from fedgen.server.metric_directions import MEANS, directions
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.client_report import log_clients
-from fedgen.server.rounds.loop import PendingState, Session, state_after
+from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import Metrics, honest_participants, without_absent
+from fedgen.server.rounds.pending_state import PendingState, state_after
 from fedgen.training.personal_model import HAS_PERSONAL, PERSONAL
 
 
@@ -133,7 +134,7 @@ def evaluate_blocks(
     round = session.run_state.round
     values: Tensors = {}
     measuring = Measuring(round + 1, session.shared_state(state), validates=validates, rates_attack=rates_attack)
-    results = session.evaluated(measure_clients, items, measuring)
+    results = session.run_evaluation(measure_clients, items, measuring)
     for clients, metrics in zip(blocks, results, strict=True):
         for name, value in metrics.items():
             blank = torch.full((federation.run_info.clients,), torch.nan, dtype=torch.float64)

@@ -27,7 +27,7 @@ from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, tra
 from fedgen.clients.groups import (
     StripeSums,
     Summation,
-    TrainedPlan,
+    TrainedGroup,
     summand,
 )
 from fedgen.clients.reduction import Sum
@@ -144,7 +144,7 @@ class ResultCollector:
             else:
                 self._store_result(plan, planner.find_subtree(plan), result)
 
-    def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedPlan) -> None:
+    def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedGroup) -> None:
         """Keep a plan's reports and chunks, and its sum if the plan is a subtree of the summation."""
         for number, report in result.reports.items():
             if result.client_state.get(number):  # it has stayed on the node, in pages of a few clients

@@ -239,7 +239,7 @@ class ScheduledRound(Round):
             blocks = [
                 (self.round, block) for block in asked.split(int(federation.experiment.training.block)) if len(block)
             ]
-            results = self.session.evaluated(training_losses, blocks, self.session.run_state.state)
+            results = self.session.run_evaluation(training_losses, blocks, self.session.run_state.state)
             answers = zip((each for result in results for each in result), in_time, strict=True)
             return [each if arrives else torch.full_like(each, -inf) for each, arrives in answers]
 

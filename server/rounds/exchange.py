@@ -52,7 +52,8 @@ from fedgen.server.rounds.derived import (
     with_privacy_mechanism,
 )
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
-from fedgen.server.rounds.loop import PendingState, Session, commit_clients
+from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.pending_state import PendingState, commit_clients
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import round_name
 from fedgen.training.learner import Learner

@@ -28,7 +28,7 @@ from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.late_messages import LateMessages
 from fedgen.server.rounds.links import Links
-from fedgen.server.rounds.loop import Loop, PendingState, Session, Stopwatch
+from fedgen.server.rounds.loop import Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import (
     Metrics,
     assess_peers,
@@ -47,12 +47,14 @@ from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
 from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
 from fedgen.server.rounds.peers import inbox_of_all
+from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.presence import PeerPresence, counted_participants
 from fedgen.server.rounds.rejoin import Pulls, pull_models
 from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import format_count
 from fedgen.settings.choice import within
+from fedgen.topology.graph import Matrix
 from fedgen.topology.network import count_awaited_messages
 from fedgen.tracking.record import RoundRecord, Traffic
 
@@ -84,11 +86,7 @@ class Gossip(Loop):
         blocks = remove_absent_peers(everyone, is_absent)
         log_resampled_attackers(session, blocks)
         presence = PeerPresence.of(session)
-        is_returning = presence.is_stale & ~is_absent
-        can_answer = presence.find_members(is_away)
-        state, pulls = pull_models(session.peer_storage, run_state.state, round, is_returning, can_answer)
-        if is_returning.any():
-            broadcast = broadcast_after_pulls(session, state, is_returning)
+        broadcast, pulls = _refresh_returning_peers(session, broadcast, presence, is_away, is_absent)
 
         # 2. The present peers train and send. Attacks change what Byzantine peers send.
         trained = train_and_send(session, broadcast, blocks)
@@ -97,14 +95,9 @@ class Gossip(Loop):
         # 3. The network delivers this round's messages, and the late ones of the previous round.
         deliveries = deliver_messages(session, trained, is_absent, simulated_clock)
         simulated_clock.wait_for_pulls(pulls)
-        messages = trained.sent
-        received = deliveries.received
-        stored_late_messages = run_state.loop_state
-        if stored_late_messages:
-            earlier = LateMessages.from_tensors(
-                stored_late_messages, broadcast.start.device, federation.network, round - 1
-            )
-            messages, received = earlier.append_to(messages, received, is_absent)
+        messages, received = _add_late_messages(
+            session, trained.sent, deliveries.received, is_absent, broadcast.start.device
+        )
         note_inboxes(session, received, messages.senders)
 
         # 4. Every peer merges its inbox and runs `server_update`.
@@ -118,12 +111,8 @@ class Gossip(Loop):
             own_seen=None if trained.failed else trained.own_seen,  # failed peers merge too, but lack statistics
             public=trained.public_models(session),
         )
-        present_count = sum(len(block) for block in blocks)
         links = deliveries.links
-        has_recipients = bool((~is_absent[links.receivers]).any())  # a round may be local by its graph, or by churn
-        is_skipped = has_recipients and len(merged.alone) == present_count
-        if is_skipped:
-            session.journal.event("skipped", round, reason="no peer received enough messages to merge")
+        is_skipped = _log_if_skipped(session, blocks, merged, links, is_absent)
         stopwatch.lap("aggregate")
 
         # 5. The new state is evaluated and committed.
@@ -197,6 +186,42 @@ class Gossip(Loop):
             return super().current_model(session)
         counted = counted_participants(session.federation, session.run_state)
         return session.peer_storage.to_rows(models, counted).map(mean_row).collect()[0]
+
+
+def _refresh_returning_peers(
+    session: Session, broadcast: Broadcast, presence: PeerPresence, is_away: Array, is_absent: Array
+) -> tuple[Broadcast, Pulls]:
+    """Let the peers that are back pull a model. Return the broadcast from which all train, and the transfers."""
+    run_state = session.run_state
+    is_returning = presence.is_stale & ~is_absent
+    can_answer = presence.find_members(is_away)
+    state, pulls = pull_models(session.peer_storage, run_state.state, run_state.round, is_returning, can_answer)
+    if is_returning.any():
+        broadcast = broadcast_after_pulls(session, state, is_returning)
+    return broadcast, pulls
+
+
+def _add_late_messages(
+    session: Session, messages: Messages, received: Matrix, is_absent: Array, device: torch.device
+) -> tuple[Messages, Matrix]:
+    """Extend this round's messages and their mixing weights by those that were late in the previous round."""
+    stored = session.run_state.loop_state
+    if not stored:
+        return messages, received
+    late = LateMessages.from_tensors(stored, device, session.federation.network, session.run_state.round - 1)
+    return late.append_to(messages, received, is_absent)
+
+
+def _log_if_skipped(
+    session: Session, blocks: list[Tensor], merged: PeersAfterMerge, links: Links, is_absent: Array
+) -> bool:
+    """Return whether messages were sent to present peers and yet none could merge, and log such a round."""
+    present_count = sum(len(block) for block in blocks)
+    has_recipients = bool((~is_absent[links.receivers]).any())  # a round may be local by its graph, or by churn
+    is_skipped = has_recipients and len(merged.alone) == present_count
+    if is_skipped:
+        session.journal.event("skipped", session.run_state.round, reason="no peer received enough messages to merge")
+    return is_skipped
 
 
 def broadcast_after_pulls(session: Session, state: Tensors, is_returning: Array) -> Broadcast:

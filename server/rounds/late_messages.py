@@ -10,7 +10,7 @@ import torch
 from fedgen.clients.peers import Messages
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array, Tensors
-from fedgen.topology.graph import Matrix, by_row, entries
+from fedgen.topology.graph import Matrix, entries, list_edges
 from fedgen.topology.network import GossipNetwork
 
 
@@ -76,8 +76,9 @@ class LateMessages:
         peers = received.shape[0]
         current_count = len(current.senders)
         all_weights = np.concatenate([received.data, self.mixing_weights[is_used]])
-        rows = np.concatenate([by_row(received, np.arange(peers)), receivers[is_used]])
-        columns = np.concatenate([received.indices, current_count + message_indices[is_used]])
+        current_receivers, current_indices = list_edges(received)
+        rows = np.concatenate([current_receivers, receivers[is_used]])
+        columns = np.concatenate([current_indices, current_count + message_indices[is_used]])
         shape = (peers, current_count + len(self.messages.senders))
         all_received = sparse.csr_array((all_weights, (rows, columns)), shape=shape)
         all_received.sort_indices()

@@ -14,8 +14,9 @@ from fedgen.federation import Federation
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.client_tests import evaluate_clients
-from fedgen.server.rounds.loop import PendingState, Session, state_after
+from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import Metrics, summary, without_absent
+from fedgen.server.rounds.pending_state import PendingState, state_after
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.rounds.undefined import SOME_BATCHES, note_undefined
 from fedgen.server.store.checkpoint import RunState
@@ -35,25 +36,32 @@ class LocalLoop(StarLoop):
         def with_client_state(clients: torch.Tensor) -> BlockClients:
             return BlockClients(clients, client_state=state_after(session, clients, kept))
 
+        # On a cluster, each block is evaluated on the node that has its client state.
         nodes = [session.node_of(clients) for clients in blocks] if session.pool.remote else []
-        items = Placed.of_blocks(blocks, with_client_state, nodes)
+        block_inputs = Placed.of_blocks(blocks, with_client_state, nodes)
         next_round = session.run_state.round + 1  # the models are those with which the clients would begin it
-        measuring = Measuring(next_round, session.shared_state(state))
-        results = session.evaluated(evaluate_own_models, items, measuring)  # one task for each block
-        by_client: Tensors = {}
-        session.tallies = {}
-        for clients, result in zip(blocks, results, strict=True):
-            for name, values in result.metrics.items():
-                if name not in by_client:
-                    by_client[name] = torch.zeros(federation.run_info.clients, dtype=torch.float64)
-                by_client[name][clients] = values
-            note_undefined(session, result.incomplete, SOME_BATCHES)
-            for name, tally in result.tallies.items():
-                session.tallies[name] = session.tallies.get(name, 0) + tally
+        shared_inputs = Measuring(round=next_round, state=session.shared_state(state))
+        results = session.run_evaluation(evaluate_own_models, block_inputs, shared_inputs)  # one task for each block
+        by_client = _merge_results(session, blocks, results)
         return summary(session, by_client, scored_clients) | evaluate_clients(session, state, kept)
 
     def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
         """Write nothing: the clients' models are in the checkpoint."""
+
+
+def _merge_results(session: Session, blocks: list[torch.Tensor], results: list[PeersMetrics]) -> Tensors:
+    """Return {metric: float64[N]}, with 0 for clients that were not scored, and sum the tallies in the session."""
+    by_client: Tensors = {}
+    session.tallies = {}
+    for clients, result in zip(blocks, results, strict=True):
+        for name, values in result.metrics.items():
+            if name not in by_client:
+                by_client[name] = torch.zeros(session.federation.run_info.clients, dtype=torch.float64)
+            by_client[name][clients] = values
+        note_undefined(session, result.incomplete, SOME_BATCHES)
+        for name, tally in result.tallies.items():
+            session.tallies[name] = session.tallies.get(name, 0) + tally
+    return by_client
 
 
 def evaluate_own_models(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> PeersMetrics:
@@ -65,7 +73,7 @@ def evaluate_own_models(federation: Federation, measuring: Measuring, block_clie
     everyone = torch.arange(len(block_clients.clients))
     nobody = everyone[:0]
     # Set 0 is the test set. Only for it are tallies, such as confusion matrices, reported.
-    part = PeersPart(
+    test_request = PeersPart(
         number=0,
         peers=slice(None),
         tallied=everyone,
@@ -73,8 +81,8 @@ def evaluate_own_models(federation: Federation, measuring: Measuring, block_clie
         client_state=block.client_state,
         round=measuring.round - 1,
     )
-    test = evaluate_peers(federation, models, part)
-    metrics = dict(test.metrics)
+    test_result = evaluate_peers(federation, models, test_request)
+    metrics = dict(test_result.metrics)
     for number in range(1, len(federation.evaluations)):
-        metrics |= evaluate_peers(federation, models, replace(part, number=number, tallied=nobody)).metrics
-    return replace(test, metrics=metrics)
+        metrics |= evaluate_peers(federation, models, replace(test_request, number=number, tallied=nobody)).metrics
+    return replace(test_result, metrics=metrics)

@@ -1,29 +1,27 @@
-"""The interface of a loop, which runs the rounds of a federation."""
+"""The interface of a `Loop`, which runs the rounds of a federation, and the `Session` on which it works."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from time import perf_counter
 from typing import ClassVar
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.sample_loading import ReadingReport
-from fedgen.clients.cohort import BlockClients, BlockReport
+from fedgen.clients.cohort import BlockClients
 from fedgen.clients.remote import fetch_remote
-from fedgen.clients.sharded import Sharded, as_sharded, place, prune_pages, select_rows
+from fedgen.clients.sharded import Sharded, select_rows
 from fedgen.clients.stale import StaleUpdate
 from fedgen.custom.tracebacks import format_exception, place_of, trace_in
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
 from fedgen.server.early_stopping import Stopping
 from fedgen.server.pools.placement import most_common
@@ -47,7 +45,13 @@ class Session:
     """A running federation. Only `run_state` changes, once per round and as a whole.
 
     Attributes:
+        federation: The experiment's components and data.
+        pool: The workers that run tasks.
+        run_state: The models and all other state that a checkpoint stores.
+        journal: The writer of the run's events.
         given_up: (round, block) -> the reason why an earlier process of this run could not compute the block.
+        spare: Buffers for large tensors, which the rounds reuse.
+        stopping: The state of early stopping.
         tallies: {metric: tally} of the last evaluation, for the exhibits of metrics.
         noted_undefined: The warnings about undefined metrics that have been logged.
         tries: The number of attempts of the current exchange, each with new noise.
@@ -106,7 +110,8 @@ class Session:
 
     def own_state(self, state: Tensors, peers: Tensor) -> Tensors | None:
         """Return these peers' rows of the sharded tables, or None if there are no such tables."""
-        return {name: select_rows(value, peers) for name, value in state.items() if isinstance(value, Sharded)} or None
+        rows = {name: select_rows(table, peers) for name, table in state.items() if isinstance(table, Sharded)}
+        return rows or None
 
     def node_of(self, clients: Tensor) -> str:
         """The node that has the models or the state of these clients."""
@@ -124,7 +129,7 @@ class Session:
         if (trace := trace_in(reason)) and trace.user:
             return ""
         model, training = self.federation.experiment.model, self.federation.experiment.training
-        named = (
+        components = (
             ("training.fit", str(name_of(training.fit))),
             ("training.evaluate", str(name_of(training.evaluate))),
             ("training.personalise", str(name_of(training.personalise))),
@@ -137,10 +142,10 @@ class Session:
             ("training.optimizer", training.optimizer.name),
             ("byzantine.attack", self.federation.experiment.byzantine.attack.name),
         )
-        own = [f"{key} {name!r}" for key, name in named if ":" in name]
-        return f"; look at {' and '.join(own)}" if own else ""
+        custom = [f"{key} {name!r}" for key, name in components if ":" in name]
+        return f"; look at {' and '.join(custom)}" if custom else ""
 
-    def evaluated(
+    def run_evaluation(
         self, task: Callable[[Federation, Shared, Item], Result], parts: Sequence[Item], shared: Shared
     ) -> list[Result]:
         """Run an evaluation task on the pool. Errors name the custom components that may have caused them."""
@@ -151,9 +156,9 @@ class Session:
         except Exception as error:
             if not (place_of(error) or self.custom_code_hint("")):
                 raise
-            why = format_exception(error)
-            why += self.custom_code_hint(why)
-            raise FedgenError(f"{round_name(self.run_state.round)}: evaluation failed: {why}") from error
+            reason = format_exception(error)
+            reason += self.custom_code_hint(reason)
+            raise FedgenError(f"{round_name(self.run_state.round)}: evaluation failed: {reason}") from error
         return results_of(results, f"{round_name(self.run_state.round)}: evaluation failed")
 
 
@@ -247,51 +252,3 @@ class Loop(ABC):
     def current_model(self, session: Session) -> Tensor:
         """Compute `final_model` for the round that has just ended, while the workers are still available."""
         return self.final_model(session.federation, session.run_state)
-
-
-@dataclass(frozen=True)
-class PendingState:
-    """State that a round will commit: that of clients[k] is in the rows[k] of state {name: [n, ...]}."""
-
-    clients: Tensor
-    rows: Tensor
-    state: Tensors
-
-    @classmethod
-    def of(cls, report: BlockReport, admitted: Tensor) -> PendingState:
-        """Select the admitted clients of a block."""
-        rows = torch.isin(report.clients, admitted).nonzero().flatten()
-        return cls(report.clients[rows], rows, report.client_state)
-
-
-def commit_clients(run_state: RunState, reports: list[BlockReport], admitted: Tensor | None = None) -> None:
-    """Keep the client state of these reports, of admitted clients only if given, and take it out of the reports."""
-    for number, report in enumerate(reports):
-        if report.client_state:
-            state = report.client_state
-            kept = torch.isin(report.clients, report.clients if admitted is None else admitted)
-            if not kept.all():
-                state = {name: select_rows(value, kept.nonzero().flatten()) for name, value in state.items()}
-            run_state.clients.commit(report.clients[kept], state)
-            reports[number] = replace(report, client_state={})  # frees it: two copies of one block, not of all
-
-
-def state_after(
-    session: Session, holders: Tensor, block_states: Sequence[PendingState], names: Collection[str] | None = None
-) -> Tensors:
-    """Return the state {name: [k, ...]} that holders[k] will have after the commit; zeros if they have none."""
-    stored = session.run_state.clients.handles(holders, names)
-    state = {
-        name: prune_pages(value) if isinstance(value, Sharded) else value.clone() for name, value in stored.items()
-    }
-    for block in block_states:
-        _, places, rows = np.intersect1d(holders.numpy(), block.clients.numpy(), return_indices=True)
-        for name in (name for name in block.state if names is None or name in names):
-            value = block.state[name]
-            if name not in state:
-                form = (len(holders), *value.shape[1:]), value.dtype
-                state[name] = Sharded.zeros(form) if isinstance(value, Sharded) else torch.zeros(form[0], dtype=form[1])
-            elif isinstance(value, Sharded):
-                state[name] = as_sharded(state[name])
-            place(state[name], torch.from_numpy(places), on_host(select_rows(value, block.rows[rows])))
-    return state

@@ -41,8 +41,9 @@ from fedgen.rows import columns_of, inside
 from fedgen.server.metric_directions import directions, spread
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed_in_inboxes
-from fedgen.server.rounds.loop import PendingState, Session, state_after
+from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_storage import PeerStorage
+from fedgen.server.rounds.pending_state import PendingState, state_after
 from fedgen.server.rounds.undefined import SOME_BATCHES, SOME_MODELS, log_divergence, may_be_undefined, note_undefined
 from fedgen.server.store.client_store import PIECE_BYTES
 from fedgen.topology.graph import Matrix
@@ -130,7 +131,7 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
     ]
     measures = session.federation.measures
     blocks: list[list[Tensors]] = [[] for _ in evaluations]
-    for part, measured in zip(parts, session.evaluated(evaluate_state, parts, state), strict=True):
+    for part, measured in zip(parts, session.run_evaluation(evaluate_state, parts, state), strict=True):
         blocks[part.number].append(measured)
         incomplete = [name for name, values in measured.items() if leaves_out_batches(measures.get(name), values)]
         note_undefined(session, map(evaluations[part.number].report_name, incomplete), SOME_BATCHES)
@@ -177,7 +178,7 @@ def evaluate_all_peers(session: Session, state: Tensors, counted: Tensor, kept: 
         for part in columns_of(peers, _rows_per_task(state["model"], PEERS * BLOCK // max(BLOCK, len(samples.y))))
     ]
     items = Placed.of(parts, [session.node_of(everyone[part.peers]) for part in parts])
-    results = session.evaluated(evaluate_peers, items, session.shared_state(state_of_peers))
+    results = session.run_evaluation(evaluate_peers, items, session.shared_state(state_of_peers))
     session.tallies = {}
     metrics: Tensors = {}
     for part, result in zip(parts, results, strict=True):
@@ -207,7 +208,7 @@ def assess(session: Session, state: Tensors, block_states: Sequence[PendingState
     holders = honest_participants(session.federation, session.run_state.round)
     candidates = [_candidate(session, number, holders, block_states) for number in _whole_sets(session)]
     metrics: Metrics = {}
-    for result in session.evaluated(assess_state, candidates, state):
+    for result in session.run_evaluation(assess_state, candidates, state):
         metrics |= result
     return metrics
 
@@ -223,7 +224,7 @@ def assess_peers(session: Session, state: Tensors, block_states: Sequence[Pendin
         for peer, alone in enumerate(torch.arange(peers).split(1))
     ]
     items = Placed.of(candidates, [session.node_of(torch.tensor([candidate.peer])) for candidate in candidates])
-    results = session.evaluated(assess_state, items, session.shared_state(state))
+    results = session.run_evaluation(assess_state, items, session.shared_state(state))
     metrics: Tensors = {}
     for candidate, result in zip(candidates, results, strict=True):
         for name, value in result.items():

@@ -26,11 +26,12 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure
 from fedgen.server.rounds.collect_results import NO_CLIENTS, note_failures
-from fedgen.server.rounds.loop import PendingState, Session, commit_clients, state_after
+from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_attack import AttackedMessages, attack_all_messages
 from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.rounds.peer_workers import BlockResult, train_blocks
 from fedgen.server.rounds.peers import TableBuilder, copy_table, extend_to_messages
+from fedgen.server.rounds.pending_state import PendingState, commit_clients, state_after
 from fedgen.server.store.checkpoint import RunState
 
 
@@ -98,8 +99,8 @@ class PeersAfterTraining:
 
     def count_outcomes(self, refused: Collection[int]) -> dict[str, int]:
         """Count the admitted, rejected and failed peers. `refused` are the senders that a receiver has rejected."""
-        unreadable = {peer for report in self.reports for peer in report.rejected}
-        rejected = unreadable | set(refused)  # may include senders of late messages, who have not trained in this round
+        # `refused` may include senders of late messages, who have not trained in this round.
+        rejected = _find_unreadable_senders(self.reports) | set(refused)
         admitted = set(self.peers.tolist()) - rejected
         return {"admitted": len(admitted), "rejected": len(rejected), "failed": self.failed}
 
@@ -147,12 +148,11 @@ def train_and_send(
     if len(idle_peers):
         place(own_models, idle_peers, extend_to_messages(storage, start, idle_peers, layout.size, last_updates))
 
-    unreadable_senders = {peer for report in reports for peer in report.rejected}
     trained = PeersAfterTraining(
         own=own_models,
         own_seen=results.own_seen.tensors,
         sent=results.build_messages(storage),
-        silent=sorted(unreadable_senders | set(idle_peers.tolist())),
+        silent=sorted(_find_unreadable_senders(reports) | set(idle_peers.tolist())),
         failed=failed_count,
         reports=reports,
         attack_memory=session.run_state.attack_memory,
@@ -165,6 +165,10 @@ def train_and_send(
         messages = _replace_messages(storage, trained.sent, trained_peers, attacked)
         return replace(trained, sent=messages, attack_memory=attacked.memory, crafted=attacked.compressed)
     return trained
+
+
+def _find_unreadable_senders(reports: list[BlockReport]) -> set[int]:
+    return {peer for report in reports for peer in report.rejected}
 
 
 class _ResultCollector:

@@ -1,12 +1,16 @@
 """Runs the local training of blocks of gossip peers on the pool, without copying large models between processes.
 
+Peers are grouped in three ways:
+
+- A *block* is the unit of computation: its peers train together, and fail together.
+- A *plan* is the unit of scheduling: the blocks that a worker gets in one call.
+- A *page* is the unit of transfer on a cluster: a few rows of a block's result, which stay on the worker's node.
+
 The trained models take one of three ways into the table [N, d] of all peers:
 
-- In this process, and for small models, a block returns them.
-- Worker processes on this machine write them into the table, which is then in shared memory.
-- Workers on a cluster leave them on their nodes, in *pages* of a few rows, and return references to these.
-
-In the last two cases, a worker gets a *plan* of several blocks in one call.
+- In this process, and for small models, each block returns them.
+- Worker processes on this machine run plans, and write into the table, which is then in shared memory.
+- Workers on a cluster run plans, and return references to pages.
 """
 
 from __future__ import annotations
@@ -70,11 +74,12 @@ def _train_in_plans(
 ) -> Iterator[BlockResult]:
     """Train from the models start[N, d]. Blocks that failed before the run was resumed count as failed again."""
 
-    run = partial(_run_plans, session, training, start, blocks)
+    run_plans = partial(_run_plans, session, training, start, blocks)
     earlier_failures = find_earlier_failures(session, blocks)
     remaining_blocks = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
     bytes_per_peer = row_bytes + session.run_state.clients.row_bytes
-    results = run_plans_by_block(session.peer_storage.make_plans(remaining_blocks, bytes_per_peer), run)
+    plans = session.peer_storage.make_plans(remaining_blocks, bytes_per_peer)
+    results = run_plans_by_block(plans, run_plans)
     for _, result in sorted((earlier_failures | results).items()):
         if isinstance(result, BlockFailure):
             yield result
@@ -86,12 +91,13 @@ def _run_plans(
     session: Session, training: PeerTraining, start: Tensor, blocks: list[Tensor], plans: list[Plan]
 ) -> Iterator[list[PagedPeers] | BlockFailure]:
     """Call `train_on_worker` for each plan, and yield the results of its blocks."""
-    items = place_plans(session, plans, blocks, make_input=partial(_build_plan_input, session, start))
+    plan_inputs = place_plans(session, plans, blocks, make_input=partial(_build_plan_input, session, start))
     # The pool sends a result on to the nodes that will read it, as soon as it is ready.
-    items.readers = _plan_prefetches(session, training.paging)
-    max_references = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
+    plan_inputs.readers = _plan_prefetches(session, training.paging)
+    max_pages = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
     # The transport first distributes `training` to all workers, and then runs the tasks as `Pool.map` does.
-    return session.transport.broadcast(train_on_worker, items, shared=training, keep=max_references)
+    # `keep` is the number of pages that a task may leave on its node.
+    return session.transport.broadcast(train_on_worker, plan_inputs, shared=training, keep=max_pages)
 
 
 def _build_plan_input(session: Session, start: Tensor, peers: Tensor, block_sizes: list[int]) -> TrainingPlan:

@@ -47,15 +47,18 @@ def pull_models(
     answering = torch.from_numpy(np.flatnonzero(can_answer))
     receivers: list[int] = []
     senders: list[int] = []
-    for count, neighbours_of in requests.items():
+    for answer_count, neighbours_of in requests.items():
         asking = torch.tensor(list(neighbours_of))
-        neighbours = torch.from_numpy(np.stack([np.resize(each, count) for each in neighbours_of.values()])).long()
-        is_asked = torch.arange(count) < torch.tensor([len(each) for each in neighbours_of.values()])[:, None]
-        answers = _answers(storage, old_models, answering, neighbours.flatten(), round)
-        by_turn = [select_rows(answers, places) for places in torch.arange(len(answers)).view(-1, count).T.contiguous()]
+        neighbours, is_asked = _pad_neighbours(list(neighbours_of.values()), answer_count)
+        answers = _collect_answers(storage, old_models, answering, neighbours.flatten(), round)
+        # `transform` takes tables with a row per peer. So table j has the answer of each peer's j-th neighbour.
+        rows_by_table = torch.arange(len(answers)).view(-1, answer_count).T.contiguous()
+        answer_tables = [select_rows(answers, rows) for rows in rows_by_table]
         own_models = select_rows(old_models, asking)
-        accepted = storage.transform(partial(_median, round), asking, own_models, neighbours, is_asked, *by_turn)
-        models = replace_rows(models, asking, accepted[MODEL])
+        medians = storage.transform(
+            partial(_median_of_answers, round), asking, own_models, neighbours, is_asked, *answer_tables
+        )
+        models = replace_rows(models, asking, medians[MODEL])
         receivers += asking.repeat_interleave(is_asked.sum(1)).tolist()
         senders += neighbours[is_asked].tolist()
     sizes = np.full(len(senders), models.shape[1] * models.itemsize)
@@ -72,10 +75,17 @@ def _choose_neighbours(
         available = neighbours[can_answer[neighbours]]
         f = _count_tolerated(federation, len(neighbours), len(available))
         if len(available) > f:  # otherwise its old model would win the median
-            offset = int(federation.streams.words("pull", round, torch.tensor([peer]), 1)[0, 0])
-            count = 2 * f + 1
-            requests.setdefault(count, {})[peer] = np.roll(available, -offset)[:count]
+            random_offset = int(federation.streams.words("pull", round, torch.tensor([peer]), 1)[0, 0])
+            answer_count = 2 * f + 1
+            requests.setdefault(answer_count, {})[peer] = np.roll(available, -random_offset)[:answer_count]
     return requests
+
+
+def _pad_neighbours(neighbours_by_peer: list[Array], width: int) -> tuple[Tensor, Tensor]:
+    """Stack n lists of neighbours as int64[n, width], repeating short ones. The mask is False for the repetitions."""
+    padded = np.stack([np.resize(neighbours, width) for neighbours in neighbours_by_peer])
+    lengths = torch.tensor([len(neighbours) for neighbours in neighbours_by_peer])
+    return torch.from_numpy(padded).long(), torch.arange(width) < lengths[:, None]
 
 
 def _count_tolerated(federation: Components, degree: int, available: int) -> int:
@@ -86,42 +96,47 @@ def _count_tolerated(federation: Components, degree: int, available: int) -> int
     return federation.experiment.aggregation.f or min(quarter, available - 1)
 
 
-def _answers(storage: PeerStorage, models: Tensor, there: Tensor, neighbours: Tensor, round: int) -> Tensor:
-    """[k, d]: what the asked neighbours[k] answer. The attack sees the models[N, d] of all present peers."""
+def _collect_answers(storage: PeerStorage, models: Tensor, present: Tensor, neighbours: Tensor, round: int) -> Tensor:
+    """Return the answers [k, d] of neighbours[k]. An attack sees the models[N, d] of all `present` peers."""
     federation = storage.components
     if not federation.byzantine_among(neighbours, round).any():
         return select_rows(models, neighbours)
     layout = federation.method.layout
-    equal = torch.ones(len(there), dtype=torch.float64)
-    context = federation.context(models.new_zeros(layout.size), layout, there, round)
-    attack_context = build_attack_context(federation, context, equal, start=select_rows(models, there))
-    attacked = apply_attack(federation, storage.to_rows(models, there), attack_context)[0]
-    return storage.to_table(attacked.map(Reorder(torch.searchsorted(there, neighbours))), neighbours)
+    equal_weights = torch.ones(len(present), dtype=torch.float64)
+    context = federation.context(models.new_zeros(layout.size), layout, present, round)
+    attack_context = build_attack_context(federation, context, equal_weights, start=select_rows(models, present))
+    attacked = apply_attack(federation, storage.to_rows(models, present), attack_context)[0]
+    rows_of_neighbours = torch.searchsorted(present, neighbours)
+    return storage.to_table(attacked.map(Reorder(rows_of_neighbours)), neighbours)
 
 
-def _median(
+def _median_of_answers(
     round: int,
     components: Components,
     peers: Tensor,
-    models: Tensor,
+    own_models: Tensor,
     neighbours: Tensor,
-    asked: Tensor,
+    is_asked: Tensor,
     *answers: Tensor,
 ) -> Tensors:
     """Return the median of an odd number m of answers, each [n, d], from those neighbours[n, m] that were asked."""
-    each = zip(answers, neighbours.T, asked.T, strict=True)
-    accepted = torch.stack([_admit_answers(round, components, models, *turn) for turn in each])
-    return {MODEL: accepted.sort(0).values[len(answers) // 2].clone()}
+    admitted = [
+        _admit_answers(round, components, own_models, table, senders, mask)
+        for table, senders, mask in zip(answers, neighbours.T, is_asked.T, strict=True)
+    ]
+    ordered = torch.stack(admitted).sort(0).values
+    return {MODEL: ordered[len(answers) // 2].clone()}
 
 
 def _admit_answers(
-    round: int, components: Components, models: Tensor, answers: Tensor, neighbours: Tensor, asked: Tensor
+    round: int, components: Components, own_models: Tensor, answers: Tensor, neighbours: Tensor, is_asked: Tensor
 ) -> Tensor:
     """Keep the answers[n, d] that can be decoded and pass admission; use the own models[n, d] for the others."""
     layout = components.method.layout
-    equal = torch.ones(len(models), dtype=torch.float64)
-    answers, _, malformed = apply_byte_forgery(components, layout, round, neighbours, answers.to(models.dtype), equal)
-    admission = admission_of(LocalRows(answers - models), equal, models, layout, components.limits()).also_rejecting(
-        malformed
+    equal_weights = torch.ones(len(own_models), dtype=torch.float64)
+    answers, _, malformed = apply_byte_forgery(
+        components, layout, round, neighbours, answers.to(own_models.dtype), equal_weights
     )
-    return torch.where((admission.mask & asked).to(models.device)[:, None], answers, models)
+    admission = admission_of(LocalRows(answers - own_models), equal_weights, own_models, layout, components.limits())
+    is_admitted = admission.also_rejecting(malformed).mask & is_asked
+    return torch.where(is_admitted.to(own_models.device)[:, None], answers, own_models)

@@ -24,8 +24,9 @@ from fedgen.server.rounds.derived import TooFewRows
 from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, message_sizes, row_bytes, static_bytes
 from fedgen.server.rounds.exchange import Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
-from fedgen.server.rounds.loop import Loop, PendingState, Session, Stopwatch
+from fedgen.server.rounds.loop import Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import Metrics, assess, evaluate_server, note_cohort, note_trust, own_metrics
+from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.unlearning import unlearn_if_wanted
 from fedgen.server.rounds.update_log import admit_newcomers, append_to_log
 from fedgen.server.store.checkpoint import RunState

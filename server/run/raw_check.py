@@ -1,4 +1,13 @@
-"""The last check of a run with custom modules: `result.model()` must do on the raw samples what was scored."""
+"""The last check of a run with custom modules: `result.model()` must behave like the model that was scored.
+
+A test sample exists in three forms:
+
+- *raw*: as the user's data set has it, and as the user will pass it to `result.model()`.
+- *loaded*: as the run holds it, after any conversion, encoder or standardisation.
+- *prepared*: also normalised, if the method asks for that. The run has scored the module on this form.
+
+`check_raw_samples` compares the targets and outputs of a few samples, and `mismatch` also the loss on the test set.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +37,8 @@ from fedgen.tracking.result import Result
 MISMATCH = "model_mismatch"
 """The event of a run that fails this check."""
 
-TOLERANCE, TOLERANCE_BF16 = 0.02, 0.25
+TOLERANCE = 0.02
+TOLERANCE_BF16 = 0.25
 """The relative differences that rounding may cause, also between devices."""
 
 
@@ -42,87 +52,105 @@ class RawCheck:
 
 def check_raw_samples(federation: Federation, module: nn.Module, preparation: Preparation) -> RawCheck:
     """Pass a few test samples through the saved module, as the data set has them and as the run has scored them."""
-    dataset, device = federation.dataset, federation.learner.device
-    raw = dataset.raw_test or RawTest(RawTest.spread(dataset.test_x))
-    test = federation.evaluations[0]
-    x, y = (part[raw.numbers.to(device)] for part in (test.x, test.y))
-    prepared = preparation.normalise(x)
-    is_read_alike = torch.equal(x, test.x[raw.numbers.to(device)])  # which a generator without a seed prevents
-    is_repeatable = is_read_alike and _is_repeatable(federation, module, prepared, y)
-    problem = _compare_targets(dataset, raw, on_host(y))
-    if not problem and is_repeatable and federation.experiment.training.compute_loss is None:
-        try:
-            inputs = _head_inputs(federation, preparation, raw, x)
-        except Exception as error:
-            raise_if_bug()
-            return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
-        problem = _compare_outputs(TrainedModel(module, preparation, Path()), inputs, prepared)
+    dataset = federation.dataset
+    raw = dataset.raw_test or RawTest(numbers=RawTest.spread(dataset.test_x))
+    test_set = federation.evaluations[0]
+    indices = raw.numbers.to(federation.learner.device)
+    loaded_x = test_set.x[indices]
+    loaded_y = test_set.y[indices]
+    prepared_x = preparation.normalise(loaded_x)
+    # A second read differs if a transform draws from a generator without a seed.
+    is_read_repeatable = torch.equal(loaded_x, test_set.x[indices])
+    is_repeatable = is_read_repeatable and _is_repeatable(federation, module, prepared_x, loaded_y)
+
+    problem = _compare_targets(dataset, raw, on_host(loaded_y))
+    can_compare_outputs = is_repeatable and federation.experiment.training.compute_loss is None
+    if problem or not can_compare_outputs:
+        return RawCheck(problem, is_repeatable)
+    try:
+        raw_x = _head_inputs(federation, preparation, raw, loaded_x)
+    except Exception as error:
+        raise_if_bug()
+        return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
+    problem = _compare_outputs(TrainedModel(module, preparation, Path()), raw_x, prepared_x)
     return RawCheck(problem, is_repeatable)
 
 
 def _is_repeatable(federation: Federation, module: nn.Module, x: Tensor, y: Tensor) -> bool:
+    """Return whether the losses of the samples stay the same with another seed, and in a batch of half the size."""
     model = federation.learner.model
-    count = len(y) // 2 if len(y) > 3 and federation.experiment.training.compute_loss is None else len(y)
+    can_halve = len(y) > 3 and federation.experiment.training.compute_loss is None
+    count = len(y) // 2 if can_halve else len(y)
     try:
         with federation.seeded("method", "evaluate"):
-            first = model.evaluate_module(module, x, y)["loss"][:count]
-            again = model.replace(seed=model.seed ^ 1).evaluate_module(module, x[:count], y[:count])["loss"]
+            losses = model.evaluate_module(module, x, y)["loss"][:count]
+            reseeded = model.replace(seed=model.seed ^ 1)
+            repeated_losses = reseeded.evaluate_module(module, x[:count], y[:count])["loss"]
     except Exception:  # the module has been scored, so it needs batches of another size
         raise_if_bug()
         return False
-    return bool(torch.allclose(first, again, rtol=_tolerance(federation) / 10, atol=1e-5))
+    return bool(torch.allclose(losses, repeated_losses, rtol=_tolerance(federation) / 10, atol=1e-5))
 
 
-def _compare_targets(dataset: Dataset, raw: RawTest, y: Tensor) -> str:
+def _compare_targets(dataset: Dataset, raw: RawTest, loaded_y: Tensor) -> str:
+    """Describe the first target that was scored with another value than the data set has; "" if there is none."""
     if raw.y is None or dataset.given_y is None:
         return ""
-    scored, given = (
-        each.double().reshape(len(y), -1) for each in (as_given(dataset.given_y, y, dataset.given_labels), raw.y)
+    in_raw_form = as_given(dataset.given_y, loaded_y, dataset.given_labels)
+    scored_y = in_raw_form.double().reshape(len(loaded_y), -1)
+    raw_y = raw.y.double().reshape(len(loaded_y), -1)
+    differences = (~scored_y.isclose(raw_y)).nonzero()
+    if not len(differences):
+        return ""
+    row, column = differences[0].tolist()
+    return (
+        f"test sample {int(raw.numbers[row])} has the target {float(raw_y[row, column]):g} in the data set, and "
+        f"was scored against {float(scored_y[row, column]):g}"
     )
-    for row, column in (~scored.isclose(given)).nonzero()[:1].tolist():
-        return (
-            f"test sample {int(raw.numbers[row])} has the target {float(given[row, column]):g} in the data set, and "
-            f"was scored against {float(scored[row, column]):g}"
-        )
-    return ""
 
 
-def _head_inputs(federation: Federation, preparation: Preparation, raw: RawTest, x: Tensor) -> Tensor:
+def _head_inputs(federation: Federation, preparation: Preparation, raw: RawTest, loaded_x: Tensor) -> Tensor:
     """Return what the trained module gets for the raw samples: these themselves, or the outputs of a new encoder."""
-    intake = preparation.intake
-    if not isinstance(intake, EncodedInputReader) or raw.x is None:
-        inputs, factor = _raw_inputs(federation.dataset, raw, x), embedding_factor(preparation)
+    reader = preparation.intake
+    if not isinstance(reader, EncodedInputReader) or raw.x is None:
+        inputs, factor = _raw_inputs(federation.dataset, raw, loaded_x), embedding_factor(preparation)
         return inputs if factor == 1 else inputs / factor
-    encoder = intake.module(data_folder(federation.experiment.runtime.data_dir)).to(x.device)
+    encoder = reader.module(data_folder(federation.experiment.runtime.data_dir)).to(loaded_x.device)
     with torch.no_grad(), own_global_generators():
-        return embed(encoder, raw.x.to(x.device, copy=True))
+        return embed(encoder, raw.x.to(loaded_x.device, copy=True))
 
 
-def _raw_inputs(dataset: Dataset, raw: RawTest, x: Tensor) -> Tensor:
-    """Return the samples in the data's units. A standardisation takes all digits, and the module itself x's dtype."""
+def _raw_inputs(dataset: Dataset, raw: RawTest, loaded_x: Tensor) -> Tensor:
+    """Return the raw samples, or reconstruct them from the loaded ones if the data set has kept none.
+
+    They are float64 if they will be standardised, which loses no digits, and otherwise have the dtype of `loaded_x`.
+    """
     if dataset.scaling is None:
-        return x if raw.x is None else raw.x.to(x)
-    return dataset.scaling.on(x.device).restored(x.double()) if raw.x is None else raw.x.to(x.device, torch.float64)
+        return loaded_x if raw.x is None else raw.x.to(loaded_x)
+    if raw.x is None:
+        return dataset.scaling.on(loaded_x.device).restored(loaded_x.double())
+    return raw.x.to(loaded_x.device, torch.float64)
 
 
-def _compare_outputs(trained: TrainedModel, raw: Tensor, prepared: Tensor) -> str:
+def _compare_outputs(trained: TrainedModel, raw_x: Tensor, prepared_x: Tensor) -> str:
+    """Describe how the outputs for raw samples differ from those for prepared ones; "" if they agree."""
     try:
-        scored = trained.outputs(prepared.clone()).reshape(len(raw), -1)
+        expected = trained.outputs(prepared_x.clone()).reshape(len(raw_x), -1)
     except SettingError:  # only a custom method can evaluate this module
         return ""
     try:
         with standardising(trained.module, trained.preparation):
-            outputs = trained.outputs(raw.clone()).reshape(len(raw), -1)
+            outputs = trained.outputs(raw_x.clone()).reshape(len(raw_x), -1)
     except SettingError as error:
         return f"result.model() fails on the raw test samples ({format_exception(error.__cause__ or error)})"
-    scale = float(scored.nan_to_num(0, 0, 0).abs().max())
-    is_close = outputs.isclose(scored, TOLERANCE, TOLERANCE * scale + 1e-6, equal_nan=True).all(1)
+    scale = float(expected.nan_to_num(nan=0, posinf=0, neginf=0).abs().max())
+    is_close = outputs.isclose(expected, rtol=TOLERANCE, atol=TOLERANCE * scale + 1e-6, equal_nan=True).all(1)
     differing = int((~is_close).sum())
-    if differing <= len(raw) // 4:  # rounding may flip a discrete choice of the module
+    if differing <= len(raw_x) // 4:  # rounding may flip a discrete choice of the module
         return ""
     return (
-        f"result.model() gives other outputs for {differing} of {len(raw)} raw test samples than for these samples as "
-        "they were scored; check that neither the data set nor your code changes them"
+        f"result.model() gives other outputs for {differing} of {len(raw_x)} raw test samples than for these samples "
+        "as they were scored; check that neither the data set nor your code changes them"
     )
 
 
@@ -135,17 +163,21 @@ def _tolerance(federation: Federation) -> float:
 def mismatch(federation: Federation, result: Result, check: RawCheck) -> str:
     """Say how `result.model()` differs from the model that was scored, given its `saved_metrics`; "" if it does not."""
     experiment = federation.experiment
+    if check.problem:
+        return check.problem
     # The metrics of gossip are means over the peers, and a custom method may evaluate in its own way.
     methods = (experiment.training.method, *experiment.training.wrappers)
-    is_same_model = experiment.federation.mode == "star" and not any(":" in each.name for each in methods)
-    saved = (result.saved_metrics or {}).get("loss")
-    logged = result.records[-1].metrics.get("loss") if result.records else None
-    if check.problem or not (is_same_model and check.is_repeatable) or saved is None or logged is None:
-        return check.problem
+    has_custom_method = any(":" in method.name for method in methods)
+    if experiment.federation.mode != "star" or has_custom_method or not check.is_repeatable:
+        return ""
+    saved_loss = (result.saved_metrics or {}).get("loss")
+    logged_loss = result.records[-1].metrics.get("loss") if result.records else None
+    if saved_loss is None or logged_loss is None:
+        return ""
     tolerance = _tolerance(federation)
-    if not isfinite(logged) or isclose(saved, logged, rel_tol=tolerance, abs_tol=tolerance / 20):
+    if not isfinite(logged_loss) or isclose(saved_loss, logged_loss, rel_tol=tolerance, abs_tol=tolerance / 20):
         return ""
     return (
-        f"result.model() has the test loss {saved:.4g}, and the run has scored {logged:.4g}; check that the module "
-        "keeps all its state in state_dict()"
+        f"result.model() has the test loss {saved_loss:.4g}, and the run has scored {logged_loss:.4g}; check that the "
+        "module keeps all its state in state_dict()"
     )

@@ -98,7 +98,7 @@ def score_initial_weights(session: Session) -> Metrics:
 
     def measure(number: int, evaluation: Evaluation) -> list[Tensors]:
         parts = [SampleRange(number, part) for part in federation.evaluation_blocks(len(evaluation.y))]
-        return session.evaluated(evaluate_initial_state, parts, None)
+        return session.run_evaluation(evaluate_initial_state, parts, None)
 
     return without_undefined(federation, reduce_to_metrics(federation, measure))
 

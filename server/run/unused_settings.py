@@ -1,4 +1,9 @@
-"""Notes on the settings that a run's custom code has made ineffective."""
+"""Notes on the settings that a run's custom code has made ineffective.
+
+A custom method may never call the aggregation rule, for example. The code that applies a setting therefore marks its
+key as used (`fedgen/basics/used_settings.py`), and this module reports the keys that stay unmarked. A `NoEffect` holds
+keys, a reason and a remedy, and words a note for those of its keys that the user has set.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +22,7 @@ from fedgen.basics.used_settings import (
 from fedgen.diagnostics.module_notes import attribute_note
 from fedgen.federation import Federation
 from fedgen.server.words import format_count, join_words
+from fedgen.settings.experiment import Experiment
 from fedgen.settings.idle import SettingValues
 from fedgen.tracking.record import RoundRecord
 from fedgen.training.watched import KEYS
@@ -24,10 +30,10 @@ from fedgen.training.watched import KEYS
 ROUNDS = 10
 """The number of rounds after which an unused setting is noted, unless the run is shorter."""
 
-METHOD = ("training.method", "training.wrappers")
-ATTACK = "byzantine.attack"
+METHOD_KEYS = ("training.method", "training.wrappers")
+ATTACK_KEY = "byzantine.attack"
 
-DISCARDED = NoEffect(
+DISCARDED_AGGREGATE = NoEffect(
     OF_AGGREGATE,
     ", as training.server overwrote all weights of `model` in the first round without reading them",
     "start from `model` instead of the replies, or leave {them} out",
@@ -39,66 +45,96 @@ class UnusedSettings:
 
     def __init__(self, federation: Federation) -> None:
         self._federation = federation
-        self._used = frozenset[str]()
-        self._rounds = 0
+        self._used_keys = frozenset[str]()
+        self._trained_rounds = 0
         self._saw_first_round = False
         self._noted_attribute = False
 
     def notes_after(self, record: RoundRecord, is_last: bool) -> list[str]:
         """Count a round, and return the notes that are due."""
-        values = SettingValues(self._federation.unresolved, "", {}, {})
-        is_discarded = record.round == 0 and OVERWRITTEN_AGGREGATE in used_settings()
-        notes = [DISCARDED.sentence(values)] if is_discarded else []
-        attributes = sorted(key for key in used_settings() if key.startswith(CHANGED_ATTRIBUTE))
-        if attributes and not self._noted_attribute:
-            self._noted_attribute = True
-            notes.append(attribute_note(attributes[0].removeprefix(CHANGED_ATTRIBUTE)))
+        settings = _by_dotted_key(self._federation.unresolved)
+        notes = []
+        if record.round == 0 and OVERWRITTEN_AGGREGATE in used_settings():
+            notes.append(DISCARDED_AGGREGATE.sentence(settings))
+        notes += self._note_changed_attribute()
         if not self._federation.custom:
             return notes
-        self._used |= used_settings()
-        self._saw_first_round |= record.round == 0
-        has_trained = record.round >= 0 and record.clients.admitted > 0 and not record.skipped
-        self._rounds += has_trained
-        is_due = (has_trained and self._rounds == ROUNDS) or (is_last and 0 < self._rounds < ROUNDS)
-        entries = [*self._of_rounds()] if is_due else []
-        if is_last and self._rounds and self._saw_first_round:  # attackers may join late
-            entries += self._of_attack()
-        unused = (
-            replace(each, settings=tuple(key for key in each.settings if key not in self._used)) for each in entries
-        )
-        return [*notes, *filter(None, (each.sentence(values) for each in unused if each.settings))]
+        for candidate in self._count_round(record, is_last):
+            unused_keys = tuple(key for key in candidate.settings if key not in self._used_keys)
+            if not unused_keys:
+                continue
+            note = replace(candidate, settings=unused_keys).sentence(settings)
+            if note:
+                notes.append(note)
+        return notes
 
-    def _of_rounds(self) -> Iterator[NoEffect]:
+    def _note_changed_attribute(self) -> list[str]:
+        """Warn once per process if training has changed a plain attribute of the module."""
+        marks = [key for key in used_settings() if key.startswith(CHANGED_ATTRIBUTE)]
+        if not marks or self._noted_attribute:
+            return []
+        self._noted_attribute = True
+        return [attribute_note(min(marks).removeprefix(CHANGED_ATTRIBUTE))]
+
+    def _count_round(self, record: RoundRecord, is_last: bool) -> list[NoEffect]:
+        """Record what a round has used, and return the settings whose check is due after it."""
+        self._used_keys |= used_settings()
+        if record.round == 0:
+            self._saw_first_round = True
+        has_trained = record.round >= 0 and record.clients.admitted > 0 and not record.skipped
+        if has_trained:
+            self._trained_rounds += 1
+
+        candidates: list[NoEffect] = []
+        reaches_limit = has_trained and self._trained_rounds == ROUNDS
+        ends_before_limit = is_last and 0 < self._trained_rounds < ROUNDS
+        if reaches_limit or ends_before_limit:
+            candidates += self._list_round_settings()
+        # Attackers may act in any round, so only a process that has seen all rounds knows that they never did.
+        if is_last and self._trained_rounds and self._saw_first_round:
+            candidates += self._list_attack_settings()
+        return candidates
+
+    def _list_round_settings(self) -> Iterator[NoEffect]:
         """Yield the settings that every round should use, and that a custom method or loop can bypass."""
         federation, traits = self._federation, self._federation.declared.traits
         if traits.replicated or traits.alternating or traits.own_data or traits.one_shot:
             return
-        simulated = not federation.run_info.cross_silo  # sites do not report what they use
-        if simulated and (names := self._names([*METHOD, "training.fit"])):
+        is_simulated = not federation.run_info.cross_silo  # sites do not report what they use
+        names = self._name_custom_components([*METHOD_KEYS, "training.fit"])
+        if is_simulated and names:
             # A resumed run has resolved values, which are not the user's if they are what the defaults give.
-            resolved = {"training.epochs": 1, "training.keep_optimizer": federation.run_info.gossip}
-            values = SettingValues(federation.experiment, "", {}, {})
-            keys = [key for key in KEYS.values() if key not in resolved or values[key] != resolved[key]]
-            yield self._entry(keys, names, "use {them} in your code")
-        if (simulated or not federation.run_info.gossip) and (names := self._names(METHOD)):
-            aggregated = RULE + (CENTRAL_NOISE if federation.privacy_mechanism.linear else ())
-            yield self._entry(aggregated, names, "read inbox.aggregate or call inbox.derive")
-            yield self._entry(["federation.server_optimizer"], names, "call apply_server_optimizer")
-            yield self._entry(["training.compression"], names, 'send the updates in the phase "train"')
+            defaults = {"training.epochs": 1, "training.keep_optimizer": federation.run_info.gossip}
+            values = _by_dotted_key(federation.experiment)
+            keys = [key for key in KEYS.values() if key not in defaults or values[key] != defaults[key]]
+            yield self._no_effect(keys, names, "use {them} in your code")
+        names = self._name_custom_components(METHOD_KEYS)
+        is_aggregation_visible = is_simulated or not federation.run_info.gossip
+        if is_aggregation_visible and names:
+            rule_keys = RULE + (CENTRAL_NOISE if federation.privacy_mechanism.linear else ())
+            yield self._no_effect(rule_keys, names, "read inbox.aggregate or call inbox.derive")
+            yield self._no_effect(["federation.server_optimizer"], names, "call apply_server_optimizer")
+            yield self._no_effect(["training.compression"], names, 'send the updates in the phase "train"')
 
-    def _of_attack(self) -> Iterator[NoEffect]:
+    def _list_attack_settings(self) -> Iterator[NoEffect]:
+        """Yield the attack, if custom code can keep it from acting."""
         federation = self._federation
-        names = self._names([*METHOD, "training.fit", "federation.selection", ATTACK])
+        names = self._name_custom_components([*METHOD_KEYS, "training.fit", "federation.selection", ATTACK_KEY])
         if names and federation.experiment.byzantine.clients and not federation.attack.forger():
             why = ", as it changed no update and no sample that a client read"
-            yield NoEffect((ATTACK,), why, f"check {names} and the rounds of [byzantine]")
+            yield NoEffect((ATTACK_KEY,), why, f"check {names} and the rounds of [byzantine]")
 
-    def _entry(self, keys: Sequence[str], names: str, remedy: str) -> NoEffect:
-        why = f" with {names} (unused in {format_count(self._rounds, 'round')})"
+    def _no_effect(self, keys: Sequence[str], names: str, remedy: str) -> NoEffect:
+        why = f" with {names} (unused in {format_count(self._trained_rounds, 'round')})"
         return NoEffect(tuple(keys), why, f"{remedy}, or leave {{them}} out")
 
-    def _names(self, keys: Sequence[str]) -> str:
+    def _name_custom_components(self, keys: Sequence[str]) -> str:
         """Name the custom components among these settings; "" if there is none."""
         custom = self._federation.custom
         named = [f"{key} {custom[key]!r}" for key in keys if key in custom]
         return join_words(named) if named else ""
+
+
+def _by_dotted_key(experiment: Experiment) -> SettingValues:
+    """Return a view of the experiment that is indexed by keys such as "training.epochs"."""
+    return SettingValues(experiment, path="", values={}, defaults={})

@@ -267,7 +267,7 @@ def test_runs_with_and_without_the_cache_reach_the_same_metrics(
 def test_a_note_reports_how_much_memory_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     (note,) = [note for note in notes(Federation(small())) if "not trained" in note]
     assert not missing(note, "once for each sample", "115 kB")
-    monkeypatch.setattr("fedgen.diagnostics.notes.IN_MEMORY", 50_000)
+    monkeypatch.setattr("fedgen.diagnostics.training_notes.IN_MEMORY", 50_000)
     assert any(not missing(note, "115 kB in each worker", "50.0 kB in memory") for note in notes(Federation(small())))
 
 

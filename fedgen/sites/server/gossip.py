@@ -19,9 +19,10 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.collect_results import note_failures
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip
-from fedgen.server.rounds.loop import PendingState, Session, Stopwatch, commit_clients
+from fedgen.server.rounds.loop import Session, Stopwatch
 from fedgen.server.rounds.measures import own_metrics
 from fedgen.server.rounds.peers import inbox_of_all
+from fedgen.server.rounds.pending_state import PendingState, commit_clients
 from fedgen.server.store.checkpoint import RunState
 from fedgen.sites.client.peer import BODY
 from fedgen.sites.client.request import Answer

@@ -12,8 +12,9 @@ from fedgen.evaluation.metric_names import ALL_CLIENTS, MetricName
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.client_tests import evaluate_blocks, evaluate_clients, summarise_clients
 from fedgen.server.rounds.finish import RoundResult
-from fedgen.server.rounds.loop import PendingState, Session
+from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import Metrics, assess, evaluate_server, own_metrics
+from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.star import StarLoop
 
 

@@ -1,0 +1,111 @@
+"""Notes on the limits of a run's attack and defence. Those on `aggregation.f` are in `bound_notes.py`."""
+
+from __future__ import annotations
+
+from fedgen.aggregation.rare_inputs import examined_layers
+from fedgen.basics.notes import Note, Topic, WarningNote
+from fedgen.contracts import Attack
+from fedgen.diagnostics.attack_probe import undeclared_omniscience
+from fedgen.federation import Federation
+from fedgen.federation.auto_rule import describe_auto
+
+
+def undefended_note(federation: Federation) -> str:
+    experiment = federation.experiment
+    traits = federation.declared.traits
+    byzantine = experiment.byzantine
+    is_attacked = (
+        byzantine.clients and byzantine.attack.name != "none" and byzantine.start < experiment.federation.rounds
+    )
+    has_own_rule = (
+        (traits.replicated and not experiment.training.method.params.get("shared"))
+        or traits.one_shot
+        or traits.own_server
+    )
+    if not is_attacked or experiment.aggregation.f or not federation.rule.linear or has_own_rule:
+        return ""
+    rule = experiment.aggregation.rule.name
+    return WarningNote(
+        f'Byzantine clients attack, and {rule!r} withstands none; set aggregation.rule = "auto", and '
+        "aggregation.f to the number of attackers in a round",
+        Topic.UNDEFENDED,
+    )
+
+
+def auto_rule_note(federation: Federation) -> str:
+    experiment = federation.experiment
+    if not (meaning := describe_auto(federation.unresolved, experiment)):
+        return ""
+    is_filtered = any(each.name == "rare_inputs" for each in experiment.aggregation.wrappers)
+    backdoors = (
+        "'rare_inputs' does not stop every backdoor"
+        if is_filtered
+        else "it does not reliably stop backdoors (see the wrapper 'rare_inputs')"
+    )
+    return (
+        f'aggregation.rule = "auto" is {meaning}; it limits untargeted attacks, but with non-IID data or unequal '
+        f"clients it can be less accurate than the mean, and {backdoors}"
+    )
+
+
+def flag_note(federation: Federation) -> str:
+    rule, section = federation.experiment.aggregation.rule, federation.experiment.byzantine
+    if rule.name != "flag" or rule.params["form"] != "unit" or not section.clients or section.attack.name == "none":
+        return ""
+    return Note(
+        "aggregation.rule 'flag' counts an attacker as much as an honest client, as its authors' code does; "
+        'its form = "weighted", which is fedgen\'s own, down-weights attackers',
+        Topic.COMMON,
+    )
+
+
+def idle_filter_note(federation: Federation) -> str:
+    if all(each.name != "rare_inputs" for each in federation.experiment.aggregation.wrappers):
+        return ""
+    if examined_layers(federation.method.layout):
+        return ""
+    return WarningNote(
+        "aggregation.wrappers 'rare_inputs' excludes nobody, as the clients train no weight matrix whose inputs it can "
+        "compare; train more layers, or leave it out"
+    )
+
+
+def unlearning_note(federation: Federation) -> str:
+    if not (samples := federation.experiment.aggregation.unlearning_samples):
+        return ""
+    return (
+        f"in the last round, the server unlearns backdoors with {samples} of the validation images; it removes "
+        "small plain patches, but only weakens finely patterned or image-wide triggers"
+    )
+
+
+def omniscience_note(federation: Federation) -> str:
+    """Name a custom attack that reads honest updates, although it receives only those of its own block."""
+    section = federation.experiment.byzantine
+    if not section.clients or ":" not in section.attack.name or federation.attacks_inboxes("train"):
+        return ""
+    problem = undeclared_omniscience(federation, federation.attack)
+    if not problem:
+        return ""
+    return WarningNote(f"byzantine.attack {section.attack.name!r} {problem}")
+
+
+def success_rate_note(federation: Federation) -> str:
+    """Say why an attack with a trigger has no success rate."""
+    attack, dataset = federation.attack, federation.dataset
+    name = federation.experiment.byzantine.attack.name
+    if any(each.is_triggered and each.split == "test" for each in federation.evaluations):
+        return ""
+    if attack.metric_prefix:
+        return WarningNote(f"byzantine.attack {name!r} changes no test sample, so it is not scored; check its trigger")
+    if type(attack).triggered is Attack.triggered or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:
+        return ""
+    if not federation.declared.traits.predicts:
+        method = federation.experiment.training.method.name
+        why = f"training.method {method!r} trains no classifier; choose an attack without a trigger"
+    elif "accuracy" not in federation.measures:
+        where = "the result of training.evaluate" if federation.custom_evaluation else "model.metrics"
+        why = f'the run measures no accuracy; add "accuracy" to {where}'
+    else:
+        why = "the attack applies to none of the test samples; check its classes"
+    return WarningNote(f"byzantine.attack {name!r} has no {attack.success_metric}, because {why}")

@@ -1,0 +1,83 @@
+"""Notes on how a run will train and evaluate its model."""
+
+from __future__ import annotations
+
+from fedgen.basics.amounts import human_bytes
+from fedgen.basics.notes import WarningNote
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.data.hub import display_name, has_weights
+from fedgen.federation import Federation
+from fedgen.models.kept import IN_MEMORY
+from fedgen.models.task_modules import Pretrained
+from fedgen.training.schedules import standstill
+
+
+def zero_rate_note(federation: Federation) -> str:
+    rounds = federation.experiment.federation.rounds
+    try:
+        zero_round = standstill(federation.learner.trainer.schedule, rounds)
+    except Exception:  # a custom schedule; the first client that trains reports the error
+        raise_if_bug()
+        return ""
+    if zero_round is None:
+        return ""
+    name = federation.experiment.training.schedule.name
+    return WarningNote(
+        f"training.schedule {name!r} reaches a learning rate of 0 in round {zero_round}, and federation.rounds = "
+        f"{rounds}: nothing is trained from then on; let the schedule span the whole run"
+    )
+
+
+def determinism_note(federation: Federation) -> str:
+    training = federation.experiment.training
+    if training.deterministic:
+        return ""
+    if not training.on_gpu:
+        return "training.deterministic = false has no effect on the CPU; on a GPU, the hash may not repeat"
+    return "training.deterministic = false allows GPU kernels whose results vary, so the hash may not repeat"
+
+
+def frozen_cache_note(federation: Federation) -> str:
+    frozen = federation.learner.model.frozen
+    if not frozen.calls:
+        return ""
+    size = frozen.size_bytes * (len(federation.dataset.y) + len(federation.dataset.test_y))
+    where = "of memory" if size <= IN_MEMORY else f"in each worker, {human_bytes(IN_MEMORY)} in memory and more on disk"
+    cost = f"which takes up to {human_bytes(size)} {where}"
+    if frozen.in_training:
+        return f"layers that are not trained are computed once for each sample, {cost}"
+    if federation.learner.trainer.augmenter is not None:
+        return "frozen layers are computed in every training step, as augmented samples never repeat"
+    return (
+        f"layers that are not trained are computed once for each sample in evaluation, {cost}; in training they have "
+        "dropout, and are computed in every step unless model.frozen_dropout = false"
+    )
+
+
+def missing_weights_note(federation: Federation) -> str:
+    module = federation.learner.model.skeleton
+    if not isinstance(module, Pretrained) or has_weights(module.home):
+        return ""
+    name = display_name(module.home)
+    remedy = "a run needs them in this folder" if name == module.home else "a run downloads them"
+    return f"the weights of {name!r} are not on this machine, and only its configuration was checked; {remedy}"
+
+
+def metric_direction_note(federation: Federation) -> str:
+    evaluation = federation.custom_evaluation
+    if evaluation is None or not evaluation.names or evaluation.leading in evaluation.evaluator.lower_is_better:
+        return ""
+    return WarningNote(
+        f"training.evaluate does not say in which direction {evaluation.leading!r} is better, so it cannot choose the "
+        f'best round; give the function an attribute such as lower_is_better = {{"{evaluation.leading}": False}}'
+    )
+
+
+def cross_evaluation_notes(federation: Federation) -> list[str]:
+    clients = federation.run_info.clients
+    if not federation.declared.traits.local or len(federation.cross_evaluated) == clients:
+        return []
+    return [
+        f"a random sample of {len(federation.cross_evaluated)} of the {clients:,} models is scored on the common test "
+        "and validation sets; the metrics client_* cover all clients"
+    ]
