@@ -170,7 +170,7 @@ class _ValueHasher(Hasher):
             return type(value), value.__wrapped__  # such as a compiled function, whose own state varies
         return super()._parts(value)
 
-    def _of_data_set(self, data: Any) -> Iterator[object]:
+    def _data_set_parts(self, data: Any) -> Iterator[object]:
         return iter((type(data), getattr(data, "__dict__", None)))
 
 

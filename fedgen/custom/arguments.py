@@ -1,16 +1,21 @@
 """Binds the arguments of a custom function: a rule, an attack, a loss, a schedule, `training.fit` and the like.
 
 A function gets its leading arguments by position, the optional ones that it names, and the keys of its table.
+
+For example, take `def rule(updates, n_byz, round, tau=1.0)` with `tau = 2.0` in its table. `updates` is *leading*. The
+others are its *further* parameters: `n_byz` is the *second*, which receives the number f of Byzantine updates, `round`
+is *optional* and supplied by fedgen, and `tau` is a *setting*.
 """
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from inspect import Parameter, Signature, signature
+from inspect import Parameter, Signature
 from typing import Any
 
 from fedgen import registry
@@ -98,7 +103,10 @@ class Binding:
     def arguments(self, offered: Mapping[str, object]) -> tuple[list[object], dict[str, object]]:
         """Return the further positional and the keyword arguments of a call, given the values of the optional ones."""
         keywords = {name: offered[name] for name in self.supplied} | dict(self.settings)
-        return [keywords.pop(self.second, offered["f"])] if self.second else [], keywords
+        if not self.second:
+            return [], keywords
+        f = keywords.pop(self.second, offered["f"])
+        return [f], keywords
 
 
 def bind(convention: Convention, name: str, function: Callable[..., Any], settings: Mapping[str, object]) -> Binding:
@@ -110,20 +118,24 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
     'n_byz'
     """
     values = {key: registry.argument_of(value) for key, value in settings.items()}
-    accepted = _signature_of(convention, function)
-    if accepted is None:
+    signature = _signature_of(convention, function)
+    if signature is None:
         return Binding(values)
     check_settings(convention, function, settings)
-    further = _further_parameters(convention, accepted)
-    second = _second_for_f(convention, accepted)
-    fixed = {second, *settings, *(() if convention.legacy else fixed_keywords(function))}
-    supplied = tuple(each for each in further if each in convention.optional and each not in fixed)
+    further = _further_parameters(convention, signature)
+    second = _second_for_f(convention, signature)
+    already_bound = {second, *settings}
+    if not convention.legacy:
+        already_bound.update(fixed_keywords(function))
+    supplied = tuple(each for each in further if each in convention.optional and each not in already_bound)
     binding = Binding(with_paths(values, further), supplied, second, further)
     try:
-        if (first := next(iter(accepted.parameters), "")) in convention.legacy_optional:
+        first = next(iter(signature.parameters), "")
+        if first in convention.legacy_optional:
             raise TypeError(f"its first argument is named {first!r}")
+        # Let Python check a call with placeholders, without making it.
         positional, keywords = binding.arguments(dict.fromkeys(convention.optional))
-        accepted.bind(*convention.leading, *positional, **keywords)
+        signature.bind(*convention.leading, *positional, **keywords)
     except TypeError as error:
         raise SettingError(f"{convention.key} {name!r} must be {_usage(convention)}: {error}") from None
     return binding
@@ -131,21 +143,21 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
 
 def check_settings(convention: Convention, function: Callable[..., Any], settings: Mapping[str, object]) -> None:
     """Raise SettingError for a key of the function's table that it lacks, or that has another type."""
-    accepted = _signature_of(convention, function)
-    if accepted is None:
+    signature = _signature_of(convention, function)
+    if signature is None:
         return
-    further = _further_parameters(convention, accepted)
-    variable = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-    known = {name: each for name, each in further.items() if each.kind not in variable}
-    takes_any = any(each.kind == each.VAR_KEYWORD for each in further.values())
+    further = _further_parameters(convention, signature)
+    variadic = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+    named = {name: parameter for name, parameter in further.items() if parameter.kind not in variadic}
+    takes_any_keyword = any(parameter.kind == parameter.VAR_KEYWORD for parameter in further.values())
     for name, value in settings.items():
         key = f"{convention.key}.{name}"
-        if name not in known and not takes_any:
-            advice = suggest(name, known) if known else "add it as a keyword parameter"
+        if name not in named and not takes_any_keyword:
+            advice = suggest(name, named) if named else "add it as a keyword parameter"
             raise SettingError(f"{key}: the function has no such parameter; {advice}")
         if name in convention.optional and name not in convention.settable:
             raise SettingError(f"{key}: fedgen supplies this argument; to set a value, rename the parameter")
-        annotation = known[name].annotation if name in known else None
+        annotation = named[name].annotation if name in named else None
         expected = str(getattr(annotation, "__name__", annotation))
         if value is not None and expected in CHECKED_TYPES and type(value) not in CHECKED_TYPES[expected]:
             raise SettingError(f"{key} = {json.dumps(value, default=str)}: the function declares it as {expected}")
@@ -153,8 +165,8 @@ def check_settings(convention: Convention, function: Callable[..., Any], setting
 
 def takes_keyword(convention: Convention, function: Callable[..., Any], name: str) -> bool:
     """Return whether a function has a further parameter of this name, or takes any keyword."""
-    accepted = _signature_of(convention, function)
-    further = {} if accepted is None else _further_parameters(convention, accepted)
+    signature = _signature_of(convention, function)
+    further = {} if signature is None else _further_parameters(convention, signature)
     return name in further or any(each.kind == each.VAR_KEYWORD for each in further.values())
 
 
@@ -162,10 +174,11 @@ def storable_settings(
     convention: Convention, function: Callable[..., Any], settings: Mapping[str, object]
 ) -> dict[str, object]:
     """Return the settings without None, which TOML lacks. Raises SettingError unless None is also the default."""
-    accepted = _signature_of(convention, function)
-    parameters = {} if accepted is None else accepted.parameters
-    for name in (name for name, value in settings.items() if value is None):
-        if name not in parameters or parameters[name].default is not None:
+    signature = _signature_of(convention, function)
+    parameters = {} if signature is None else signature.parameters
+    for name, value in settings.items():
+        defaults_to_none = name in parameters and parameters[name].default is None
+        if value is None and not defaults_to_none:
             raise SettingError(
                 f"{convention.key}.{name}: a run folder cannot store None; make it the parameter's default, or bind it "
                 "with functools.partial"
@@ -183,7 +196,10 @@ def layers_of(function: Any) -> Iterator[Any]:
 
 def declared_by(function: Any, attribute: str, default: Any) -> Any:
     """Return an attribute of a callable, or else of the nearest callable that it wraps."""
-    return next((getattr(each, attribute) for each in layers_of(function) if hasattr(each, attribute)), default)
+    for layer in layers_of(function):
+        if hasattr(layer, attribute):
+            return getattr(layer, attribute)
+    return default
 
 
 def fixed_keywords(function: Any) -> dict[str, object]:
@@ -195,19 +211,22 @@ def fixed_keywords(function: Any) -> dict[str, object]:
 def _signature_of(convention: Convention, function: Any) -> Signature | None:
     """Return the signature, that of `forward` for a module, or None for a built-in function without one."""
     try:
-        return signature(function.forward if is_module(function) and not convention.legacy else function)
+        return inspect.signature(function.forward if is_module(function) and not convention.legacy else function)
     except ValueError:
         return None
 
 
-def _further_parameters(convention: Convention, accepted: Signature) -> dict[str, Parameter]:
-    named = [name for name, each in accepted.parameters.items() if each.kind in POSITIONAL[:2]]
-    return {name: each for name, each in accepted.parameters.items() if name not in named[: len(convention.leading)]}
+def _further_parameters(convention: Convention, signature: Signature) -> dict[str, Parameter]:
+    """Return the parameters that do not receive a leading argument."""
+    by_position = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+    positional = [name for name, parameter in signature.parameters.items() if parameter.kind in by_position]
+    leading = positional[: len(convention.leading)]
+    return {name: parameter for name, parameter in signature.parameters.items() if name not in leading}
 
 
-def _second_for_f(convention: Convention, accepted: Signature) -> str:
+def _second_for_f(convention: Convention, signature: Signature) -> str:
     """Return the name of the second parameter if it stands for f, "f" if `*args` takes it, and otherwise ""."""
-    second = next(iter(_further_parameters(convention, accepted).values()), None)
+    second = next(iter(_further_parameters(convention, signature).values()), None)
     if not convention.f_is_second or second is None or second.kind not in POSITIONAL:
         return ""
     if second.kind == second.VAR_POSITIONAL or second.name == "f":
@@ -215,8 +234,9 @@ def _second_for_f(convention: Convention, accepted: Signature) -> str:
     if second.name in convention.optional:
         return ""
     is_count = second.default is None or type(second.default) is int
-    is_meant = is_count and (convention.legacy or LIKE_F.search(second.name))
-    return second.name if is_meant or second.default is second.empty else ""
+    looks_like_f = is_count and (convention.legacy or LIKE_F.search(second.name))
+    is_required = second.default is second.empty
+    return second.name if looks_like_f or is_required else ""
 
 
 def _usage(convention: Convention) -> str:
@@ -224,6 +244,9 @@ def _usage(convention: Convention) -> str:
     if not convention.optional:
         return usage
     noun = convention.key.rpartition(".")[2]
-    arguments = ", ".join([*convention.leading, *(["f"] if convention.f_is_second else [])])
+    names = list(convention.leading)
+    if convention.f_is_second:
+        names.append("f")
+    arguments = ", ".join(names)
     backdoor = " (the first parameters of a backdoor are named x and y, or sample)" if noun == "attack" else ""
     return f"called as {noun}({arguments}), and may take {', '.join(convention.optional)}{backdoor}"

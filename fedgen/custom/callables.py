@@ -68,23 +68,27 @@ class Constructor:
 def adapt_class(wrapper: type, member: Any, method: str) -> Any:
     """Make a component of a class that has `__call__` in place of `method`. Return anything else unchanged."""
     is_callable_class = inspect.isclass(member) and any("__call__" in vars(base) for base in member.__mro__)
-    return _with_parameters_of(wrapper, member) if is_callable_class and not hasattr(member, method) else member
+    if is_callable_class and not hasattr(member, method):
+        return _with_parameters_of(wrapper, member)
+    return member
 
 
 @cache
 def _with_parameters_of(wrapper: type, kind: type) -> type:
-    """Return a subclass of `wrapper` that takes the parameters of the class `kind`, and those of its call."""
-    arguments = inspect.signature(kind).parameters.values()
-    keywords = {
-        each.name: each.replace(kind=each.KEYWORD_ONLY, default=None if each.name == "f" else each.default)
-        for each in arguments
-        if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
-    }
+    """Return a subclass of `wrapper` that takes the parameters of the class `kind`, and those of its call.
+
+    The registry reads a component's settings from its signature, so the subclass presents that of `kind`.
+    """
+    keywords = {}
+    for name, parameter in inspect.signature(kind).parameters.items():
+        if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            default = None if name == "f" else parameter.default  # None lets the run supply f
+            keywords[name] = parameter.replace(kind=parameter.KEYWORD_ONLY, default=default)
 
     def initialise(self: Any, function_setup: FunctionSetup | None = None, **parameters: object) -> None:
         constructor = Constructor(kind, {name: value for name, value in parameters.items() if name in keywords})
-        of_call = {name: value for name, value in parameters.items() if name not in keywords}
-        wrapper.__init__(self, constructor, of_call, function_setup)  # type: ignore[misc]
+        call_settings = {name: value for name, value in parameters.items() if name not in keywords}
+        wrapper.__init__(self, constructor, call_settings, function_setup)  # type: ignore[misc]
 
     setup = inspect.Parameter("function_setup", inspect.Parameter.KEYWORD_ONLY, default=None)
     call = kind.forward if issubclass(kind, nn.Module) else kind.__call__
@@ -126,25 +130,28 @@ class OwnCallable:
         label = getattr(given.kind if is_class else given, "__name__", type(given).__name__)
         self.key, self.name = convention.key, f"{convention.key} {label!r}"
         self._given = given
-        function = given.build(1) if is_class else given  # which refuses invalid parameters before the run
+        function = given.build(f=1) if is_class else given  # which refuses invalid parameters before the run
         if self.setup.legacy and not is_class and is_dataclass(given):
             settings = {}  # stored runs list the defaults of the object's fields, which had no effect
         self.binding = bind(convention, label, function, settings)
         self.takes_gradients = not self.setup.legacy and _takes_gradients(function)
         self.own_f = self._find_own_f(function)
         # An object that is called as rule(updates, f) is used as it is.
-        self._has_state = is_class or not (
-            inspect.isroutine(given) or isinstance(given, partial) or self.binding.second
-        )
+        is_function = inspect.isroutine(given) or isinstance(given, partial)
+        self._has_state = is_class or not (is_function or self.binding.second)
 
     def _find_own_f(self, function: Any) -> int | None:
+        """Return the f that the user has fixed by a setting, a partial, a constructor or an attribute, if any."""
         constructor = self._given if isinstance(self._given, Constructor) else None
         if self.binding.receiver_of_f or (constructor and constructor.takes_f):
             return None
         given = constructor.parameters if constructor else {"f": declared_by(function, "f", None)}
         fixed = {**given, **fixed_keywords(function), **self.binding.settings}
-        names = ["f", self.binding.second, *filter(LIKE_F.search, fixed)]
-        return next((value for name in names if type(value := fixed.get(name)) is int), None)
+        for name in ["f", self.binding.second, *filter(LIKE_F.search, fixed)]:
+            value = fixed.get(name)
+            if type(value) is int:
+                return value
+        return None
 
     def step_size(self, context: Context) -> float | None:
         """Return s with row = -s * gradient if the callable takes gradients; None if it gets the rows as they are."""
@@ -154,23 +161,28 @@ class OwnCallable:
         self, matrix: Tensor, offered: Mapping[str, Any], memory: Tensors, seed: int
     ) -> tuple[object, Tensors]:
         """Return the result and the memory for the next call, given the optional arguments. Raises FedgenError."""
-        kept = read_tree(memory, 0)
-        values = {**offered, "memory": kept.get("memory", {})}
+        old_state = read_tree(memory, row=0)
+        old_attributes = old_state.get("attributes", {})
+        values = {**offered, "memory": old_state.get("memory", {})}
         positional, keywords = self.binding.arguments(values)
         try:
             with own_global_generators():
                 seed_global_generators(seed)
-                function = self._restore(kept.get("attributes", {}), offered["f"])
-                watched = vars(function) if self._has_state and hasattr(function, "__dict__") else {}
-                before = _snapshot(watched)
+                function = self._restore(old_attributes, offered["f"])
+                attributes = vars(function) if self._has_state and hasattr(function, "__dict__") else {}
+                before = _snapshot(attributes)
                 result = function(matrix, *positional, **keywords)
         except Exception as error:
             raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
-        after = _snapshot(watched)
-        changed = [name for name in after if name in kept.get("attributes", {}) or after[name] != before.get(name)]
-        kept = {"memory": values["memory"], "attributes": {name: watched[name] for name in changed}}
+        after = _snapshot(attributes)
+        changed = [name for name in after if name in old_attributes or after[name] != before.get(name)]
+        new_state = {}
+        if values["memory"]:  # the function has changed it in place
+            new_state["memory"] = values["memory"]
+        if changed:
+            new_state["attributes"] = {name: attributes[name] for name in changed}
         try:
-            return result, write_trees([{key: each for key, each in kept.items() if each}], {}, matrix.device)
+            return result, write_trees([new_state], before={}, device=matrix.device)
         except FedgenError as error:
             raise FedgenError(f"{self.name} cannot keep its state for the next round: {error}") from error
 
@@ -178,7 +190,8 @@ class OwnCallable:
         """Convert what the callable has returned. Raises FedgenError."""
         try:
             is_list = isinstance(result, list) and any(isinstance(row, Tensor) for row in result)
-            return (torch.stack(result) if is_list else torch.as_tensor(result)).detach().to(device)
+            tensor = torch.stack(result) if is_list else torch.as_tensor(result)
+            return tensor.detach().to(device)
         except (TypeError, ValueError, RuntimeError) as error:
             raise FedgenError(
                 f"{self.name} must return a tensor or an array; it returned a {type(result).__name__} ({error})"
@@ -196,15 +209,15 @@ class OwnCallable:
 
 def parameter_columns(rows: Tensor, layout: Layout) -> Tensor:
     """Return a copy of rows[n, d] without the columns of the running statistics."""
-    gap = layout.statistics_slice
-    return torch.cat([rows[:, : gap.start], rows[:, gap.stop :]], dim=1)
+    statistics = layout.statistics_slice
+    return torch.cat([rows[:, : statistics.start], rows[:, statistics.stop :]], dim=1)
 
 
 def all_columns(rows: Tensor, layout: Layout) -> Tensor:
     """Invert `parameter_columns`, with zeros for the running statistics."""
-    gap = layout.statistics_slice
-    zeros = rows.new_zeros(len(rows), gap.stop - gap.start)
-    return torch.cat([rows[:, : gap.start], zeros, rows[:, gap.start :]], dim=1)
+    statistics = layout.statistics_slice
+    zeros = rows.new_zeros(len(rows), statistics.stop - statistics.start)
+    return torch.cat([rows[:, : statistics.start], zeros, rows[:, statistics.start :]], dim=1)
 
 
 def parameter_shapes(layout: Layout) -> dict[str, torch.Size]:

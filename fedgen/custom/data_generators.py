@@ -7,20 +7,24 @@ import random
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from types import BuiltinMethodType, CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
 import torch
 
+from fedgen.custom.origin import closure_values
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 
-KINDS = (np.random.Generator, np.random.RandomState, random.Random, torch.Generator)
+GENERATOR_TYPES = (np.random.Generator, np.random.RandomState, random.Random, torch.Generator)
 
-DEEPEST, LONGEST = 12, 100
-"""The search follows so many references, and skips longer containers, which hold samples rather than transforms."""
+MAX_DEPTH = 12
+"""The longest chain of references that the search follows."""
 
-ENTRIES = ("__getitem__", "__iter__", "__call__", "forward")
+MAX_LENGTH = 100
+"""The search skips longer containers, which hold samples rather than transforms."""
+
+ENTRY_METHODS = ("__getitem__", "__iter__", "__call__", "forward")
 """The methods through which data sets and transforms are called."""
 
 
@@ -28,41 +32,45 @@ class RandomStates:
     """The global generators of torch, NumPy and Python, and those that a data set or its transforms hold."""
 
     def __init__(self, data: object) -> None:
-        self._own = [] if data is None else [*_generators_in(data)]
+        self._generators = [] if data is None else [*_generators_in(data)]
 
     @classmethod
     def joined(cls, several: Iterable[RandomStates]) -> RandomStates:
         """Return the generators of several data sets, without searching them again."""
         states = cls(None)
-        states._own = [*{id(generator): generator for each in several for generator in each._own}.values()]
+        by_id = {id(generator): generator for each in several for generator in each._generators}
+        states._generators = list(by_id.values())
         return states
 
     @contextmanager
     def borrow(self) -> Iterator[None]:
         """Restore all generators afterwards."""
         with own_global_generators():
-            states = [*map(_state_of, self._own)]
+            states = [*map(_state_of, self._generators)]
             try:
                 yield
             finally:
-                for generator, state in zip(self._own, states, strict=True):
+                for generator, state in zip(self._generators, states, strict=True):
                     _restore(generator, state)
 
     def seed(self, seed: int) -> None:
         """Seed every generator, each differently."""
         seed_global_generators(seed)
-        for number, generator in enumerate(self._own, 1):
-            own = (seed ^ seed >> 32) + number * 0x85EBCA6B & 0xFFFFFFFF
+        folded_seed = seed ^ (seed >> 32)  # `RandomState` takes only 32 bits
+        for number, generator in enumerate(self._generators, 1):
+            generator_seed = (
+                folded_seed + number * 0x85EBCA6B
+            ) & 0xFFFFFFFF  # a large odd step keeps the seeds distinct
             if isinstance(generator, np.random.Generator):
-                _restore(generator, type(generator.bit_generator)(own).state)
+                _restore(generator, type(generator.bit_generator)(generator_seed).state)
             elif isinstance(generator, torch.Generator):
-                generator.manual_seed(own)
+                generator.manual_seed(generator_seed)
             else:
-                generator.seed(own)
+                generator.seed(generator_seed)
 
     def state(self) -> bytes:
         """Return bytes that change when any of the generators is used."""
-        states = [torch.get_rng_state(), np.random.get_state(), random.getstate(), *map(_state_of, self._own)]
+        states = [torch.get_rng_state(), np.random.get_state(), random.getstate(), *map(_state_of, self._generators)]
         return pickle.dumps([each.numpy() if isinstance(each, torch.Tensor) else each for each in states])
 
 
@@ -83,10 +91,10 @@ def _restore(generator: Any, state: Any) -> None:
 
 def _generators_in(data: object) -> Iterator[Any]:
     """Yield the generators that an object's attributes and code refer to, except the global ones, in a fixed order."""
-    shared = torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"]
+    global_generators = torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"]
     for value in reachable_from(data):
-        is_seedable = isinstance(value, KINDS) and not isinstance(value, random.SystemRandom)
-        if is_seedable and not any(value is each for each in shared):
+        is_seedable = isinstance(value, GENERATOR_TYPES) and not isinstance(value, random.SystemRandom)
+        if is_seedable and not any(value is each for each in global_generators):
             yield value
 
 
@@ -94,7 +102,7 @@ def reachable_from(data: object) -> Iterator[Any]:
     """Yield an object and, level by level, what its attributes and its code refer to."""
     seen: dict[int, object] = {}
     level = [data]
-    for _ in range(DEEPEST):
+    for _ in range(MAX_DEPTH):
         new = {id(value): value for value in level if id(value) not in seen}
         seen |= new
         yield from new.values()
@@ -102,19 +110,17 @@ def reachable_from(data: object) -> Iterator[Any]:
 
 
 def _referred_to_by(value: Any) -> list[object]:
-    if isinstance(value, (*KINDS, ModuleType, type, torch.Tensor, np.ndarray, str, int, float)) or value is None:
+    if (
+        isinstance(value, (*GENERATOR_TYPES, ModuleType, type, torch.Tensor, np.ndarray, str, int, float))
+        or value is None
+    ):
         return []
     if isinstance(value, dict | list | tuple):
         items = value.values() if isinstance(value, dict) else value
-        is_short = len(items) <= LONGEST or isinstance(next(iter(items)), torch.utils.data.Dataset)
+        is_short = len(items) <= MAX_LENGTH or isinstance(next(iter(items)), torch.utils.data.Dataset)
         return [*items] if is_short else []
     if isinstance(value, FunctionType):
-        names = _names_in(value.__code__)
-        used = [value.__globals__.get(name) for name in names]
-        members = [vars(each).get(name) for each in used if isinstance(each, ModuleType | type) for name in names]
-        cells = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]
-        generators = [member for member in members if isinstance(member, KINDS)]
-        return [*used, *generators, *cells, value.__defaults__, value.__kwdefaults__]
+        return _referred_to_by_function(value)
     if isinstance(value, MethodType):
         return [value.__self__, value.__func__]
     if isinstance(value, BuiltinMethodType):
@@ -124,19 +130,29 @@ def _referred_to_by(value: Any) -> list[object]:
     return [*getattr(value, "__dict__", {}).values(), *_members_used_by(value)]
 
 
+def _referred_to_by_function(function: FunctionType) -> list[object]:
+    """Return a function's globals, closure and defaults, and the generators that it may read as in `module.rng`."""
+    names = _names_in(function.__code__)
+    used_globals = [function.__globals__.get(name) for name in names]
+    namespaces = [vars(value) for value in used_globals if isinstance(value, ModuleType | type)]
+    members = [namespace.get(name) for namespace in namespaces for name in names]
+    generators = [member for member in members if isinstance(member, GENERATOR_TYPES)]
+    return [*used_globals, *generators, *closure_values(function), function.__defaults__, function.__kwdefaults__]
+
+
 def _members_used_by(value: object) -> Iterator[object]:
     """Yield the entry methods of an object, and in turn the methods, class attributes and slots that they name."""
     classes = [kind for kind in type(value).__mro__ if kind is not torch.nn.Module]
-    names = [*ENTRIES]
+    names = [*ENTRY_METHODS]
     for name in names:  # which grows in the loop
         for member in (vars(kind)[name] for kind in classes if name in vars(kind)):
             if isinstance(member, MemberDescriptorType):
                 yield getattr(value, name, None)
                 continue
-            plain = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
-            if isinstance(plain, FunctionType):
-                names += [each for each in _names_in(plain.__code__) if each not in names]
-            yield plain
+            unwrapped = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+            if isinstance(unwrapped, FunctionType):
+                names += [each for each in _names_in(unwrapped.__code__) if each not in names]
+            yield unwrapped
 
 
 def _names_in(code: CodeType) -> list[str]:

@@ -1,4 +1,8 @@
-"""Hashes a Python object by its contents, so that an equal object has the same hash in another process."""
+"""Hashes a Python object by its contents, so that an equal object has the same hash in another process.
+
+`Hasher._parts` breaks an object into the values that determine it, and `Hasher.digest` hashes these recursively. Run
+folders store the hashes. So the parts, their order, and even whether a part is a list or a tuple must not change.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from functools import cached_property, partial
 from hashlib import sha256
 from inspect import isroutine
 from itertools import pairwise
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -21,7 +25,7 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.data_generators import RandomStates
 from fedgen.custom.objects import is_data, is_graph
-from fedgen.custom.origin import is_function, is_importable, is_user_code
+from fedgen.custom.origin import closure_values, is_function, is_importable, is_user_code
 
 DATA_BYTES = 256 << 20
 """How much of the arrays of a data set is hashed. An array beyond that counts by its shape and its first row."""
@@ -47,27 +51,37 @@ def fingerprint(value: object, of_data: bool = False) -> tuple[str, frozenset[st
 
 
 class Hasher:
-    """Hashes objects, and collects the `modules` whose code counts by its name."""
+    """Hashes objects, and collects the `modules` whose code counts by its name.
+
+    `in_data` says that the object is data, whose arrays and samples are hashed only up to `DATA_BYTES` and
+    `SAMPLED_SETS`. `variables.py` and `reach.py` override the private methods to walk the same objects.
+    """
 
     def __init__(self, in_data: bool) -> None:
         self.modules = set[str]()
         self._in_data = in_data
         self._bytes_left, self._sets_left = DATA_BYTES, SAMPLED_SETS
-        self._known: dict[int, tuple[object, bytes]] = {}  # with the object, so that its id is not reused
+        self._visited: dict[int, tuple[object, bytes]] = {}  # with the object, so that its id is not reused
 
     def digest(self, value: object) -> bytes:
         if value is None or type(value) in (bool, int, float, complex, str):
             return sha256(ascii(value).encode()).digest()
-        if id(value) not in self._known:
-            self._known[id(value)] = value, b"cycle"
-            outer = self._in_data
-            self._in_data |= isinstance(value, Dataset)
-            total = sha256()
-            for part in self._parts(value):
-                total.update(sha256(part).digest() if isinstance(part, bytes | memoryview) else self.digest(part))
-            self._in_data = outer
-            self._known[id(value)] = value, total.digest()
-        return self._known[id(value)][1]
+        if id(value) in self._visited:
+            _, known_hash = self._visited[id(value)]
+            return known_hash
+        self._visited[id(value)] = value, b"cycle"  # the hash that its own parts get if they refer back to it
+        was_in_data = self._in_data
+        self._in_data |= isinstance(value, Dataset)
+        combined = sha256()
+        for part in self._parts(value):
+            if isinstance(part, bytes | memoryview):
+                combined.update(sha256(part).digest())
+            else:
+                combined.update(self.digest(part))
+        self._in_data = was_in_data
+        result = combined.digest()
+        self._visited[id(value)] = value, result
+        return result
 
     def _parts(self, value: Any) -> Iterable[object]:
         """Return the values that determine an object."""
@@ -78,10 +92,9 @@ class Hasher:
                 self.modules.add(value.__name__)
                 return [value.__name__]
             case type() | FunctionType():
-                return self._of_definition(value)
+                return self._definition_parts(value)
             case CodeType() if sys.version_info >= (3, 14) and "__firstlineno__" in value.co_names:
-                steps = [(each.opname, each.argval) for each in dis.get_instructions(value)]
-                return [step for step, then in pairwise(steps) if then != ("STORE_NAME", "__firstlineno__")]
+                return _class_body_parts(value)
             case CodeType():
                 counts = value.co_argcount, value.co_kwonlyargcount
                 return value.co_code, value.co_consts, value.co_names, value.co_varnames, counts
@@ -94,9 +107,9 @@ class Hasher:
             case staticmethod() | classmethod():
                 return [value.__func__]
             case Tensor() | np.ndarray():
-                return self._of_array(value)
+                return self._array_parts(value)
             case nn.Module():
-                return _of_module(value)
+                return _module_parts(value)
             case set() | frozenset():
                 return sorted(map(self.digest, value))
             case dict():
@@ -111,41 +124,49 @@ class Hasher:
             return type(value), [*value.nodes(data=True)], [*value.edges(data=True)], value.graph
         is_from_hub = type(value).__module__ == "datasets.arrow_dataset"
         if isinstance(value, Dataset) or is_from_hub or (self._in_data and _is_indexed(value)):
-            return self._of_data_set(value)
+            return self._data_set_parts(value)
+        return self._pickled_parts(value)
+
+    def _pickled_parts(self, value: object) -> Iterable[object]:
+        """Return what pickle would store: the name of a global, or a constructor with its arguments and state."""
         try:
             reduced = self._reduce(value)
         except Exception:
             raise_if_bug()
-            return self._of_opaque(value)
-        return [reduced] if isinstance(reduced, str) else [[*x] if isinstance(x, Iterator) else x for x in reduced]
+            return self._opaque_parts(value)
+        if isinstance(reduced, str):
+            return [reduced]
+        return [list(part) if isinstance(part, Iterator) else part for part in reduced]
 
     def _reduce(self, value: Any) -> Any:
         reduced = value.__reduce_ex__(4)
         if type(value) is partial:  # its empty `__dict__` is None until something has read it
-            kind, arguments, (*state, attributes) = reduced
-            return kind, arguments, (*state, attributes or None)
+            constructor, arguments, (*state, attributes) = reduced
+            return constructor, arguments, (*state, attributes or None)
         return reduced
 
-    def _of_opaque(self, value: object) -> Iterable[object]:
+    def _opaque_parts(self, value: object) -> Iterable[object]:
         """Describe an object whose contents are unknown, such as a lock or an open file."""
         return [type(value)]
 
     def _counts_by_name(self, definition: type | FunctionType) -> bool:
+        """Return whether a class or function is hashed by its import path, rather than by its code."""
         module = definition.__module__ or ""
-        is_own = is_user_code(getattr(sys.modules.get(module), "__file__", None) or "<none>")
-        return module != "__main__" and (is_importable(definition) or (isinstance(definition, type) and not is_own))
+        if module == "__main__":
+            return False
+        file = getattr(sys.modules.get(module), "__file__", None) or "<none>"
+        is_library_class = isinstance(definition, type) and not is_user_code(file)
+        return is_importable(definition) or is_library_class
 
-    def _of_definition(self, value: type | FunctionType) -> Iterable[object]:
+    def _definition_parts(self, value: type | FunctionType) -> Iterable[object]:
         if self._counts_by_name(value):
             module = value.__module__ or ""
             self.modules.add(module)
             return module, value.__qualname__
-        if isinstance(value, type):  # Python and its libraries add members such as __slotnames__ and _abc_impl
-            members = [(name, member) for name, member in vars(value).items() if name not in ANNOTATING]
-            own = {name: member for name, member in members if isroutine(member) or not name.endswith(("__", "_impl"))}
-            return value.__name__, value.__bases__, own
-        cells = [cell.cell_contents for cell in value.__closure__ or () if cell != CellType()]
-        return value.__code__, value.__defaults__, value.__kwdefaults__, cells, self._variables_of(value)
+        if isinstance(value, type):
+            return value.__name__, value.__bases__, _written_members(value)
+        closure = closure_values(value)
+        return value.__code__, value.__defaults__, value.__kwdefaults__, closure, self._variables_of(value)
 
     def _variables_of(self, function: FunctionType) -> object:
         """Return the variables, other than its closure, that count as parts of a function."""
@@ -154,13 +175,13 @@ class Hasher:
     @staticmethod
     def _globals_of(function: FunctionType) -> dict[str, object]:
         """Return the globals that a function reads; none for a function of a library."""
-        known = function.__globals__
-        if known.get("__name__") != "__main__" and not is_user_code(function.__code__.co_filename):
+        namespace = function.__globals__
+        if namespace.get("__name__") != "__main__" and not is_user_code(function.__code__.co_filename):
             return {}
         names = (name for code in code_within(function.__code__) for name in globals_in(code))
-        return {name: known[name] for name in names if name in known}
+        return {name: namespace[name] for name in names if name in namespace}
 
-    def _of_array(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
+    def _array_parts(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
         if isinstance(value, Tensor):
             if nn.parameter.is_lazy(value) or value.is_meta:
                 return
@@ -169,16 +190,19 @@ class Hasher:
         yield from (str(value.dtype), tuple(value.shape))
         if self._in_data and value.ndim and (value.nbytes > self._bytes_left or isinstance(value, np.memmap)):
             value = value[:1] if self._bytes_left > 0 else value[:0]
-        self._bytes_left -= value.nbytes * self._in_data
+        if self._in_data:
+            self._bytes_left -= value.nbytes
         if isinstance(value, Tensor):
-            flat = (value.dequantize() if value.is_quantized else value).cpu().reshape(-1)
+            if value.is_quantized:
+                value = value.dequantize()
+            flat = value.cpu().reshape(-1)
             if flat.numel():
                 dense = flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)
                 yield dense.view(torch.uint8).numpy().data
         else:
             yield value.tolist() if value.dtype.hasobject else value.tobytes()
 
-    def _of_data_set(self, data: Any) -> Iterator[object]:
+    def _data_set_parts(self, data: Any) -> Iterator[object]:
         """Leave attributes out, as caches and open files change while a data set is read."""
         size = 0
         with suppress(TypeError):  # it has no length, or is a `ChainDataset` with a part that has none
@@ -189,7 +213,7 @@ class Hasher:
             generators, samples = RandomStates(data), []
             with suppress_unless_bug(), generators.borrow():  # the run explains a sample that cannot be read
                 generators.seed(0)
-                samples = [data[place] for place in sorted({0, size // 2, size - 1})]
+                samples = [data[index] for index in sorted({0, size // 2, size - 1})]
             yield samples
 
 
@@ -198,11 +222,32 @@ def _is_indexed(value: object) -> bool:
     return is_data(value) and hasattr(value, "__len__") and not (isinstance(value, Mapping) or hasattr(value, "keys"))
 
 
-def _of_module(module: nn.Module) -> Iterator[object]:
+def _module_parts(module: nn.Module) -> Iterator[object]:
     yield type(module)
-    for name, value in sorted(vars(module).items()):  # the keys of hooks count the hooks of the whole process
-        yield name, [*value.values()] if "_hooks" in name and isinstance(value, dict) else value
+    for name, value in sorted(vars(module).items()):
+        if "_hooks" in name and isinstance(value, dict):
+            yield name, list(value.values())  # the keys depend on how many hooks the process has registered
+        else:
+            yield name, value
     yield dict(module.named_parameters())  # which shows tied weights, and those of TorchScript
+
+
+def _class_body_parts(code: CodeType) -> list[object]:
+    """Return the instructions of a class body, except the one that loads its line number."""
+    instructions = [(each.opname, each.argval) for each in dis.get_instructions(code)]
+    stores_line_number = ("STORE_NAME", "__firstlineno__")
+    return [current for current, following in pairwise(instructions) if following != stores_line_number]
+
+
+def _written_members(cls: type) -> dict[str, object]:
+    """Return the members of a class without those that Python adds, such as `__slotnames__` and `_abc_impl`."""
+    members = {}
+    for name, member in list(vars(cls).items()):
+        if name in ANNOTATING:
+            continue
+        if isroutine(member) or not name.endswith(("__", "_impl")):
+            members[name] = member
+    return members
 
 
 def globals_in(code: CodeType) -> Iterator[str]:

@@ -30,34 +30,42 @@ def deep_copy(module: nn.Module, given: Mapping[int, object] | None = None) -> n
 
     `given` are the copies of some tensors, by the ids of the originals.
     """
-    attributes = [value for part in module.modules() for value in (*vars(part).values(), *part.buffers(False))]
+    attributes = [value for part in module.modules() for value in (*vars(part).values(), *part.buffers(recurse=False))]
+    # `deepcopy` takes what it finds in `copies`, and adds all that it copies. It refuses tensors that are not leaves.
     computed = (value for value in attributes if isinstance(value, Tensor) and not value.is_leaf)
     copies: dict[int, Any] = {id(value): value.detach().clone() for value in computed}
     # Each layer has a dozen empty tables of hooks, on which `deepcopy` would spend most of its time.
     copies |= {id(value): type(value)() for value in attributes if type(value) in (OrderedDict, set) and not value}
     copies.update(given or {})
     copy = deepcopy(module, copies)
+    _copy_gradient_hooks(module, copies)
+    _rebind_closures(copy, copies)
+    return copy
+
+
+def _copy_gradient_hooks(module: nn.Module, copies: dict[int, Any]) -> None:
     for original in module.parameters():
         parameter = copies.get(id(original), original)
         if original._backward_hooks and parameter.requires_grad and not parameter._backward_hooks:
             for hook in original._backward_hooks.values():
                 parameter.register_hook(hook)
+
+
+def _rebind_closures(copy: nn.Module, copies: dict[int, Any]) -> None:
+    """Make the functions and hooks of a copy refer to its own layers. `deepcopy` leaves them with the originals."""
     for part in copy.modules():
         tables: list[dict[Any, Any]] = [vars(part), part._forward_pre_hooks, part._forward_hooks]
         for table in tables:
             for key, value in table.items():
                 if isinstance(value, FunctionType) and value.__closure__:
                     table[key] = _rebound(value, copies)
-    return copy
 
 
 def _rebound(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
     """Return the function with copies, by id, in place of the variables of its closure."""
-    cells = tuple(
-        CellType(copies[id(cell.cell_contents)]) if cell != CellType() and id(cell.cell_contents) in copies else cell
-        for cell in function.__closure__ or ()
-    )
-    if all(map(is_, cells, function.__closure__ or ())):
+    old_cells = function.__closure__ or ()
+    cells = tuple(_rebound_cell(cell, copies) for cell in old_cells)
+    if all(map(is_, cells, old_cells)):
         return function
     rebound = FunctionType(function.__code__, function.__globals__, function.__name__, function.__defaults__, cells)
     rebound.__kwdefaults__ = function.__kwdefaults__
@@ -65,17 +73,33 @@ def _rebound(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
     return rebound
 
 
+def _rebound_cell(cell: CellType, copies: dict[int, Any]) -> CellType:
+    is_assigned = cell != CellType()
+    if is_assigned and id(cell.cell_contents) in copies:
+        return CellType(copies[id(cell.cell_contents)])
+    return cell
+
+
 def unshared(make: Callable[[], object]) -> object:
     """Call `make`. If it returns a module with parameters that already existed, and so are the user's, copy that."""
-    new = set[int]()
-    with nn.modules.module.register_module_parameter_registration_hook(lambda _, __, each: new.add(id(each))):
+    new_ids = set[int]()
+
+    def record(layer: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        new_ids.add(id(parameter))
+
+    with nn.modules.module.register_module_parameter_registration_hook(record):
         module = make()
-    if not isinstance(module, nn.Module) or new.issuperset(map(id, module.parameters())):
+    if not isinstance(module, nn.Module) or _parameter_ids(module) <= new_ids:
         return module
-    with own_global_generators():  # layers that were cloned are new without being registered
-        other = make()
-    is_shared = isinstance(other, nn.Module) and {*map(id, other.parameters())} & {*map(id, module.parameters())}
+    # Cloned layers are new without being registered. Only a second call shows whether parameters are reused.
+    with own_global_generators():
+        second = make()
+    is_shared = isinstance(second, nn.Module) and _parameter_ids(second) & _parameter_ids(module)
     return _copy_to_host(module) if is_shared else module
+
+
+def _parameter_ids(module: nn.Module) -> set[int]:
+    return {id(parameter) for parameter in module.parameters()}
 
 
 def snapshot(module: nn.Module) -> nn.Module:

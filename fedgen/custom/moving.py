@@ -39,18 +39,28 @@ def to_device(value: Any, device: torch.device, depth: int = DEPTH) -> Any:
     if isinstance(value, Tensor):
         return to_without_waiting(value, device)
     if isinstance(value, nn.Module):
-        is_there = all(each.device == device for each in chain(value.parameters(), value.buffers()))
-        return value if is_there else deepcopy(value).to(device)
+        is_on_device = all(each.device == device for each in chain(value.parameters(), value.buffers()))
+        return value if is_on_device else deepcopy(value).to(device)
     if isinstance(value, ATOMS) or callable(value) or not depth:
         return value
     if callable(getattr(value, "to", None)):
         options = {"non_blocking": True} if device != HOST and _takes_non_blocking(value.to) else {}
         return copy(value).to(device, **options)  # some, such as a `BatchEncoding`, move in place
-    items, attributes = (
-        {key: moved for key, each in members.items() if (moved := to_device(each, device, depth - 1)) is not each}
-        for members in (_items_of(value), _attributes_of(value))
-    )
+    old_items = _items_of(value)
+    old_attributes = _attributes_of(value)
+    items = _move_members(old_items, device, depth - 1)
+    attributes = _move_members(old_attributes, device, depth - 1)
     return _with_members(value, items, attributes) if items or attributes else value
+
+
+def _move_members(members: Mapping[Any, object], device: torch.device, depth: int) -> dict[Any, object]:
+    """Move the members of a container, and return only those that had to be replaced."""
+    replaced = {}
+    for key, member in members.items():
+        moved = to_device(member, device, depth)
+        if moved is not member:
+            replaced[key] = moved
+    return replaced
 
 
 def _takes_non_blocking(method: Callable[..., object]) -> bool:
@@ -81,7 +91,8 @@ def _with_members(container: Any, items: Mapping[Any, object], attributes: Mappi
     kind: Any = type(container)
     if isinstance(container, tuple):
         values = [items.get(index, each) for index, each in enumerate(container)]
-        return kind(*values) if hasattr(container, "_fields") else kind(values)
+        is_named_tuple = hasattr(container, "_fields")
+        return kind(*values) if is_named_tuple else kind(values)
     if isinstance(container, Mapping) and not isinstance(container, MutableMapping) and not attributes:
         return kind({**container, **items})
     result = copy(container)
@@ -90,8 +101,9 @@ def _with_members(container: Any, items: Mapping[Any, object], attributes: Mappi
             vars(result)[name] = value
         else:
             object.__setattr__(result, name, value)  # which a frozen dataclass allows
-    for key, value in items.items() if isinstance(result, MutableMapping | MutableSequence) else ():
-        result[key] = value
+    if isinstance(result, MutableMapping | MutableSequence):
+        for key, value in items.items():
+            result[key] = value
     return result
 
 
@@ -142,12 +154,13 @@ def cuda_as_host(is_needed: bool = True) -> AbstractContextManager[object]:
 
 def made_anywhere(make: Callable[[], Made]) -> Made:
     """Call a function that creates a module, and again with `cuda_as_host` if it fails in a process without a GPU."""
-    before = torch.get_rng_state()
+    rng_state = torch.get_rng_state()
     try:
         return make()
     except (RuntimeError, AssertionError, SettingError) as error:  # of a CUDA build, a CPU build, and the registry
-        if ("CUDA" not in str(error) and "NVIDIA" not in str(error)) or gpus():
+        is_about_cuda = "CUDA" in str(error) or "NVIDIA" in str(error)
+        if not is_about_cuda or gpus():
             raise
-    torch.set_rng_state(before)
+    torch.set_rng_state(rng_state)
     with cuda_as_host():
         return make()

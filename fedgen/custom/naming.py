@@ -1,4 +1,8 @@
-"""Replaces the Python objects in the tables of an experiment by import paths and references, and paths by text."""
+"""Replaces the Python objects in the tables of an experiment by import paths and references, and paths by text.
+
+Settings must be storable as TOML. A class or function that can be imported becomes "module:name". Any other object is
+*held* in this process, and the settings get a reference to it (see `objects.py`).
+"""
 
 from __future__ import annotations
 
@@ -39,9 +43,7 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
     if key in TOPOLOGY_KEYS and _is_graph_or_matrix(value):
         return _hold(deepcopy(value), held, is_copy=True)
     if key == "data.partition" and _are_index_lists(value):
-        clients = value.items() if isinstance(value, Mapping) else enumerate(value)
-        lists = {str(_plain(name)): [*map(_plain, _plain(indices))] for name, indices in clients}
-        return {"name": "indices", "lists": _hold(lists, held, of_data=True)}
+        return {"name": "indices", "lists": _hold(_plain_index_lists(value), held, of_data=True)}
     if isinstance(value, Mapping):
         return {name: by_name(item, held, f"{key}.{name}" if key else name) for name, item in value.items()}
     if isinstance(value, list | tuple):
@@ -58,7 +60,9 @@ def objects_of_results(value: object) -> tuple[Held, ...]:
     """Return the objects of the results in nested tables and sections, which loading their generators needs."""
     if type(value) is dict:
         return tuple(held for item in value.values() for held in objects_of_results(item))
-    return tuple(getattr(value, "objects" if isinstance(value, os.PathLike) else "_objects_of_results", ()))
+    if isinstance(value, os.PathLike):  # a `Result` acts as the path of its folder
+        return tuple(getattr(value, "objects", ()))
+    return tuple(getattr(value, "_objects_of_results", ()))
 
 
 def paths_as_text(value: Any, key: str) -> Any:
@@ -83,12 +87,8 @@ def _expand_short_form(key: str, value: Any) -> Any:
     if key == "model" and callable(value):
         return {"name": value}
     if key == "data" and isinstance(value, Mapping):
-        if _are_index_lists(value.get("partition")):
-            value = {"clients": len(value["partition"]), **value}
-        splits = {name: item for name, item in value.items() if name in SPLITS and _is_data_object(item)}
-        if "train" in splits and "dataset" not in value:
-            return {"dataset": splits, **{name: item for name, item in value.items() if name not in splits}}
-    elif key == "data" and (callable(value) or _is_data_object(value)):
+        return _expand_data_table(value)
+    if key == "data" and (callable(value) or _is_data_object(value)):
         return {"dataset": value}
     if key == "data.clients" and _is_data_object(value):
         raise SettingError(
@@ -101,10 +101,27 @@ def _expand_short_form(key: str, value: Any) -> Any:
             f"training.optimizer is an instance of {type(value).__name__}, but every client needs its own; write "
             f'training={{"optimizer": lambda parameters: torch.optim.{type(value).__name__}(parameters, lr={lr})}}'
         )
-    is_partial = key == "training.optimizer" and isinstance(value, partial) and not value.args
-    if is_partial and isinstance(value.func, type) and is_json(value.keywords) and None not in value.keywords.values():
+    if key == "training.optimizer" and _is_storable_partial(value):
         return {"name": value.func, **value.keywords}
     return value
+
+
+def _expand_data_table(table: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Derive `clients` from a partition of index lists, and move data sets such as `train` under `dataset`."""
+    if _are_index_lists(table.get("partition")):
+        table = {"clients": len(table["partition"]), **table}
+    splits = {name: item for name, item in table.items() if name in SPLITS and _is_data_object(item)}
+    if "train" not in splits or "dataset" in table:
+        return table
+    other_settings = {name: item for name, item in table.items() if name not in splits}
+    return {"dataset": splits, **other_settings}
+
+
+def _is_storable_partial(value: object) -> bool:
+    """Return whether a value is a partial of a class that binds only keywords, with values that TOML can store."""
+    if not isinstance(value, partial) or value.args or not isinstance(value.func, type):
+        return False
+    return is_json(value.keywords) and None not in value.keywords.values()
 
 
 def _is_data_object(value: object) -> bool:
@@ -113,8 +130,8 @@ def _is_data_object(value: object) -> bool:
         return "name" not in value and any(map(_is_data_object, value.values()))
     if isinstance(value, list | tuple):
         return any(is_data(item) for item in value[:1])
-    home = type(value).__module__
-    return home == "fedgen.contracts.dataset" or (is_data(value) and not home.startswith("fedgen.settings"))
+    module = type(value).__module__
+    return module == "fedgen.contracts.dataset" or (is_data(value) and not module.startswith("fedgen.settings"))
 
 
 def _is_graph_or_matrix(value: object) -> bool:
@@ -127,7 +144,19 @@ def _are_index_lists(value: Any) -> bool:
     """Return whether a value has a collection for each client, rather than the name or the table of a partition."""
     if not is_data(value) or type(value).__module__.startswith("fedgen.") or not hasattr(value, "__len__"):
         return False
-    return len(value) > 0 and all(map(is_data, _plain([*value.values()] if isinstance(value, Mapping) else value)))
+    if len(value) == 0:
+        return False
+    by_client = list(value.values()) if isinstance(value, Mapping) else _plain(value)
+    return all(is_data(indices) for indices in by_client)
+
+
+def _plain_index_lists(partition: Any) -> dict[str, list[Any]]:
+    """Convert a mapping or sequence of the clients' sample indices to {client name: list of Python numbers}."""
+    clients = partition.items() if isinstance(partition, Mapping) else enumerate(partition)
+    lists = {}
+    for name, indices in clients:
+        lists[str(_plain(name))] = [_plain(index) for index in _plain(indices)]
+    return lists
 
 
 def _plain(value: Any) -> Any:
@@ -143,19 +172,25 @@ def _copy_containers(data: Any) -> Any:
 
 
 def _hold(value: Any, held: list[Held], of_data: bool = False, is_copy: bool = False) -> str:
-    if copied := is_module(value):
+    """Add an object to `held`, and return its reference. A module is copied, as the user may change it later."""
+    if is_module(value):
         value = registry.plugin("module_snapshot")(value)
+        is_copy = True
     digest, modules = registry.plugin("fingerprint")(value, of_data)
     inner = value.func if isinstance(value, partial) else value
     name = "data" if type(inner) in (dict, list, tuple) else getattr(inner, "__name__", type(inner).__name__)
     label = re.sub(r"\W", "", str(name)) or "object"
-    held.append(Held(f"object:{label}-{digest[:12]}", value, modules, shared=not (copied or of_data or is_copy)))
-    return held[-1].reference
+    reference = f"object:{label}-{digest[:12]}"
+    held.append(Held(reference, value, modules, shared=not (of_data or is_copy)))
+    return reference
 
 
 def check_unchanged(key: str, held: Held) -> None:
     """Raise SettingError if a function reads other values than when the experiment was created."""
-    if held.shared and not held.reference.endswith(registry.plugin("fingerprint")(held.value)[0][:12]):
+    if not held.shared:
+        return
+    digest, _ = registry.plugin("fingerprint")(held.value)
+    if not held.reference.endswith(digest[:12]):
         raise SettingError(
             f"{key} {held.reference!r} reads a variable that has changed since the Experiment was created; create it "
             "again, or bind the value with functools.partial"

@@ -47,13 +47,14 @@ class Held:
         The function is pickled by its reference, and does not keep the object alive.
         """
         reference, value = self.reference, self.value
-        calls = callable(value) and not is_module(value) and not is_data(value)
+        is_factory = callable(value) and not is_module(value) and not is_data(value)
 
         def make(**keywords: object) -> Any:
-            return get(reference)(**keywords) if calls else get(reference)
+            return get(reference)(**keywords) if is_factory else get(reference)
 
-        make.__qualname__, make.__name__ = reference, reference.removeprefix("object:").rpartition("-")[0]
-        vars(make)["__signature__"] = inspect.signature(value) if calls else inspect.Signature()
+        make.__qualname__ = reference  # pickle looks this up, through the `__getattr__` of this module
+        make.__name__ = reference.removeprefix("object:").rpartition("-")[0]
+        vars(make)["__signature__"] = inspect.signature(value) if is_factory else inspect.Signature()
         return make
 
     def __deepcopy__(self, memo: object) -> Held:
@@ -100,19 +101,25 @@ def forget(objects: Iterable[Held]) -> None:
 
 
 def lookup(reference: str) -> Held | None:
-    return max((held for held in _HELD if held.reference == reference), key=lambda held: held.last_use, default=None)
+    """Return the most recently preferred object with this reference, if any."""
+    matches = [held for held in _HELD if held.reference == reference]
+    return max(matches, key=lambda held: held.last_use, default=None)
 
 
 def held_in(tables: Callable[[], object]) -> tuple[Held, ...]:
     """Return the objects of this process to which `tables()` refers."""
-    references = dict.fromkeys(reference for _, reference in references_in(tables())) if _HELD else {}
+    if not _HELD:  # which saves building the tables
+        return ()
+    references = dict.fromkeys(reference for _, reference in references_in(tables()))
     return tuple(filter(None, map(lookup, references)))
 
 
 def get(reference: str) -> Any:
     """Return the object. Raises SettingError if this process does not have it."""
     held = lookup(reference)
-    return _raise_absent(reference) if held is None else held.value
+    if held is None:
+        _raise_absent(reference)
+    return held.value
 
 
 def _raise_absent(reference: str) -> NoReturn:
@@ -131,10 +138,10 @@ def absent(reference: str) -> type:
 
 def receive(pickled: Mapping[str, bytes]) -> None:
     """Hold the objects that another process has sent, in place of those that it sent before."""
-    received = {
-        hash(contents): _RECEIVED.get(hash(contents)) or Held(reference, *pickle.loads(contents))
-        for reference, contents in pickled.items()
-    }
+    received = {}
+    for reference, contents in pickled.items():
+        key = hash(contents)  # an object that is sent again is not unpickled again
+        received[key] = _RECEIVED.get(key) or Held(reference, *pickle.loads(contents))
     _RECEIVED.clear()
     _RECEIVED.update(received)
     prefer(received.values())

@@ -34,7 +34,8 @@ class OverwriteWatcher(TorchFunctionMode):
     ) -> Any:
         name = getattr(func, "__name__", "")
         if not self._was_read and name not in NO_READS:
-            read = tree_leaves([args[name in WRITES :], kwargs])
+            inputs = args[1:] if name in WRITES else args  # the first argument of a write is its target
+            read = tree_leaves([inputs, kwargs])
             self._was_read = any(isinstance(each, Tensor) and _storage(each) in self._intact for each in read)
             if name in WRITES and args:  # a part of a parameter would have been indexed, which is a read
                 self._intact.pop(_storage(args[0]), None)

@@ -54,12 +54,17 @@ def find_reach(roots: Iterable[object], user_modules: Iterable[str] = (), string
 
 
 class _Everything:
+    """A container of all names."""
+
     def __contains__(self, name: object) -> bool:
         return True
 
 
 class _Walker(VariableReader):
-    """Visits the objects that its base class would hash, and also the attributes of data sets."""
+    """Visits the objects that its base class would hash, and also the attributes of data sets.
+
+    It uses only the traversal: `digest` records an object in `reach`, and returns no hash.
+    """
 
     def __init__(self, roots: dict[str, object], user_modules: frozenset[str]) -> None:
         super().__init__(roots, user_modules, moved=None, whole=_Everything())
@@ -68,11 +73,14 @@ class _Walker(VariableReader):
         self._imports_by_name = False
 
     def walk(self) -> Reach:
+        # 1. Follow the roots. `_follow_imports` only queues the imports inside functions, which may never run.
         self.read()
         self.reach.required = set(self.reach.modules)
-        known_values = -1
-        while self._unfollowed_code or len(self._values) > known_values:
-            known_values = len(self._values)
+
+        # 2. Follow these imports, and the modules that strings name, until nothing new is reached.
+        previous_count = -1
+        while self._unfollowed_code or len(self._values) > previous_count:
+            previous_count = len(self._values)
             while self._unfollowed_code:
                 super()._follow_imports(*self._unfollowed_code.pop())
             self._follow_named_modules()
@@ -83,8 +91,8 @@ class _Walker(VariableReader):
     def digest(self, value: object) -> bytes:
         if isinstance(value, str):
             self.reach.strings.add(value)
-        elif not isinstance(value, int | float | bytes | None) and id(value) not in self._known:
-            self._known[id(value)] = value, b""
+        elif not isinstance(value, int | float | bytes | None) and id(value) not in self._visited:
+            self._visited[id(value)] = value, b""
             self.reach.objects.append(value)
             for part in self._parts(value):
                 self.digest(part)
@@ -103,20 +111,20 @@ class _Walker(VariableReader):
     def _follow_imports(self, code: CodeType, package: str) -> None:
         self._unfollowed_code.append((code, package))
 
-    def _of_array(self, value: Any) -> Iterator[object]:
+    def _array_parts(self, value: Any) -> Iterator[object]:
         return iter(())
 
-    def _of_data_set(self, data: Any) -> Iterator[object]:
+    def _data_set_parts(self, data: Any) -> Iterator[object]:
         return iter((type(data), getattr(data, "__dict__", None)))
 
-    def _of_definition(self, value: type | FunctionType) -> Iterable[object]:
+    def _definition_parts(self, value: type | FunctionType) -> Iterable[object]:
         module = sys.modules.get(value.__module__)
         if is_user_module(module):
             self.reach.modules.add(value.__module__)
             name = value.__qualname__.partition(".")[0]
             if name in vars(module):
                 self.reach.variables.add((value.__module__, name))
-        return super()._of_definition(value)
+        return super()._definition_parts(value)
 
     def _variables_of(self, function: FunctionType) -> object:
         module = function.__globals__.get("__name__", "")
@@ -140,6 +148,7 @@ class _Walker(VariableReader):
             if module in imported and name in vars(sys.modules[module]):
                 self._add_members(module, [name])
         if self._imports_by_name:
+            # The code may build a name from a prefix, as in f"nets.{kind}", or from the words of its strings.
             words = _words_in(" ".join(self.reach.strings))
             prefixes = tuple(string for string in self.reach.strings if string.endswith((".", "_")))
             for module in imported:
@@ -155,10 +164,12 @@ class _Walker(VariableReader):
 
     def _add_attributes(self) -> None:
         super()._add_attributes()
-        reads_all = bool(self._words & READS_ANY_ATTRIBUTE)
+        reads_all = bool(self._names_in_code & READS_ANY_ATTRIBUTE)
         for name, module in self._user_modules.items():
             self.reach.modules.add(name)
-            self.reach.variables.update((name, each) for each in vars(module) if reads_all or each in self._words)
+            self.reach.variables.update(
+                (name, each) for each in vars(module) if reads_all or each in self._names_in_code
+            )
 
 
 def _words_in(text: str) -> set[str]:
@@ -168,14 +179,15 @@ def _words_in(text: str) -> set[str]:
 def _written_globals(function: FunctionType) -> Iterator[str]:
     """Yield the globals that a function assigns, or fills as in `NAME[key] = value` and `NAME.append(value)`."""
     for code in code_within(function.__code__):
-        steps = [*dis.get_instructions(code)]
-        targets = {_start_of(step) for step in steps if step.opname == "STORE_SUBSCR"}
-        for step, following in pairwise(steps):
-            is_filled = _start_of(step) in targets or following.argval in FILLING_METHODS
-            if step.opname == "STORE_GLOBAL" or (step.opname == "LOAD_GLOBAL" and is_filled):
-                yield step.argval
+        instructions = [*dis.get_instructions(code)]
+        # The assignment `NAME[key] = value` begins at the same source position as its load of NAME.
+        item_assignments = {_start_of(current) for current in instructions if current.opname == "STORE_SUBSCR"}
+        for current, following in pairwise(instructions):
+            is_filled = _start_of(current) in item_assignments or following.argval in FILLING_METHODS
+            if current.opname == "STORE_GLOBAL" or (current.opname == "LOAD_GLOBAL" and is_filled):
+                yield current.argval
 
 
-def _start_of(step: dis.Instruction) -> object:
+def _start_of(instruction: dis.Instruction) -> object:
     """Return the line and column at which an instruction's expression begins."""
-    return step.positions and (step.positions.lineno, step.positions.col_offset)
+    return instruction.positions and (instruction.positions.lineno, instruction.positions.col_offset)

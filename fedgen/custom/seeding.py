@@ -61,6 +61,8 @@ MAY_ADD_NOISE = ("prepare_samples", "client_update", "client_sum", "sent", "comb
 
 @dataclass(frozen=True)
 class _Call:
+    """A running seeded call. `chunk_functions` numbers the functions that it passes to `Rows.map`."""
+
     kind: str
     seed: int
     chunk_functions: Iterator[int] = field(default_factory=count)
@@ -83,7 +85,8 @@ def seeded(kind: str, *key: object) -> Iterator[None]:
     if (active := _ACTIVE.get()) is not None and active.kind == kind:
         yield
         return
-    seed = int.from_bytes(sha256(repr([kind, *map(_identify, key)]).encode()).digest()[:8], "little")
+    description = repr([kind, *map(_identify, key)])
+    seed = int.from_bytes(sha256(description.encode()).digest()[:8], "little")
     token = _ACTIVE.set(_Call(kind, seed))
     try:
         with own_global_generators():
@@ -131,6 +134,7 @@ class SeededHook:
 
     @property
     def __wrapped__(self) -> Any:
+        """The class's own method, bound to the component."""
         member = inspect.getattr_static(type(self._part), self._name)
         return member.__get__(self._part, type(self._part)) if hasattr(member, "__get__") else member
 
@@ -148,10 +152,13 @@ class SeededHook:
 
 def seed_hooks(kind: str, part: T, run_info: RunInfo | None) -> T:
     """Make the hooks of a component seed the generators, and return it."""
-    for name in HOOKS[kind] if hasattr(part, "__dict__") else ():
-        is_secret = run_info is not None and run_info.cross_silo and name in MAY_ADD_NOISE
-        if hasattr(type(part), name) and name not in vars(part) and not is_secret:
-            vars(part)[name] = SeededHook(part, name, kind, run_info.streams.seed if run_info else 0)
+    if not hasattr(part, "__dict__"):
+        return part
+    for name in HOOKS[kind]:
+        needs_secret_noise = run_info is not None and run_info.cross_silo and name in MAY_ADD_NOISE
+        is_method = hasattr(type(part), name) and name not in vars(part)
+        if is_method and not needs_secret_noise:
+            vars(part)[name] = SeededHook(part, name, kind, seed=run_info.streams.seed if run_info else 0)
     return part
 
 
@@ -182,7 +189,7 @@ def seed_chunks(function: Callable[[Tensor, slice], Tensor]) -> Callable[[Tensor
     """Seed a custom function that a hook passes to `Rows.map`, which calls it after the hook has returned."""
     if (active := _ACTIVE.get()) is None:
         return function
-    parts = function, *getattr(function, "__dict__", {}).values()
+    parts = function, *getattr(function, "__dict__", {}).values()  # a built-in object may wrap a custom function
     if not any(callable(part) and is_custom(part) for part in parts):
         return function
     return SeededChunks(function, (active.seed, next(active.chunk_functions)))

@@ -1,4 +1,8 @@
-"""Stores the nested dictionaries of custom code without pickle: as tensors with a row per client, or as bytes."""
+"""Stores the nested dictionaries of custom code without pickle: as tensors with a row per client, or as bytes.
+
+Both forms split such a *tree* into its tensors and its *structure*. The structure is JSON in which each container is
+tagged with its type, and each tensor is replaced by a note of where it is stored.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +31,12 @@ STRUCTURE_BYTES = 8192
 
 def read_tree(client_state: Tensors, row: int) -> dict[Any, Any]:
     """Return a copy of the state of one client of a block; it is empty before the client's first round."""
-    if STRUCTURE not in client_state or not (stored := client_state[STRUCTURE][row].cpu()).any():
+    if STRUCTURE not in client_state:
         return {}
-    structure = json.loads(zlib.decompressobj().decompress(stored.numpy().tobytes()))
+    compressed = client_state[STRUCTURE][row].cpu()
+    if not compressed.any():
+        return {}
+    structure = json.loads(zlib.decompressobj().decompress(as_bytes(compressed)))  # which ignores the padding
     tree: dict[Any, Any] = _rebuild(structure, lambda name: client_state[name][row].clone())
     return tree
 
@@ -41,7 +48,7 @@ def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: tor
     state = {name: torch.zeros_like(value) for name, value in before.items() if name.startswith(PREFIX)}
     state[STRUCTURE] = torch.zeros(len(trees), STRUCTURE_BYTES, dtype=torch.uint8, device=device)
 
-    def keep(row: int, tensor: Tensor, where: str) -> str:
+    def store(row: int, tensor: Tensor, where: str) -> str:
         name = PREFIX + sha256(where.encode()).hexdigest()[:16]  # keys may be long, and hold any character
         rows = state.setdefault(name, tensor.new_zeros(len(trees), *tensor.shape, device=device))
         if (rows.shape[1:], rows.dtype) != (tensor.shape, tensor.dtype):
@@ -53,7 +60,8 @@ def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: tor
         return name
 
     for row, tree in enumerate(trees):
-        packed = zlib.compress(json.dumps(_describe(tree, "state", partial(keep, row), device)).encode())
+        structure = _describe(tree, "state", partial(store, row), device)
+        packed = zlib.compress(json.dumps(structure).encode())
         if len(packed) > STRUCTURE_BYTES:
             raise FedgenError(f"the state has over {STRUCTURE_BYTES:,} bytes beside its tensors; keep data in tensors")
         state[STRUCTURE][row, : len(packed)] = as_tensor(packed)
@@ -74,14 +82,14 @@ def encode_tree(tree: object, where: str, device: torch.device = HOST) -> bytes:
         return b""
     payload = bytearray()
 
-    def keep(tensor: Tensor, where: str) -> list[object]:
-        first = len(payload)
-        payload.extend(
-            as_bytes(tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8))
-        )
-        return [str(tensor.dtype).removeprefix("torch."), first, *tensor.shape]
+    def store(tensor: Tensor, where: str) -> list[object]:
+        offset = len(payload)
+        flat = tensor.detach().clone(memory_format=torch.contiguous_format).view(-1)
+        payload.extend(as_bytes(flat.view(torch.uint8)))
+        return [str(tensor.dtype).removeprefix("torch."), offset, *tensor.shape]
 
-    return json.dumps(_describe(tree, where, keep, device), separators=(",", ":")).encode() + b"\n" + payload
+    structure = _describe(tree, where, store, device)
+    return json.dumps(structure, separators=(",", ":")).encode() + b"\n" + payload
 
 
 def decode_tree(data: bytes, device: torch.device = HOST) -> dict[Any, Any]:
@@ -90,14 +98,14 @@ def decode_tree(data: bytes, device: torch.device = HOST) -> dict[Any, Any]:
         return {}
     structure, _, payload = data.partition(b"\n")
 
-    def tensor_of(place: list[Any]) -> Tensor:
-        name, first, *shape = place
-        dtype = getattr(torch, name)
+    def load_tensor(location: list[Any]) -> Tensor:
+        dtype_name, offset, *shape = location
+        dtype = getattr(torch, dtype_name)
         if not (size := prod(shape) * dtype.itemsize):
             return torch.empty(shape, dtype=dtype, device=device)
-        return as_tensor(payload[first : first + size]).view(dtype).view(shape).to(device)
+        return as_tensor(payload[offset : offset + size]).view(dtype).view(shape).to(device)
 
-    tree: dict[Any, Any] = _rebuild(json.loads(structure), tensor_of)
+    tree: dict[Any, Any] = _rebuild(json.loads(structure), load_tensor)
     return tree
 
 
@@ -109,17 +117,20 @@ def as_bytes(tensor: Tensor) -> bytes:
     return tensor.cpu().numpy().tobytes()
 
 
-def _describe(node: Any, where: str, keep: Callable[[Tensor, str], object], device: torch.device) -> Any:
-    """Return the JSON of a tree, in which each tensor is replaced by what keep(tensor, its path) returns."""
-    describe = partial(_describe, keep=keep, device=device)
+def _describe(node: Any, where: str, store: Callable[[Tensor, str], object], device: torch.device) -> Any:
+    """Return the JSON of a tree, in which each tensor is replaced by what store(tensor, its path) returns."""
+    describe = partial(_describe, store=store, device=device)
     match node:
         case Tensor() if node.layout == torch.strided:
-            is_elsewhere = (node.device == HOST) != (device == HOST)
-            return {"tensor": keep(node, where), **({"on_host": node.device == HOST} if is_elsewhere else {})}
+            entry = {"tensor": store(node, where)}
+            is_on_host = node.device == HOST
+            if is_on_host != (device == HOST):
+                entry["on_host"] = is_on_host
+            return entry
         case Tensor():
             raise FedgenError(f"{where} is a sparse tensor; store its indices and values, or call to_dense()")
         case np.ndarray() if node.dtype.kind in "biuf":
-            return {"array": {"tensor": keep(torch.from_numpy(node.copy()), where)}}
+            return {"array": {"tensor": store(torch.from_numpy(node.copy()), where)}}
         case np.number() | np.bool_():
             return describe(node.item(), where)
         case Mapping():
@@ -144,20 +155,21 @@ def _key(key: object, where: str) -> str | int:
     return int(key) if isinstance(key, np.integer) else key
 
 
-def _rebuild(node: Any, tensor_of: Callable[[Any], Tensor]) -> Any:
+def _rebuild(node: Any, load_tensor: Callable[[Any], Tensor]) -> Any:
+    """Invert `_describe`."""
     match node:
         case {"tensor": name, "on_host": on_host}:
-            return tensor_of(name).to(HOST if on_host else device_of(device_name("auto")))
+            return load_tensor(name).to(HOST if on_host else device_of(device_name("auto")))
         case {"tensor": name}:
-            return tensor_of(name)
+            return load_tensor(name)
         case {"array": tensor}:
-            return _rebuild(tensor, tensor_of).cpu().numpy()
+            return _rebuild(tensor, load_tensor).cpu().numpy()
         case {"dict": items}:
-            return {key: _rebuild(value, tensor_of) for key, value in items}
+            return {key: _rebuild(value, load_tensor) for key, value in items}
         case {"list": values}:
-            return [_rebuild(value, tensor_of) for value in values]
+            return [_rebuild(value, load_tensor) for value in values]
         case {"tuple": values}:
-            return tuple(_rebuild(value, tensor_of) for value in values)
+            return tuple(_rebuild(value, load_tensor) for value in values)
         case {"bytes": text}:
             return bytes.fromhex(text)
     return node

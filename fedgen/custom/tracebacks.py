@@ -38,15 +38,16 @@ class Trace:
 
     @classmethod
     def of(cls, error: BaseException) -> Trace:
-        if isinstance(kept := getattr(error, TRACE, None), Trace):
-            return kept
-        places, summary = _places(error), TracebackException.from_exception(error)
+        if isinstance(stored := getattr(error, TRACE, None), Trace):
+            return stored
+        places, summary = _user_frames(error), TracebackException.from_exception(error)
         origin = f"{type(error).__name__} {places or summary.stack[-1:]}"
         full = "".join(summary.format())
-        link: TracebackException | None = summary
-        while link is not None:
-            link.stack[:] = [frame for frame in link.stack if is_user_code(frame.filename)]
-            link = link.__cause__ or link.__context__
+        # Keep only the user's frames, in the exception and in its chain of causes.
+        chained: TracebackException | None = summary
+        while chained is not None:
+            chained.stack[:] = [frame for frame in chained.stack if is_user_code(frame.filename)]
+            chained = chained.__cause__ or chained.__context__
         return cls(places, origin, "".join(summary.format()) if places else "", full)
 
 
@@ -91,7 +92,10 @@ DEVICE_ADVICE = (
 
 def describe_exception(error: BaseException) -> ExceptionText:
     """Describe an error with its location in user code: ``my_model.py:12: ValueError: no weights``."""
-    text = ": ".join([*filter(None, [place_of(error)]), type(error).__name__, str(error)])
+    text = f"{type(error).__name__}: {error!s}"
+    place = place_of(error)
+    if place:
+        text = f"{place}: {text}"
     if any(words in text for words in WRONG_DEVICE) and DEVICE_ADVICE not in text:
         text = f"{text.rstrip('.')}; {DEVICE_ADVICE}"
     if GPU_ASSERTION in text and GPU_ASSERTION_ADVICE not in text:
@@ -108,14 +112,14 @@ def format_exception(error: BaseException) -> str:
 
 def place_of(error: BaseException) -> str:
     """Return the outermost and the innermost line in user code, as either may be wrong: ``fit.py:8 -> net.py:3``."""
-    places = _places(error)
+    places = _user_frames(error)
     ends = dict.fromkeys(places[:1] + places[-1:])
     return " -> ".join(f"{cell_of(file) or Path(file).name}:{line}" for file, line in ends)
 
 
-def _places(error: BaseException) -> tuple[tuple[str, int], ...]:
-    if isinstance(kept := getattr(error, TRACE, None), Trace):
-        return kept.places
+def _user_frames(error: BaseException) -> tuple[tuple[str, int], ...]:
+    if isinstance(stored := getattr(error, TRACE, None), Trace):
+        return stored.places
     places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__)]
     if isinstance(error, SyntaxError) and error.filename:
         places.append((error.filename, error.lineno or 0))
@@ -126,18 +130,22 @@ def trace_in(message: str) -> Trace | None:
     """Return the traceback of the exception whose description a message quotes, if any."""
     if isinstance(message, ExceptionText):
         return message.trace
-    return next((each.trace for each in tuple(_DESCRIBED) if each.partition("\n")[0] in message), None)
+    for description in tuple(_DESCRIBED):
+        first_line = description.partition("\n")[0]
+        if first_line in message:
+            return description.trace
+    return None
 
 
 def trace_of(error: BaseException) -> Trace | None:
     """Return the traceback of the exception in user code that led to an error, or else of one that it quotes."""
-    source = _source(error)
+    source = _find_user_error(error)
     return trace_in(str(error)) if source is None else Trace.of(source)
 
 
-def _source(error: BaseException | None) -> BaseException | None:
+def _find_user_error(error: BaseException | None) -> BaseException | None:
     """Return the first exception with frames in user code, among an error and its causes."""
-    while error is not None and not _places(error):
+    while error is not None and not _user_frames(error):
         error = error.__cause__
     return error
 
@@ -177,6 +185,6 @@ def showing_user_frames() -> Iterator[None]:
     except FedgenError as error:
         if (trace := trace_of(error)) and trace.user:
             error.user_traceback = trace.user
-            if _source(error) is None:
+            if _find_user_error(error) is None:
                 keep_trace(error)
         raise

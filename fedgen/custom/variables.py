@@ -1,4 +1,8 @@
-"""Hashes the variables that custom code reads: globals, closures, and the attributes of classes and modules."""
+"""Hashes the variables that custom code reads: globals, closures, and the attributes of classes and modules.
+
+The code is not run. Its bytecode shows which globals it loads, but not to which object an attribute belongs. So a
+variable of a user's module counts as read if its name occurs anywhere in the code that has been visited.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +59,8 @@ def variables_read_by(
 def is_user_module(module: object) -> bool:
     if not isinstance(module, ModuleType):
         return False
-    places = [vars(module).get("__file__"), *vars(module).get("__path__", ())]
-    return module.__name__ == "__main__" or any(place and is_user_code(place) for place in places)
+    paths = [vars(module).get("__file__"), *vars(module).get("__path__", ())]
+    return module.__name__ == "__main__" or any(path and is_user_code(path) for path in paths)
 
 
 class VariableReader(Hasher):
@@ -70,29 +74,32 @@ class VariableReader(Hasher):
         whole: Container[str],
     ) -> None:
         super().__init__(in_data=False)
-        self._moved, self._whole = moved, whole
+        self._moved, self._hashed_whole = moved, whole
         self._importable = user_modules | {"__main__"}
-        self._values = dict(roots)
-        self._user_modules: dict[str, ModuleType] = {}
-        self._words = set[str]()  # the names and strings in the code, any of which may be an attribute
-        self._unknown = set[str]()
-        self._late_imports = set[str]()
-        self._variable = ""
+        self._values = dict(roots)  # all variables found so far, by name
+        self._user_modules: dict[str, ModuleType] = {}  # those whose attributes the code can read
+        self._names_in_code = set[str]()  # the names and strings in the code, any of which may be an attribute
+        self._unknown = set[str]()  # descriptions of the inputs that cannot be hashed
+        self._late_imports = set[str]()  # the user's modules that are imported inside functions
+        self._current_variable = ""
 
     def read(self) -> Variables:
+        """Hash the variables until no new ones appear. Hashing a function adds the variables that it reads."""
         hashes: dict[str, str] = {}
-        while waiting := sorted(self._values.keys() - hashes.keys()):
-            hashes |= {name: self._hash_variable(name) for name in waiting}
+        while unhashed := sorted(self._values.keys() - hashes.keys()):
+            hashes |= {name: self._hash_variable(name) for name in unhashed}
             self._add_attributes()
         return Variables(hashes, sorted(self._unknown), bool(self._late_imports))
 
     def digest(self, value: object) -> bytes:
-        if self._moved and isinstance(value, str | PurePath) and f"{value}/".startswith(f"{self._moved[0]}/"):
-            value = type(value)(str(value).replace(*self._moved, 1))
+        if self._moved and isinstance(value, str | PurePath):
+            folder, counted_as = self._moved
+            if f"{value}/".startswith(f"{folder}/"):
+                value = type(value)(str(value).replace(folder, counted_as, 1))
         return super().digest(value)
 
     def _hash_variable(self, name: str) -> str:
-        self._variable = name
+        self._current_variable = name
         try:
             return self.digest(self._values[name]).hex()[:12]
         except Exception:  # the user's own `__reduce__` or `__len__`, or nesting that is too deep
@@ -101,13 +108,16 @@ class VariableReader(Hasher):
             return ""
 
     def _add_attributes(self) -> None:
-        reads_all = bool(self._words & READS_ANY_ATTRIBUTE)
+        """Add the attributes of modules, and the environment variables, whose names occur in the code."""
+        reads_all = bool(self._names_in_code & READS_ANY_ATTRIBUTE)
         for module in self._user_modules.values():
             for name, value in vars(module).items():
-                if not name.startswith("__") and (reads_all or name in self._words):
+                if not name.startswith("__") and (reads_all or name in self._names_in_code):
                     self._values[_qualified(module.__name__, name)] = value
-        if self._words & READS_ENVIRONMENT:
-            self._values |= {f"os.environ[{name!r}]": os.environ[name] for name in self._words & os.environ.keys()}
+        if self._names_in_code & READS_ENVIRONMENT:
+            self._values |= {
+                f"os.environ[{name!r}]": os.environ[name] for name in self._names_in_code & os.environ.keys()
+            }
 
     def _parts(self, value: Any) -> Iterable[object]:
         if is_user_module(value):
@@ -122,24 +132,35 @@ class VariableReader(Hasher):
         return not is_user_module(sys.modules.get(definition.__module__)) and super()._counts_by_name(definition)
 
     def _variables_of(self, function: FunctionType) -> object:
+        """Queue a function's globals to be hashed under their own names. Only its attributes are parts of it."""
+        module = function.__globals__.get("__name__", "")
         for name, value in self._globals_of(function).items():
-            variable = _qualified(function.__globals__.get("__name__", ""), name)
-            fields = {} if variable in self._whole else _fields_read(function.__code__, name, value)
-            self._values |= {variable + field: each for field, each in fields.items()} or {variable: value}
-        if is_user_module(sys.modules.get(function.__globals__.get("__name__", ""))):
-            for code in code_within(function.__code__):
-                self._words.update(code.co_names, _strings_in(code.co_consts))
-                calls = READS_FILES.intersection(code.co_names) | DYNAMIC_BUILTINS.intersection(globals_in(code))
-                self._unknown.update(f"{function.__qualname__} calls {name}" for name in calls)
-                self._follow_imports(code, function.__globals__.get("__package__") or "")
+            variable = _qualified(module, name)
+            fields = {} if variable in self._hashed_whole else _fields_read(function.__code__, name, value)
+            if fields:
+                self._values |= {variable + suffix: field for suffix, field in fields.items()}
+            else:
+                self._values[variable] = value
+        if is_user_module(sys.modules.get(module)):
+            self._scan_code(function)
         return vars(function)
+
+    def _scan_code(self, function: FunctionType) -> None:
+        """Record the names in a function, its imports, and its calls whose input is unknown."""
+        for code in code_within(function.__code__):
+            self._names_in_code.update(code.co_names, _strings_in(code.co_consts))
+            calls = READS_FILES.intersection(code.co_names) | DYNAMIC_BUILTINS.intersection(globals_in(code))
+            self._unknown.update(f"{function.__qualname__} calls {name}" for name in calls)
+            self._follow_imports(code, function.__globals__.get("__package__") or "")
 
     def _follow_imports(self, code: CodeType, package: str) -> None:
         """Add the user's modules that a function imports, with their submodules, if they are imported already."""
-        for name in (each.argval for each in dis.get_instructions(code) if each.opname == "IMPORT_NAME"):
-            homes = name, name.partition(".")[0], f"{package}.{name}".strip(".")
-            wanted = {*homes, *(f"{home}.{member}" for home in homes for member in code.co_names)}
-            for module in sorted(wanted & self._importable):
+        imported_names = [each.argval for each in dis.get_instructions(code) if each.opname == "IMPORT_NAME"]
+        for name in imported_names:
+            # The import may be absolute or relative, and any name in the code may be a submodule of it.
+            parents = {name, name.partition(".")[0], f"{package}.{name}".strip(".")}
+            submodules = {f"{parent}.{member}" for parent in parents for member in code.co_names}
+            for module in sorted((parents | submodules) & self._importable):
                 self._late_imports.add(module)
                 if module in sys.modules:
                     self._user_modules[module] = sys.modules[module]
@@ -149,9 +170,9 @@ class VariableReader(Hasher):
     def _reduce(self, value: Any) -> Any:
         return value.__reduce_ex__(4)  # `_parts` has always read the `__dict__` of a partial
 
-    def _of_opaque(self, value: object) -> Iterable[object]:
-        self._unknown.add(f"{self._variable} holds a {type(value).__name__}")
-        return super()._of_opaque(value)
+    def _opaque_parts(self, value: object) -> Iterable[object]:
+        self._unknown.add(f"{self._current_variable} holds a {type(value).__name__}")
+        return super()._opaque_parts(value)
 
 
 def _qualified(module: str, name: str) -> str:
@@ -167,16 +188,29 @@ def _fields_read(code: CodeType, name: str, options: Any) -> dict[str, object]:
     has_keys = type(options) is dict
     if not (has_keys or type(options) in (Namespace, SimpleNamespace) or is_dataclass(type(options))):
         return {}
-    known, fields = options if has_keys else getattr(options, "__dict__", {}), {}
-    for steps in ([*dis.get_instructions(each)] for each in code_within(code)):
-        for step, field, then in zip(steps, steps[1:], [*steps[2:], steps[-1]], strict=False):
-            if step.opname not in ("LOAD_GLOBAL", "LOAD_NAME") or step.argval != name:
-                continue
-            is_key = field.opname == "LOAD_CONST" and (then.opname == "BINARY_SUBSCR" or then.argrepr == "[]")
-            if not (is_key if has_keys else field.opname == "LOAD_ATTR") or field.argval not in known:
-                return {}
-            fields[f"[{field.argval!r}]" if has_keys else f".{field.argval}"] = known[field.argval]
+    values = options if has_keys else getattr(options, "__dict__", {})
+    fields = {}
+    for access, following in _uses_of_global(code, name):
+        if has_keys:
+            is_subscript = following.opname == "BINARY_SUBSCR" or following.argrepr == "[]"  # the latter in Python 3.14
+            reads_field = access.opname == "LOAD_CONST" and is_subscript
+        else:
+            reads_field = access.opname == "LOAD_ATTR"
+        if not reads_field or access.argval not in values:
+            return {}
+        suffix = f"[{access.argval!r}]" if has_keys else f".{access.argval}"
+        fields[suffix] = values[access.argval]
     return fields
+
+
+def _uses_of_global(code: CodeType, name: str) -> Iterator[tuple[dis.Instruction, dis.Instruction]]:
+    """Yield the two instructions after each load of a global. At the end of the code, both are the last one."""
+    for nested in code_within(code):
+        instructions = list(dis.get_instructions(nested))
+        last = len(instructions) - 1
+        for index, instruction in enumerate(instructions[:last]):
+            if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME") and instruction.argval == name:
+                yield instructions[index + 1], instructions[min(index + 2, last)]
 
 
 def _strings_in(constants: Iterable[object]) -> Iterator[str]:

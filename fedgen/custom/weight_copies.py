@@ -74,6 +74,11 @@ def converted_weights(module: nn.Module, weights: Iterable[nn.Parameter], conver
 
 
 def _convert_scales(layer: Any, copies: dict[int, Any], convert: Convert) -> None:
+    """Give the copy of a quantised weight its own scales.
+
+    bitsandbytes keeps those of a 4-bit weight in `quant_state`. An 8-bit weight has its codes in `CB`, and its scales
+    in `SCB`.
+    """
     weight = copies[id(layer.weight)]
     if hasattr(weight, "quant_state"):
         weight.module = None  # the original layer
@@ -127,4 +132,5 @@ def to_device_once(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def _key_of(tensor: Tensor) -> tuple[object, ...]:
+    """Return a cheap key under which an equal tensor is found. Only the first values count, so compare a match."""
     return tensor.device, tensor.dtype, tensor.shape, *tensor.data.flatten()[:16].tolist()

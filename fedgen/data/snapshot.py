@@ -13,7 +13,7 @@ from zlib import crc32
 import numpy as np
 from torch import Tensor
 
-from fedgen.custom.data_generators import LONGEST, reachable_from
+from fedgen.custom.data_generators import MAX_LENGTH, reachable_from
 
 HASHED_BYTES = 1 << 20
 """The size up to which the values of a NumPy array are compared."""
@@ -55,7 +55,7 @@ def _view_of(value: object) -> Iterable[object]:
     if isinstance(value, FunctionType):
         return _Globals(value)
     members = value if isinstance(value, dict | list) else getattr(value, "__dict__", ())
-    if isinstance(value, type | ModuleType) or len(members) > LONGEST:
+    if isinstance(value, type | ModuleType) or len(members) > MAX_LENGTH:
         return ()
     return members.values() if isinstance(members, dict) else members
 

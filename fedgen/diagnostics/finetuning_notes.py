@@ -57,8 +57,12 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
             "the model's config asks for the balancing loss of its experts (output_router_logits), and fedgen trains "
             "on the cross-entropy alone; to include it, return the model's own loss from training.compute_loss"
         )
-    if section.trained.name != "lora":
-        return
+    if section.trained.name == "lora":
+        yield from _lora_notes(section, model, dataset)
+
+
+def _lora_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterator[str]:
+    module = model.skeleton
     if has_part_of("peft", module):
         yield WarningNote(
             'model.trained = "lora" adds a second adapter on top of those of peft, and it cannot be exported; leave '
@@ -74,11 +78,9 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
         )
     if isinstance(module, Pretrained) and section.trained.params["patterns"] == ("*",):
         with suppress(SettingError):  # what peft refuses is reported below, if it concerns the export
-            if (
-                missing := _peft_targets(module, targets or ALL_LINEAR, 1)
-                - _adapted_names(module)
-                - _trained_names(model)
-            ):
+            adapted_by_peft = _peft_targets(module, targets or ALL_LINEAR, rank=1)
+            missing = adapted_by_peft - _adapted_names(module) - _trained_names(model)
+            if missing:
                 yield (
                     f"peft would also adapt {_join_names(missing)}, and fedgen keeps these weights frozen; to adapt "
                     "them for the merged export only, name them in model.trained.patterns"
@@ -97,27 +99,27 @@ def _trains_beside_quantised(module: nn.Module) -> bool:
 
 
 def _head_notes(weights: str, model: Model) -> Iterator[str]:
-    module, named = model.skeleton, f"the head of model.weights = {weights!r}"
+    module, subject = model.skeleton, f"the head of model.weights = {weights!r}"
     if (adapter := read_adapter(weights)) is None:
         if other_head(module, model.find_last_layer, without_prefix(read_weights(weights), module.state_dict())):
-            yield WarningNote(f"{named} has another number of outputs, and is not loaded; {NEW_HEAD}")
+            yield WarningNote(f"{subject} has another number of outputs, and is not loaded; {NEW_HEAD}")
         return
     assert isinstance(module, Pretrained)
     config = module.model.config
-    if (
-        isinstance(module, LanguageModel)
-        or f"{head_of(module.model, config.num_labels)[0]}.weight" not in adapter.saved
-    ):
+    if isinstance(module, LanguageModel):
+        return
+    head_name = head_of(module.model, config.num_labels)[0]
+    if f"{head_name}.weight" not in adapter.saved:
         return
     if not adapter.classes:
         classes = ", ".join(name for _, name in sorted(config.id2label.items()))
         yield WarningNote(
-            f"{named} does not name its classes; its outputs are taken to be, in this order: {classes:.200}; if it "
+            f"{subject} does not name its classes; its outputs are taken to be, in this order: {classes:.200}; if it "
             "was trained with another order, number the labels of the data alike"
         )
     elif head_order(module.model, adapter) is None:
         classes = ", ".join(adapter.classes)
-        yield WarningNote(f"{named} is for other classes ({classes:.200}), and is not loaded; {NEW_HEAD}")
+        yield WarningNote(f"{subject} is for other classes ({classes:.200}), and is not loaded; {NEW_HEAD}")
 
 
 def _why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:
@@ -132,7 +134,9 @@ def _why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:
         return str(error).partition(";")[0]
     if extra:
         return f"peft would also adapt {_join_names(extra)}"
-    bypassed = _bypassed_names(model, x) & _adapted_names(module) if model.can_be_tried and len(x) else ()
+    if not (model.can_be_tried and len(x)):
+        return ""
+    bypassed = _bypassed_names(model, x) & _adapted_names(module)
     remedy = "leave their layers out of model.trained.target_modules"
     return f"peft would ignore {_join_names(bypassed)}, which the model reads directly; {remedy}" if bypassed else ""
 
@@ -170,8 +174,8 @@ def _bypassed_names(model: Model, x: Tensor) -> set[str]:
     called: set[str] = set()
     with model.trial_module() as module, ExitStack() as hooks, torch.no_grad(), isolated_rng(), evaluating(module):
         for path, layer in module.named_modules():
-            owner, inside, _ = path.partition(".parametrizations.")
-            seen = read if inside else called
+            owner, is_parametrisation, _ = path.partition(".parametrizations.")
+            seen = read if is_parametrisation else called
             hooks.enter_context(layer.register_forward_hook(lambda *_, seen=seen, owner=owner: seen.add(owner)))
         module((x[..., :TOKENS] if isinstance(module, LanguageModel) else x).to(model.device))
     return {f"{name.removeprefix('model.')}.weight" for name in read - called}

@@ -1,4 +1,9 @@
-"""The memory of a model's step and evaluation, counted in a trial. For a pretrained model, no weight is read."""
+"""The memory of a model's step and evaluation, counted in a trial. For a pretrained model, no weight is read.
+
+`memory_plan` runs a pretrained model on fake tensors, which have shapes but no values. `pass_memory` runs any other
+model on the host. In both cases, `_Allocations` counts the bytes. A *row* is a flat float32 copy of the trained
+weights.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ from fedgen.models.stand_ins import stored_dtype
 from fedgen.privacy.dp_sgd import unfused_attention
 from fedgen.training.torch_optimizers import TorchOptimizer
 
-TRIED = 8
+TRIAL_SAMPLES = 8
 """The number of samples from which the activations of an evaluation are extrapolated."""
 
 
@@ -74,15 +79,13 @@ class MemoryPlan:
             ("peak", self.peak_bytes, "tensors only: CUDA and its allocator need more"),
         ]
         unknown = "the model needs real weights to run, so that the peak lacks this"
-        return [
-            "Memory plan for each worker (counted on the meta device, not measured on a GPU)",
-            *(
-                f"  {name:<16}{'unknown':>9}  {unknown}"
-                if size is None
-                else f"  {name:<16}{human_bytes(size):>9}  {what}"
-                for name, size, what in rows
-            ),
-        ]
+        lines = ["Memory plan for each worker (counted on the meta device, not measured on a GPU)"]
+        for name, size, explanation in rows:
+            if size is None:
+                lines.append(f"  {name:<16}{'unknown':>9}  {unknown}")
+            else:
+                lines.append(f"  {name:<16}{human_bytes(size):>9}  {explanation}")
+        return lines
 
 
 def memory_plan(federation: Federation) -> MemoryPlan | None:
@@ -93,19 +96,22 @@ def memory_plan(federation: Federation) -> MemoryPlan | None:
     frozen = [weight for weight in model.skeleton.parameters() if not weight.requires_grad]
     simulation = model.as_a(_Simulated, device=HOST, frozen=FrozenLayers())
     vars(simulation)["skeleton"] = model.skeleton
-    x, y = _longest(federation.dataset.x, federation.dataset.y)
+    x, y = _longest_sample(federation.dataset.x, federation.dataset.y)
     has_gradients = federation.declared.traits.gradients
     row_bytes = 4 * model.layout.size
     copies_row = has_gradients or bool(frozen)  # in evaluation, or to score the saved model
-    step = _peak_of(simulation, lambda: (_train if has_gradients else _forward)(federation, simulation, x, y))
-    evaluation = _peak_of(simulation, lambda: _evaluate(federation, simulation, x, y))
+    run_step = _train if has_gradients else _forward
+    step_bytes = _peak_of(simulation, lambda: run_step(federation, simulation, x, y))
+    evaluation_bytes = _peak_of(simulation, lambda: _evaluate(federation, simulation, x, y))
+    if evaluation_bytes is not None and copies_row:
+        evaluation_bytes += row_bytes
     return MemoryPlan(
         frozen_weights=sum(map(Tensor.numel, frozen)),
         trained_weights=model.parameters.size,
         frozen_bytes=_frozen_bytes(model),
         trained_bytes=row_bytes,
-        step_bytes=step,
-        evaluation_bytes=None if evaluation is None else evaluation + copies_row * row_bytes,
+        step_bytes=step_bytes,
+        evaluation_bytes=evaluation_bytes,
     )
 
 
@@ -118,8 +124,10 @@ def pass_memory(federation: Federation, plan: MemoryPlan | None) -> PassMemory |
         return None
     if not federation.declared.traits.gradients:
         return PassMemory(plan.frozen_bytes, plan.step_bytes, plan.evaluation_bytes)
-    block, slots = int(federation.experiment.training.block), optimizer_rows(federation)
-    step_bytes = plan.step_bytes - (3 + block * (1 + 2 * slots)) * plan.trained_bytes  # the rows of `_train`
+    # Subtract the rows that `_train` holds, so that only activations remain.
+    rows_per_client = 1 + 2 * optimizer_rows(federation)  # its result, and the optimiser's old and new state
+    held_rows = 3 + int(federation.experiment.training.block) * rows_per_client
+    step_bytes = plan.step_bytes - held_rows * plan.trained_bytes
     return PassMemory(plan.frozen_bytes, max(0, step_bytes), plan.evaluation_bytes - plan.trained_bytes)
 
 
@@ -145,23 +153,25 @@ def _try_passes(federation: Federation) -> PassMemory | None:
     """Run one step and a short evaluation on the host."""
     model, training = federation.learner.model.replace(device=HOST), federation.experiment.training
     on_gpu, has_gradients = training.on_gpu, federation.declared.traits.gradients
-    sample = _longest(federation.dataset.x[:TRIED], federation.dataset.y[:TRIED])
-    batch = min(training.micro_batch_size or training.batch_size, int(federation.counts.max()))
-    evaluated = min(max(len(federation.dataset.test_y), len(federation.validation)), BLOCK)
-    if sample[0].dim() > 3 or not sample[0].is_floating_point():
-        evaluated = min(evaluated, part_size(sample[0], on_gpu))
+    x, y = _longest_sample(federation.dataset.x[:TRIAL_SAMPLES], federation.dataset.y[:TRIAL_SAMPLES])
+    batch_size = min(training.micro_batch_size or training.batch_size, int(federation.counts.max()))
+    evaluation_size = min(max(len(federation.dataset.test_y), len(federation.validation)), BLOCK)
+    if x.dim() > 3 or not x.is_floating_point():
+        evaluation_size = min(evaluation_size, part_size(x, on_gpu))
 
     def peak_of(module: nn.Module, samples: int, trains: bool) -> int:
         is_private = federation.learner.trainer.noisy is not None
-        in_lockstep = trains and (training.engine == "vmap" or is_private)  # whose backward pass keeps its graph
-        convolving = AsProducts() if in_lockstep and on_gpu and not is_private else nullcontext()
-        attending = unfused_attention() if in_lockstep else nullcontext()
+        is_vectorised = trains and (training.engine == "vmap" or is_private)  # whose backward pass keeps its graph
+        convolution_mode = AsProducts() if is_vectorised and on_gpu and not is_private else nullcontext()
+        attention_mode = unfused_attention() if is_vectorised else nullcontext()
         weights = [*module.parameters(), *module.buffers()]
-        with _Allocations(weights) as allocations, torch.set_grad_enabled(trains), convolving, attending:
-            loss = model.batch_loss(module, *(_repeat_sample(part, samples) for part in sample))
+        with _Allocations(weights) as allocations, torch.set_grad_enabled(trains), convolution_mode, attention_mode:
+            loss = model.batch_loss(module, _repeat_sample(x, samples), _repeat_sample(y, samples))
             trained = [weight for weight in weights if trains and weight.requires_grad]
             gradients = (
-                torch.autograd.grad(loss, trained, create_graph=in_lockstep, materialize_grads=True) if trained else ()
+                torch.autograd.grad(loss, trained, create_graph=is_vectorised, materialize_grads=True)
+                if trained
+                else ()
             )
         return int(allocations.peak) - sum(gradient.nbytes for gradient in gradients)
 
@@ -172,8 +182,8 @@ def _try_passes(federation: Federation) -> PassMemory | None:
             computing_in(training.precision, HOST),
             cuda_as_host(on_gpu and bool(custom_model_keys(federation.experiment))),
         ):
-            step_bytes = peak_of(module, batch, has_gradients)
-            evaluation_bytes = peak_of(module.eval(), TRIED, trains=False) * evaluated // TRIED
+            step_bytes = peak_of(module, batch_size, has_gradients)
+            evaluation_bytes = peak_of(module.eval(), TRIAL_SAMPLES, trains=False) * evaluation_size // TRIAL_SAMPLES
     except Exception:  # the model has no single loss, as with a GAN or a custom training loop
         raise_if_bug()
         return None
@@ -200,14 +210,16 @@ class _Simulated(SavedModel):
         """Fake tensors have no address."""
 
 
-def _longest(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+def _longest_sample(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Copy the least padded sample, or the first. For a view, `_Allocations` would count the whole data set."""
-    place = 0
+    index = 0
     if not x.is_floating_point() and x.dim() in (2, 3):
         rows = x if x.dim() == 2 else x[:, 0]
-        differs = (rows != rows[:, -1:]).flip(1)
-        place = int(differs.byte().argmax(1).argmin())
-    return x[place : place + 1].clone(), y[place : place + 1].clone()
+        # The padding of a row is the run of equal tokens at its end.
+        differs_from_last = rows != rows[:, -1:]
+        padding_lengths = differs_from_last.flip(1).byte().argmax(1)
+        index = int(padding_lengths.argmin())
+    return x[index : index + 1].clone(), y[index : index + 1].clone()
 
 
 def _repeat_sample(tensor: Tensor, count: int) -> Tensor:

@@ -50,10 +50,10 @@ class _StructureHasher(VariableReader):
             tensors += [getattr(layer, getattr(hook, "name", ""), None) for hook in layer._forward_pre_hooks.values()]
         self._skipped = {id(tensor) for tensor in tensors if not nn.parameter.is_lazy(tensor)}
 
-    def _of_array(self, value: Any) -> Any:
+    def _array_parts(self, value: Any) -> Any:
         if id(value) in self._skipped:
             return str(value.dtype), tuple(value.shape), value.requires_grad
-        return super()._of_array(value)
+        return super()._array_parts(value)
 
 
 def _hash_structure(module: nn.Module) -> str:

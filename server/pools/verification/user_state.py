@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.custom.data_generators import KINDS, RandomStates
+from fedgen.custom.data_generators import GENERATOR_TYPES, RandomStates
 from fedgen.custom.variables import is_user_module
 
 MAX_ARRAY_BYTES = 32 << 20
@@ -55,7 +55,7 @@ def restoring(objects: Iterable[Any]) -> Iterator[None]:
     with ExitStack() as stack:
         stack.enter_context(RandomStates(None).borrow())
         for value in objects:
-            if isinstance(value, KINDS):
+            if isinstance(value, GENERATOR_TYPES):
                 stack.enter_context(RandomStates(value).borrow())
             for restore in _restorers_of(value):
                 stack.callback(restore)
