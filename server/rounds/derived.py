@@ -32,9 +32,15 @@ class TooFewRows(Exception):
 class RowDerivation:
     """The implementation of `Inbox.derive` for one round.
 
-    `context` describes the received rows, with the experiment's f; the rule gets it with the reference, layout and root
-    of the derived rows. `last`, `quorum` and `honest` (the mean of the honest rows) belong to the rule's latest call.
-    `rejected` counts rejected received rows, and `noisy` means client-level noise.
+    Attributes:
+        context: Describes the received rows, with the experiment's f. The rule gets it with the reference, layout and
+            root of the derived rows.
+        refuse: Logs that a client's derived row is rejected, with the reason.
+        noisy: Whether the run has client-level noise.
+        rejected: The number of received rows that were rejected.
+        last, quorum, honest: The result, the quorum and the mean of the honest rows in the rule's latest call.
+        calls: The number of aggregates so far, each of which is charged for privacy.
+        refused: Client -> the reason for which it was first rejected.
     """
 
     rule: Rule
@@ -83,8 +89,8 @@ class RowDerivation:
                 f"{decision.quorum.needed}" + (f" ({reason})" if reason else "")
             )
         mechanism_context = replace(mechanism_context, clients=decision.context.clients, weights=decision.weights)
-        made = self._apply_release(decision.aggregation, mechanism_context)
-        self.last = with_all_rows(made, decision.admission.mask) if reasons else made
+        aggregation = self._apply_release(decision.aggregation, mechanism_context)
+        self.last = with_all_rows(aggregation, decision.admission.mask) if reasons else aggregation
         return self.last
 
     def run_once(self, work: Callable[[Collect], Result], collect: Collect) -> Result:
@@ -98,22 +104,23 @@ class RowDerivation:
         """Aggregate the rows of members bool[n] alone, with the memory of their group."""
         if self.noisy:
             raise FedgenError("aggregates of groups have no client-level privacy; set privacy.unit = 'sample'")
-        prefix, memory = f"group{derived.group}.", self.context.memory if self.last is None else self.last.memory
-        own = {name.removeprefix(prefix): value for name, value in memory.items() if name.startswith(prefix)}
-        context = replace(self.context, clients=self.context.clients[members], memory=own)
-        part = replace(self, weights=self.weights[members], context=context, last=None)
-        made = Aggregation(torch.zeros_like(derived.reference), memory=own)
-        with suppress(TooFewRows):
-            made = part(replace(derived, rows=derived.rows[members], groups=None)) if members.any() else made
+        prefix = f"group{derived.group}."
+        memory = self.context.memory if self.last is None else self.last.memory
+        group_memory = {name.removeprefix(prefix): value for name, value in memory.items() if name.startswith(prefix)}
+        context = replace(self.context, clients=self.context.clients[members], memory=group_memory)
+        aggregate_group = replace(self, weights=self.weights[members], context=context, last=None)
+        aggregation = Aggregation(torch.zeros_like(derived.reference), memory=group_memory)  # if it has too few rows
+        if members.any():
+            with suppress(TooFewRows):
+                aggregation = aggregate_group(replace(derived, rows=derived.rows[members], groups=None))
         self.calls += 1
-        self.last = Aggregation(
-            made.aggregate, memory={**memory, **{prefix + name: made.memory[name] for name in made.memory}}
-        )
-        return made
+        new_memory = {prefix + name: value for name, value in aggregation.memory.items()}
+        self.last = Aggregation(aggregation.aggregate, memory={**memory, **new_memory})
+        return aggregation
 
-    def _apply_release(self, made: Aggregation, mechanism_context: MechanismContext) -> Aggregation:
+    def _apply_release(self, aggregation: Aggregation, mechanism_context: MechanismContext) -> Aggregation:
         self.calls += 1
-        return replace(made, aggregate=self.privacy_mechanism.combined(made.aggregate, mechanism_context))
+        return replace(aggregation, aggregate=self.privacy_mechanism.combined(aggregation.aggregate, mechanism_context))
 
     def _refuse(self, reasons: dict[int, str]) -> None:
         for client, reason in reasons.items():
@@ -135,15 +142,15 @@ def with_privacy_mechanism(
 ) -> Callable[[], Aggregation]:
     """Wrap `combine` so that the privacy mechanism is applied to its aggregate."""
 
-    def used() -> Aggregation:
+    def combine_and_release() -> Aggregation:
         mark_used(*CENTRAL_NOISE, *(RULE if broadcast.uses_aggregator else ()))
-        made = combine()
+        aggregation = combine()
         mechanism_context = context_of(session, broadcast, clients, weights)
         parts = private_parts(broadcast, session.federation.run_info, session.federation.method.layout)
-        released = session.federation.privacy_mechanism.combined(made.aggregate, mechanism_context)
-        return replace(made, aggregate=from_private_form(released, parts))
+        released = session.federation.privacy_mechanism.combined(aggregation.aggregate, mechanism_context)
+        return replace(aggregation, aggregate=from_private_form(released, parts))
 
-    return used
+    return combine_and_release
 
 
 def derivation_of(
@@ -171,13 +178,13 @@ def empty_inbox(session: Session, broadcast: Broadcast) -> Inbox:
     federation = session.federation
     clients = torch.empty(0, dtype=torch.int64)
     weights = torch.empty(0, dtype=torch.float64)
-    nothing = torch.zeros_like(broadcast.reference)
-    combine = with_privacy_mechanism(session, broadcast, clients, weights, lambda: Aggregation(nothing))
+    zeros = torch.zeros_like(broadcast.reference)
+    combine = with_privacy_mechanism(session, broadcast, clients, weights, lambda: Aggregation(zeros))
     derivation = None
     if broadcast.reduce == "derive":
         context = federation.context(broadcast.reference, broadcast.reply_layout, clients, session.run_state.round)
         derivation = derivation_of(session, broadcast, context, weights)
-    rows = LocalRows(nothing.new_zeros(0, len(nothing)), federation.slice_width)
+    rows = LocalRows(zeros.new_zeros(0, len(zeros)), federation.slice_width)
     return Inbox(clients, weights, rows, combine, 0, derivation, None, federation.privacy_mechanism.fixed_divisor)
 
 

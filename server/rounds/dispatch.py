@@ -36,10 +36,11 @@ FORWARD_PASS = 1 / 3
 def row_bytes(broadcast: Broadcast, model: Layout) -> int:
     """Return the number of bytes that a client sends without compression. `shared` limits only the model's part."""
     sizes = {name: prod(shape) for name, shape in broadcast.reply_layout.shapes.items() if name not in broadcast.local}
-    of_model = sum(size for name, size in sizes.items() if name in model.shapes)
-    withheld = 0 if broadcast.shared is None else max(0, of_model - broadcast.shared)
-    bits = broadcast.bits or 8 * broadcast.reply_layout.dtype.itemsize
-    return -(-(sum(sizes.values()) - withheld) * bits // 8)
+    model_values = sum(size for name, size in sizes.items() if name in model.shapes)
+    withheld = 0 if broadcast.shared is None else max(0, model_values - broadcast.shared)
+    bits_per_value = broadcast.bits or 8 * broadcast.reply_layout.dtype.itemsize
+    total_bits = (sum(sizes.values()) - withheld) * bits_per_value
+    return (total_bits + 7) // 8
 
 
 def message_sizes(outcome: Outcome, broadcast: Broadcast, model: Layout) -> dict[int, int]:
@@ -90,10 +91,9 @@ class Round:
         self.receivers = sum(map(len, self.blocks))
 
     def _cohort(self) -> list[Tensor]:
-        size = (
-            0 if self.broadcast.phase == "train" else row_bytes(self.broadcast, self.session.federation.method.layout)
-        )
-        return self.session.federation.cohort(self.session.run_state.round, self.broadcast.everyone, size)
+        federation = self.session.federation
+        reply_bytes = 0 if self.broadcast.phase == "train" else row_bytes(self.broadcast, federation.method.layout)
+        return federation.cohort(self.session.run_state.round, self.broadcast.everyone, reply_bytes)
 
     def training_session(self) -> Session:
         """Return the session with which the exchange trains the blocks."""
@@ -113,6 +113,15 @@ class ScheduledRound(Round):
 
     A client takes latency + download + steps + latency + upload. The round ends when a cohort of updates has arrived,
     when no client is working any more, or at the deadline. Only the clients whose updates count are trained.
+
+    A selection strategy may first *poll* clients for their loss, which also takes time. Names that end in `_s` are
+    seconds; `devices.up_s` and `devices.down_s` are seconds per byte.
+
+    Attributes:
+        now: The simulated time.
+        up_bytes, down_bytes: What one client sends and receives.
+        lost, late: The numbers of clients that have dropped out, and whose update came too late.
+        attempt: How often an asynchronous server has started over in this round, with new random dropouts.
     """
 
     def __init__(self, session: Session, broadcast: Broadcast) -> None:
@@ -123,17 +132,17 @@ class ScheduledRound(Round):
         download = static_bytes(broadcast, self.round) + federation.download_bytes(self.round)
         self.now += download * float(self.devices.down_s.max())  # as a setup exchange does, this waits for every client
         self.deadline_s = federation.experiment.virtual_time.deadline_s or inf
-        self.up = self._upload_bytes()
-        self.down: float = broadcast_bytes(broadcast)
+        self.up_bytes = self._upload_bytes()
+        self.down_bytes: float = broadcast_bytes(broadcast)
         if federation.declared.traits.replicated:  # clients receive each other's messages instead of a model
             messages = 1 if broadcast.uses_aggregator else federation.experiment.cohort_size  # or only their aggregate
-            self.down = self.up * messages if self.round >= 0 else 0
+            self.down_bytes = self.up_bytes * messages if self.round >= 0 else 0
         self.receivers = self.lost = self.late = self.attempt = 0
-        self._polled: dict[int, bool] = {}
+        self._polled: dict[int, bool] = {}  # client -> whether its answer came in time
         self._poll_s = 0.0
         self._arrived = Flights(NO_CLIENTS.numpy(), np.empty(0), np.empty(0))
-        self._waited = self.now
-        self.blocks = self._setup() if broadcast.everyone else self.gather()
+        self._waits_until = self.now
+        self.blocks = self._gather_everyone() if broadcast.everyone else self.gather()
 
     def _upload_bytes(self) -> float:
         """Return the expected size of an update. It is exact unless custom code varies the length."""
@@ -142,35 +151,38 @@ class ScheduledRound(Round):
         channel = self.federation.channel(self.broadcast.reply_layout, self.broadcast.local, self.broadcast.phase)
         return row_bytes(self.broadcast, self.federation.method.layout) if channel is None else channel.typical_bytes()
 
-    def _setup(self) -> list[Tensor]:
+    def _gather_everyone(self) -> list[Tensor]:
         """An exchange with all clients takes one step, and waits for the slowest."""
         devices = self.devices
-        seconds = 2 * devices.latency_s + self.down * devices.down_s + devices.step_s + self.up * devices.up_s
-        self.receivers, self._waited = len(seconds), self.now + float(seconds.max())
+        seconds = (
+            2 * devices.latency_s + self.down_bytes * devices.down_s + devices.step_s + self.up_bytes * devices.up_s
+        )
+        self.receivers, self._waits_until = len(seconds), self.now + float(seconds.max())
         return self._cohort()
 
     def gather(self) -> list[Tensor]:
         """Send the model to clients, and return the blocks of those whose updates count."""
         experiment = self.federation.experiment
-        size = experiment.cohort_size
+        cohort_size = experiment.cohort_size
         if resampled_by(experiment, self.devices):
             present = self.present()
-            needed = max(self.federation.quorum(0).needed, experiment.federation.min_clients)
+            needed = max(self.federation.quorum(rows=0).needed, experiment.federation.min_clients)
             self.now = self.devices.when_online(self.now, present, needed)
-            flights = self.dispatch(present, ceil(size * (1 + experiment.federation.over_selection) - 1e-9))
+            over_selected = cohort_size * (1 + experiment.federation.over_selection)
+            flights = self.dispatch(present, ceil(over_selected - 1e-9))  # a rounding error must not add a client
         else:
             blocks = self._cohort()
-            flights = self._flights(torch.cat([NO_CLIENTS, *blocks]).numpy())
-            size = len(flights.clients)
-            if not flights.fates.any():
+            flights = self._start_flights(torch.cat([NO_CLIENTS, *blocks]).numpy())
+            cohort_size = len(flights.clients)
+            if (flights.fates == ARRIVES).all():
                 self._arrived = flights
                 return blocks
-        order = flights.ends.argsort(kind="stable")
-        taken = order[flights.fates[order] == ARRIVES][:size]
+        by_end = flights.ends.argsort(kind="stable")
+        taken = by_end[flights.fates[by_end] == ARRIVES][:cohort_size]
         self._arrived = Flights(flights.clients[taken], flights.ends[taken], flights.fates[taken])
-        if len(taken) < size:  # the server also waits for those that will never answer
-            self._waited = float(flights.ends[flights.fates != ARRIVES].max(initial=self.now))
-        end = self._arrived.ends.max(initial=self._waited)
+        if len(taken) < cohort_size:  # the server also waits for those that will never answer
+            self._waits_until = float(flights.ends[flights.fates != ARRIVES].max(initial=self.now))
+        end = self._arrived.ends.max(initial=self._waits_until)
         self.lost = int(np.count_nonzero((flights.fates == LOST) & (flights.ends <= end)))
         self.late = len(flights.clients) - len(taken) - self.lost
         return self.federation.participants.blocks(np.sort(self._arrived.clients))
@@ -185,50 +197,56 @@ class ScheduledRound(Round):
             idle = idle & (self.devices.online_s(self.now) > 0)
         clients = np.flatnonzero(idle)
         self._polled, self._poll_s = {}, 0.0
-        return self._flights(self._select(clients, min(count, len(clients))) if len(clients) else clients)
+        if len(clients):
+            clients = self._select(clients, min(count, len(clients)))
+        return self._start_flights(clients)
 
     def _select(self, clients: Array, count: int) -> Array:
         name = self.federation.experiment.federation.selection.name
-        problem = f"{round_name(self.round)}: federation.selection {name!r}"
+        subject = f"{round_name(self.round)}: federation.selection {name!r}"
         try:
             chosen = np.asarray(self.federation.selection.select(self._candidates(torch.from_numpy(clients)), count))
         except FedgenError:
             raise
         except Exception as error:
-            raise FedgenError(f"{problem} failed: {format_exception(error)}") from error
-        listed = chosen.ndim == 1 and (chosen.dtype.kind in "iu" or not len(chosen))
-        known = listed and (clients.take(clients.searchsorted(chosen), mode="clip") == chosen).all()
-        if not (known and len(set(chosen.tolist())) == len(chosen) <= count):
+            raise FedgenError(f"{subject} failed: {format_exception(error)}") from error
+        if not _is_valid_selection(chosen, clients, count):
             raise FedgenError(
-                f"{problem} must return at most {count} different integers of candidates.clients, and returned "
+                f"{subject} must return at most {count} different integers of candidates.clients, and returned "
                 f"{str(chosen.tolist())[:80]}"
             )
         return chosen.astype(np.int64)
 
-    def _flights(self, clients: Array) -> Flights:
-        seconds = self._seconds(clients)
+    def _start_flights(self, clients: Array) -> Flights:
+        """Send the model to these clients, and simulate when and how their work ends."""
+        seconds = self._round_trip_s(clients)
         self.receivers += len(self._polled.keys() | clients.tolist())
         if answered := [client for client, in_time in self._polled.items() if in_time]:
             # They have the model already, but the server first waits for all answers.
-            downloaded = np.isin(clients, answered) * self.down * self.devices.down_s[clients]
-            seconds = seconds - downloaded + self._poll_s
+            saved_s = np.isin(clients, answered) * self.down_bytes * self.devices.down_s[clients]
+            seconds = seconds - saved_s + self._poll_s
         fates = np.zeros(len(clients), np.int64)
         if self.devices.dropout or self.devices.windows is not None:
-            interrupted = self.devices.interrupted_s(clients, self.round, self.now, seconds, self.attempt)
-            fates[interrupted < inf] = LOST
-            seconds = np.minimum(seconds, interrupted)
+            interrupted_s = self.devices.interrupted_s(clients, self.round, self.now, seconds, self.attempt)
+            fates[interrupted_s < inf] = LOST
+            seconds = np.minimum(seconds, interrupted_s)
         if self.deadline_s < inf:
             fates[seconds > self.deadline_s] = LATE
             seconds = np.minimum(seconds, self.deadline_s)
         return Flights(clients, self.now + seconds, fates)
 
-    def _seconds(self, clients: Array) -> Array:
+    def _round_trip_s(self, clients: Array) -> Array:
         devices = self.devices
-        links = 2 * devices.latency_s[clients] + self.down * devices.down_s[clients] + self.up * devices.up_s[clients]
+        links = (
+            2 * devices.latency_s[clients]
+            + self.down_bytes * devices.down_s[clients]
+            + self.up_bytes * devices.up_s[clients]
+        )
         seconds: Array = links + devices.training_s[clients]
         return seconds
 
     def _candidates(self, clients: Tensor, polls: bool = True) -> Candidates:
+        """Describe these clients for the selection strategy. With `polls`, asking for losses takes simulated time."""
         federation, schedule = self.federation, self.session.run_state.schedule
 
         def losses(asked: Tensor) -> list[Tensor]:
@@ -240,11 +258,14 @@ class ScheduledRound(Round):
                 (self.round, block) for block in asked.split(int(federation.experiment.training.block)) if len(block)
             ]
             results = self.session.run_evaluation(training_losses, blocks, self.session.run_state.state)
-            answers = zip((each for result in results for each in result), in_time, strict=True)
-            return [each if arrives else torch.full_like(each, -inf) for each, arrives in answers]
+            by_client = [client_losses for result in results for client_losses in result]
+            return [
+                values if arrives else torch.full_like(values, -inf)
+                for values, arrives in zip(by_client, in_time, strict=True)
+            ]
 
         def seconds(asked: Tensor) -> Tensor:
-            return torch.from_numpy(self._seconds(np.asarray(asked)))
+            return torch.from_numpy(self._round_trip_s(np.asarray(asked)))
 
         memory = {name.removeprefix(MEMORY): value for name, value in schedule.items() if name.startswith(MEMORY)}
         return Candidates(
@@ -257,10 +278,11 @@ class ScheduledRound(Round):
         The server does not wait for a client that could not also train before the deadline.
         """
         devices = self.devices
-        batches = -(-self.federation.counts.numpy()[clients] // self.federation.experiment.training.batch_size)
-        links = 2 * devices.latency_s[clients] + self.down * devices.down_s[clients]
+        batch_size = self.federation.experiment.training.batch_size
+        batches = -(-self.federation.counts.numpy()[clients] // batch_size)  # rounded up
+        links = 2 * devices.latency_s[clients] + self.down_bytes * devices.down_s[clients]
         answer_s = links + FORWARD_PASS * batches * devices.step_s[clients]
-        work_s = self._seconds(clients) - self.down * devices.down_s[clients]
+        work_s = self._round_trip_s(clients) - self.down_bytes * devices.down_s[clients]
         in_time: Array = self._poll_s + answer_s + work_s <= self.deadline_s
         self._poll_s += float(answer_s[in_time].max(initial=0))
         self._polled |= zip(clients.tolist(), in_time.tolist(), strict=True)
@@ -270,12 +292,15 @@ class ScheduledRound(Round):
         arrived, schedule = self._arrived, {}
         ends = arrived.ends
         if sizes := message_sizes(outcome, self.broadcast, self.federation.method.layout):
-            real = np.array([sizes.get(client, self.up) for client in arrived.clients.tolist()])
-            ends = np.minimum(ends + (real - self.up) * self.devices.up_s[arrived.clients], self.now + self.deadline_s)
+            # The arrivals were simulated with the expected size of an update. Correct them by the actual sizes.
+            actual_bytes = np.array([sizes.get(client, self.up_bytes) for client in arrived.clients.tolist()])
+            delay_s = (actual_bytes - self.up_bytes) * self.devices.up_s[arrived.clients]
+            ends = np.minimum(ends + delay_s, self.now + self.deadline_s)
             schedule[UPLOAD] = scalar(sum(sizes.values()) / len(sizes))
-        self.now = max(self.now, self._waited, *ends.tolist())
+        self.now = max(self.now, self._waits_until, *ends.tolist())
         if self.federation.experiment.federation.selection.name != "uniform" and not self.broadcast.everyone:
-            memory = self.federation.selection.remember(self._candidates(outcome.inbox.clients.sort().values, False))
+            admitted = self._candidates(outcome.inbox.clients.sort().values, polls=False)
+            memory = self.federation.selection.remember(admitted)
             schedule |= {MEMORY + name: value for name, value in memory.items()}
         return {**self.session.run_state.schedule, **schedule, NOW: scalar(self.now)}
 
@@ -283,6 +308,16 @@ class ScheduledRound(Round):
         if not self.federation.experiment.timed:
             return record
         return with_time(record, self.now, self.late, self.lost)
+
+
+def _is_valid_selection(chosen: Array, candidates: Array, count: int) -> bool:
+    """Return whether `chosen` lists at most `count` different ones of the sorted candidates."""
+    is_integer_list = chosen.ndim == 1 and (chosen.dtype.kind in "iu" or not len(chosen))
+    if not is_integer_list:
+        return False
+    nearest = candidates.take(candidates.searchsorted(chosen), mode="clip")
+    are_distinct = len(set(chosen.tolist())) == len(chosen)
+    return bool((nearest == chosen).all()) and are_distinct and len(chosen) <= count
 
 
 def with_time(record: RoundRecord, now: float, late: int, lost: int) -> RoundRecord:

@@ -34,27 +34,34 @@ class Links:
         cls, session: Session, trained_peers: PeersAfterTraining, receivers: Array, senders: Array, arrive: Array
     ) -> Links:
         federation, models = session.federation, trained_peers.sent.models
-        sizes = np.full(len(senders), models.shape[1] * models.itemsize, np.int64)
+        full_sizes = np.full(len(senders), models.shape[1] * models.itemsize, np.int64)
         if not federation.experiment.compresses:
-            return cls(receivers, senders, sizes, arrive, np.empty(0, np.int64))
+            return cls(receivers, senders, full_sizes, arrive, np.empty(0, np.int64))
         if BEHIND in session.run_state.schedule:
             behind = session.run_state.schedule[BEHIND].numpy()
         else:  # initial models follow from the seed, but an asynchronous peer may merge before it first sends
             behind = _edges_of(session, np.full(len(models), federation.experiment.gossip.clock == "events"))
-        compressed = np.zeros(len(models), np.int64)
-        compressed[list(trained_peers.sizes)] = list(trained_peers.sizes.values())
-        whole = np.isin(receivers.astype(np.int64) * len(models) + senders, behind)
-        return cls(receivers, senders, np.where(whole, sizes, compressed[senders]), arrive, behind)
+        compressed_sizes = np.zeros(len(models), np.int64)
+        compressed_sizes[list(trained_peers.sizes)] = list(trained_peers.sizes.values())
+        is_uncompressed = np.isin(_edge_ids(receivers, senders, len(models)), behind)
+        return cls(receivers, senders, np.where(is_uncompressed, full_sizes, compressed_sizes[senders]), arrive, behind)
 
-    def state(self, session: Session, gone: Array) -> Tensors:
-        """Return what the next round needs. The edges of absent peers, gone bool[N], fall behind too."""
+    def state(self, session: Session, is_away: Array) -> Tensors:
+        """Return what the next round needs. The edges of absent peers, is_away bool[N], fall behind too."""
         if not session.federation.experiment.compresses:
             return {}
-        edges = self.receivers.astype(np.int64) * len(gone) + self.senders
-        missed = [np.setdiff1d(self.behind, edges[self.arrive]), edges[~self.arrive], _edges_of(session, gone)]
+        edges = _edge_ids(self.receivers, self.senders, len(is_away))
+        still_behind = np.setdiff1d(self.behind, edges[self.arrive])
+        missed = [still_behind, edges[~self.arrive], _edges_of(session, is_away)]
         return {BEHIND: torch.from_numpy(np.unique(np.concatenate(missed)))}
 
 
 def _edges_of(session: Session, peers: Array) -> Array:
+    """Return the ids of the edges from or to the peers that bool[N] marks."""
     graph = session.federation.network.graph(0).in_weights.tocoo()
-    return np.extract(peers[graph.row] | peers[graph.col], graph.row.astype(np.int64) * len(peers) + graph.col)
+    return np.extract(peers[graph.row] | peers[graph.col], _edge_ids(graph.row, graph.col, len(peers)))
+
+
+def _edge_ids(receivers: Array, senders: Array, peer_count: int) -> Array:
+    ids: Array = receivers.astype(np.int64) * peer_count + senders
+    return ids

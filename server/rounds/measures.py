@@ -1,4 +1,8 @@
-"""Metrics of a round: means over honest clients."""
+"""The metrics of a round: those that clients report, those on held-out sets, and statistics of peers and rules.
+
+Means cover only honest participants. A held-out set is named by its number in `Federation.evaluations`, where the test
+set is 0. A *tally* is a sum behind a metric that the report shows, such as a confusion matrix.
+"""
 
 from __future__ import annotations
 
@@ -94,27 +98,37 @@ def own_metrics(session: Session, reports: Sequence[MetricsReport], weighted: bo
         clients = torch.cat([report.clients for report in measured])
         values = torch.cat([report.metrics[name] for report in measured]).double()
         weights = torch.cat([report.weights for report in measured])
-        counted = values != NOT_REPORTED
+        is_counted = values != NOT_REPORTED
         if experiment.byzantine.clients:
-            counted &= honest(session.federation, clients, session.run_state.round)
-        is_metric = may_be_undefined(session.federation, name)
-        if is_metric and values[counted].isnan().any():
+            is_counted &= honest(session.federation, clients, session.run_state.round)
+        allows_nan = may_be_undefined(session.federation, name)
+        if allows_nan and values[is_counted].isnan().any():
             note_undefined(session, [name], SOME_MODELS)
-            counted &= ~values.isnan()
-        clients, values, weights = clients[counted], values[counted], weights[counted]
+            is_counted &= ~values.isnan()
+        clients, values, weights = clients[is_counted], values[is_counted], weights[is_counted]
         if len(values) == 0:
             means[name] = None
             continue
         if session.federation.run_info.robust and (not trusted or name == experiment.federation.stop.on):
             mean = float(values.nanmedian())
+        elif weighted:
+            mean = float((values * weights).sum() / weights.sum())
         else:
-            mean = float((values * weights).sum() / weights.sum() if weighted else values.mean())
+            mean = float(values.mean())
         means[name] = mean
-        if not (is_metric or isfinite(mean)) and (broken := clients[~torch.isfinite(values)].sort().values.tolist()):
-            first = session.federation.owners[broken[0]] if session.federation.owners else broken[0]
-            what = f"{in_words(name)} of {len(broken)} honest, the first client {first}"
-            log_divergence(session, [name], what, clients=broken)
+        if not allows_nan and not isfinite(mean):
+            _log_diverged_clients(session, name, clients[~torch.isfinite(values)])
     return means
+
+
+def _log_diverged_clients(session: Session, metric: str, clients: Tensor) -> None:
+    diverged = clients.sort().values.tolist()
+    if not diverged:
+        return
+    owners = session.federation.owners
+    first = owners[diverged[0]] if owners else diverged[0]
+    subject = f"{in_words(metric)} of {len(diverged)} honest, the first client {first}"
+    log_divergence(session, [metric], subject, clients=diverged)
 
 
 PEERS = 64
@@ -162,28 +176,29 @@ def evaluate_all_peers(session: Session, state: Tensors, counted: Tensor, kept: 
     """{metric: float64[N]} of every peer, with the client state to be committed; tallies are of counted[k]."""
     federation = session.federation
     has_local_statistics = bool(federation.learner.model.local_statistics)
-    peers = len(state["model"])
-    everyone = torch.arange(peers)
+    peer_count = len(state["model"])
+    everyone = torch.arange(peer_count)
     state_of_peers = {name: value for name, value in state.items() if name not in federation.common_state}
-    parts = [
-        PeersPart(
-            number,
-            part,
-            _inside(counted, part) if number == 0 else counted[:0],
-            session.own_state(state_of_peers, everyone[part]),
-            state_after(session, everyone[part], kept) if has_local_statistics else {},
-            session.run_state.round,
-        )
-        for number, samples in enumerate(federation.evaluations)
-        for part in columns_of(peers, _rows_per_task(state["model"], PEERS * BLOCK // max(BLOCK, len(samples.y))))
-    ]
+    parts = []
+    for number, samples in enumerate(federation.evaluations):
+        max_peers = PEERS * BLOCK // max(BLOCK, len(samples.y))  # fewer for a larger set
+        for peer_range in columns_of(peer_count, _rows_per_task(state["model"], max_peers)):
+            part = PeersPart(
+                number=number,
+                peers=peer_range,
+                tallied=_positions_within(counted, peer_range) if number == 0 else counted[:0],
+                state=session.own_state(state_of_peers, everyone[peer_range]),
+                client_state=state_after(session, everyone[peer_range], kept) if has_local_statistics else {},
+                round=session.run_state.round,
+            )
+            parts.append(part)
     items = Placed.of(parts, [session.node_of(everyone[part.peers]) for part in parts])
     results = session.run_evaluation(evaluate_peers, items, session.shared_state(state_of_peers))
     session.tallies = {}
     metrics: Tensors = {}
     for part, result in zip(parts, results, strict=True):
         for name, values in result.metrics.items():
-            metrics.setdefault(name, torch.zeros(peers, dtype=torch.float64))[part.peers] = values
+            metrics.setdefault(name, torch.zeros(peer_count, dtype=torch.float64))[part.peers] = values
         note_undefined(session, result.incomplete, SOME_BATCHES)
         for name, tally in result.tallies.items():
             session.tallies[name] = session.tallies.get(name, 0) + tally
@@ -195,7 +210,7 @@ def _rows_per_task(models: Tensor, most: int) -> int:
     return max(1, min(most, PIECE_BYTES // max(1, models.shape[1] * models.itemsize)))
 
 
-def _inside(peers: Tensor, part: slice) -> Tensor:
+def _positions_within(peers: Tensor, part: slice) -> Tensor:
     """Return the positions of these peers within a slice."""
     return torch.isin(torch.arange(part.start, part.stop), peers).nonzero().flatten()
 
@@ -205,10 +220,10 @@ def assess(session: Session, state: Tensors, block_states: Sequence[PendingState
     federation = session.federation
     if federation.method.state_evaluator() is None:
         return {}
-    holders = honest_participants(session.federation, session.run_state.round)
-    candidates = [_candidate(session, number, holders, block_states) for number in _whole_sets(session)]
+    clients = honest_participants(session.federation, session.run_state.round)
+    targets = [_evaluation_target(session, number, clients, block_states) for number in _whole_sets(session)]
     metrics: Metrics = {}
-    for result in session.run_evaluation(assess_state, candidates, state):
+    for result in session.run_evaluation(assess_state, targets, state):
         metrics |= result
     return metrics
 
@@ -217,19 +232,19 @@ def assess_peers(session: Session, state: Tensors, block_states: Sequence[Pendin
     """Return the method's evaluation {metric: float64[N]} of every peer's state {name: [N, ...]}."""
     if session.federation.method.state_evaluator() is None:
         return {}
-    peers = session.federation.experiment.data.clients
-    candidates = [
-        replace(_candidate(session, number, alone, block_states), peer=peer, state=session.own_state(state, alone))
-        for number in _whole_sets(session)
-        for peer, alone in enumerate(torch.arange(peers).split(1))
-    ]
-    items = Placed.of(candidates, [session.node_of(torch.tensor([candidate.peer])) for candidate in candidates])
+    peer_count = session.federation.experiment.data.clients
+    targets = []
+    for number in _whole_sets(session):
+        for peer, as_block in enumerate(torch.arange(peer_count).split(1)):
+            target = _evaluation_target(session, number, as_block, block_states)
+            targets.append(replace(target, peer=peer, state=session.own_state(state, as_block)))
+    items = Placed.of(targets, [session.node_of(torch.tensor([target.peer])) for target in targets])
     results = session.run_evaluation(assess_state, items, session.shared_state(state))
     metrics: Tensors = {}
-    for candidate, result in zip(candidates, results, strict=True):
+    for target, result in zip(targets, results, strict=True):
         for name, value in result.items():
-            values = metrics.setdefault(name, torch.full((peers,), torch.nan, dtype=torch.float64))
-            values[candidate.peer] = value
+            values = metrics.setdefault(name, torch.full((peer_count,), torch.nan, dtype=torch.float64))
+            values[target.peer] = value
     return metrics
 
 
@@ -238,37 +253,39 @@ def _whole_sets(session: Session) -> list[int]:
     return [number for number, held in enumerate(session.federation.evaluations) if held.only is None]
 
 
-def _candidate(
-    session: Session, number: int, holders: Tensor, block_states: Sequence[PendingState]
+def _evaluation_target(
+    session: Session, number: int, clients: Tensor, block_states: Sequence[PendingState]
 ) -> EvaluationTarget:
-    needed = session.federation.evaluator_client_state
-    state = {**state_after(session, holders, block_states, needed), CLIENT: holders} if needed else {}
+    """Return the input of the method's evaluator for one held-out set, with the client state that it asks for."""
+    needed_names = session.federation.evaluator_client_state
+    state = {**state_after(session, clients, block_states, needed_names), CLIENT: clients} if needed_names else {}
     return EvaluationTarget(number, state)
 
 
 def summary(session: Session, values_of: Tensors, peers: Tensor) -> Metrics:
     """Average every metric [N] over these peers. Directed metrics also get their `spread`."""
-    declared = directions(session.federation)
+    lower_is_better = directions(session.federation)
     metrics: dict[str, float] = {}
     for name, values in values_of.items():
-        of_honest = values[peers]
-        is_defined = ~of_honest.isnan()
+        counted_values = values[peers]
+        is_defined = ~counted_values.isnan()
         if is_defined.any() and not is_defined.all() and may_be_undefined(session.federation, name):
             note_undefined(session, [name], SOME_MODELS)
-            of_honest = of_honest[is_defined]
-        metrics[name] = float(of_honest.mean())
-        if name in declared and (names := spread(name)):
-            p10, worst = names
-            sign = -1 if declared[name] else 1
-            metrics[p10] = sign * float((sign * of_honest).quantile(0.1))
-            metrics[worst] = sign * float((sign * of_honest).min())
+            counted_values = counted_values[is_defined]
+        metrics[name] = float(counted_values.mean())
+        if name in lower_is_better and (names := spread(name)):
+            p10_name, worst_name = names
+            sign = -1 if lower_is_better[name] else 1
+            metrics[p10_name] = sign * float((sign * counted_values).quantile(0.1))
+            metrics[worst_name] = sign * float((sign * counted_values).min())
     return {**with_domain_means(session.federation.evaluations, metrics)}
 
 
 def consensus_distance(storage: PeerStorage, models: Tensor, peers: Tensor) -> float:
     """Root mean squared distance of these peers' rows of models[N, d] from their mean, without statistics."""
     deviations = Deviations(storage.components.method.layout.parameters)
-    return float((on_host(storage.to_rows(models, peers).map(deviations).collect()).sum() / len(peers)) ** 0.5)
+    squares_by_chunk = on_host(storage.to_rows(models, peers).map(deviations).collect())
+    return float((squares_by_chunk.sum() / len(peers)) ** 0.5)
 
 
 @dataclass(frozen=True)
@@ -360,8 +377,8 @@ def note_inboxes(session: Session, received: Matrix, senders: Array) -> None:
     counts = byzantine_exposure(federation.participants, received, torch.from_numpy(senders), round)
     setting, f = federation.tolerated
     if len(counts) and counts.max() > f:
-        most, hit = int(counts.max()), int((counts > f).sum())
-        reason = f"{hit} honest peers receive more than {setting} = {f} Byzantine messages, up to {most}"
+        most, exposed = int(counts.max()), int((counts > f).sum())
+        reason = f"{exposed} honest peers receive more than {setting} = {f} Byzantine messages, up to {most}"
         session.journal.event("bound_broken", round, reason=reason, byzantine=most, f=f)
 
 

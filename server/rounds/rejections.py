@@ -26,11 +26,15 @@ def with_rejections(federation: Federation, record: RoundRecord, events: Iterabl
     honest = {event["client"] for event in rejections if _is_honest(federation, event)}
     if not honest:
         return record
-    if messages := sum(event.get("receivers", 0) for event in rejections):  # in virtual time, they are merged later
-        is_all = messages >= (record.messages or 0)
+    if rejected_messages := sum(
+        event.get("receivers", 0) for event in rejections
+    ):  # in virtual time, they are merged later
+        are_all_rejected = rejected_messages >= (record.messages or 0)
     else:
-        is_all = len({event["client"] for event in rejections}) >= record.clients.admitted + record.clients.rejected
-    return replace(record, honest_rejected=len(honest), all_rejected=is_all or None)
+        are_all_rejected = (
+            len({event["client"] for event in rejections}) >= record.clients.admitted + record.clients.rejected
+        )
+    return replace(record, honest_rejected=len(honest), all_rejected=are_all_rejected or None)
 
 
 def describe_rejections(federation: Federation, folder: Path, records: Sequence[RoundRecord]) -> str:
@@ -39,17 +43,18 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
         return ""
     members = members_of(federation.experiment.federation.mode)
     whose = "" if federation.run_info.cross_silo else f" of honest {members}"  # nobody knows which sites are honest
-    words = f"{format_count(count, f'update{whose} was', f'updates{whose} were')} rejected"
+    updates_were = format_count(count, f"update{whose} was", f"updates{whose} were")
+    summary = f"{updates_were} rejected"
     remedy = "if they are too large or not finite, lower the learning rate and check the data"
     for event in read_lines(folder / EVENTS):
         if event.get("event") == "rejected" and _is_honest(federation, event):
             name = str(event.get("name") or event["client"])
             sender = f"{members[:-1]} {name}" if name.isdigit() else name
             return WarningNote(
-                f"{words} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])}); {remedy}",
+                f"{summary} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])}); {remedy}",
                 Topic.REJECTED,
             )
-    return WarningNote(f"{words}; {remedy}", Topic.REJECTED)
+    return WarningNote(f"{summary}; {remedy}", Topic.REJECTED)
 
 
 def describe_limited_attackers(federation: Federation, folder: Path, records: Sequence[RoundRecord]) -> str:

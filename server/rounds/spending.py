@@ -1,4 +1,7 @@
-"""Charges each exchange of a run to its privacy ledger, and enforces the privacy budget."""
+"""Charges each exchange of a run to its privacy ledger, and enforces the privacy budget.
+
+The base class `PrivacyMechanism` itself adds no noise, and stands for a run without a mechanism.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from fedgen.server.rounds.derived import RowDerivation
 from fedgen.server.rounds.loop import Session
 from fedgen.server.words import round_name
 
-ROUNDED = 1e-6
+EPSILON_TOLERANCE = 1e-6
 """Relative tolerance for an epsilon that is composed in another order than planned."""
 
 
@@ -45,10 +48,10 @@ def _check_charged(session: Session, inbox: Inbox, reports: Sequence[BlockReport
     """Raise FedgenError if a round had no noise. Sites check their own steps; a false report ends no run."""
     federation = session.federation
     experiment = federation.experiment
-    section = experiment.privacy
-    if section.epsilon is None or session.run_state.round < 0:
+    privacy = experiment.privacy
+    if privacy.epsilon is None or session.run_state.round < 0:
         return
-    if section.per_sample:
+    if privacy.per_sample:
         bypassed = not experiment.cross_silo and any(
             len(report.clients) and not report.noisy_steps for report in reports
         )
@@ -60,7 +63,7 @@ def _check_charged(session: Session, inbox: Inbox, reports: Sequence[BlockReport
         remedy = "update the model from `inbox.aggregate`, which has it"
     if bypassed:
         raise FedgenError(
-            f"{round_name(session.run_state.round)}: privacy.epsilon = {section.epsilon:g} is required, but "
+            f"{round_name(session.run_state.round)}: privacy.epsilon = {privacy.epsilon:g} is required, but "
             f"training.method {experiment.training.method.name!r} has bypassed the noise; {remedy}, or leave "
             "privacy.epsilon out"
         )
@@ -77,20 +80,20 @@ def _expected_ledger(federation: Federation, ledger: Ledger, round: int, tries: 
 
 def overspent(federation: Federation, ledger: Ledger, round: int, tries: int = 1) -> str:
     """Return a message if so many attempts of the next exchange would exceed the privacy budget, else ""."""
-    section = federation.experiment.privacy
-    if section.budget == inf:
+    privacy = federation.experiment.privacy
+    if privacy.budget == inf:
         return ""
     expected = _expected_ledger(federation, ledger, round, tries)
-    alone = section.epsilon is None and all(kind.unit == "sample" for kind in expected.paid)
-    unit = "sample" if alone else section.unit  # sample-level noise gives no client-level guarantee
-    after = expected.epsilon(section.delta, unit)
-    if after <= section.budget * (1 + ROUNDED):
+    has_only_sample_costs = privacy.epsilon is None and all(cost.unit == "sample" for cost in expected.paid)
+    unit = "sample" if has_only_sample_costs else privacy.unit  # sample-level noise gives no client-level guarantee
+    after = expected.epsilon(privacy.delta, unit)
+    if after <= privacy.budget * (1 + EPSILON_TOLERANCE):
         return ""
-    before = ledger.epsilon(section.delta, unit)
-    key = "epsilon" if section.epsilon_budget is None else "epsilon_budget"
+    before = ledger.epsilon(privacy.delta, unit)
+    key = "epsilon" if privacy.epsilon_budget is None else "epsilon_budget"
     return (
         f"{round_name(round)} would bring epsilon from {before:.3g} to {after:.3g} for every {unit}, "
-        f"and privacy.{key} = {section.budget:g}; a larger privacy.epsilon_budget lets `fedgen resume` continue"
+        f"and privacy.{key} = {privacy.budget:g}; a larger privacy.epsilon_budget lets `fedgen resume` continue"
     )
 
 
@@ -108,19 +111,19 @@ def _charge_ledger(
     ledger: Ledger,
     round: int,
     tries: int,
-    by_method: Sequence[PrivacyCost],
+    method_costs: Sequence[PrivacyCost],
     payers: Tensor,
     aggregates: int,
     steps: int,
 ) -> Ledger:
     """Add the costs of the method's noise and of the privacy mechanism, once for each attempt of the exchange."""
-    release = federation.privacy_mechanism
-    if not by_method and type(release) is PrivacyMechanism:
+    mechanism = federation.privacy_mechanism
+    if not method_costs and type(mechanism) is PrivacyMechanism:
         return ledger
-    plain = torch.ones(len(payers), dtype=torch.float64)
-    context: MechanismContext = federation.mechanism_context(payers, plain, federation.method.layout, round)
+    equal_weights = torch.ones(len(payers), dtype=torch.float64)
+    context: MechanismContext = federation.mechanism_context(payers, equal_weights, federation.method.layout, round)
     context = replace(context, aggregates=aggregates, steps=steps if round >= 0 else 0)
-    spent = [*by_method, *check_return_type(release.spent(context), tuple, release, "spent")]
-    if release.fixed_divisor is not None:  # Poisson sampling is secret, so every client is charged
+    costs = [*method_costs, *check_return_type(mechanism.spent(context), tuple, mechanism, "spent")]
+    if mechanism.fixed_divisor is not None:  # Poisson sampling is secret, so every client is charged
         payers = torch.arange(federation.run_info.clients)
-    return ledger.with_charges([replace(each, times=each.times * tries) for each in spent], payers)
+    return ledger.with_charges([replace(cost, times=cost.times * tries) for cost in costs], payers)

@@ -13,7 +13,9 @@ from fedgen.server.store.checkpoint import digest
 def append_to_log(session: Session, state: Tensors) -> int:
     """Append the round that led to `state` to the log, if the method has one. Return the number of bytes."""
     log = session.federation.method.log()
-    header, entry = (b"", b"") if log is None else log.added(state)
+    if log is None:
+        return 0
+    header, entry = log.added(state)
     if entry:
         session.journal.update(header, entry)
     return len(entry)
@@ -27,17 +29,21 @@ def admit_newcomers(session: Session) -> None:
         return
     if not (newcomers := federation.participants.newcomers(run_state.round).tolist()):
         return
-    sent = session.journal.updates()
-    digests = session.pool.map(_digests, [sent], run_state.state)
-    ((sha256, of_others),) = results_of(digests, f"clients {newcomers} could not replay the log")
-    if sha256 != of_others:
+    log_bytes = session.journal.updates()
+    digests = session.pool.map(_digests, [log_bytes], run_state.state)
+    ((replayed_hash, current_hash),) = results_of(digests, f"clients {newcomers} could not replay the log")
+    if replayed_hash != current_hash:
         raise FedgenError(f"clients {newcomers} reach a different model than the others by replaying the log")
-    session.journal.event("newcomers", run_state.round, clients=newcomers, log_bytes=len(sent), sha256=sha256)
+    session.journal.event(
+        "newcomers", run_state.round, clients=newcomers, log_bytes=len(log_bytes), sha256=replayed_hash
+    )
 
 
-def _digests(federation: Federation, current: Tensors, sent: bytes) -> tuple[str, str]:
+def _digests(federation: Federation, current: Tensors, log_bytes: bytes) -> tuple[str, str]:
+    """Return the hashes of the state that the log replays to, and of the current state."""
     log = federation.method.log()
     state = federation.method.initial_state(0)
-    for _, after in log.replayed(state, sent, None) if log is not None and sent else ():
-        state = after
+    if log is not None and log_bytes:
+        for _, after in log.replayed(state, log_bytes, None):
+            state = after
     return digest(state), digest(current)
