@@ -13,8 +13,8 @@ from statistics import mean
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from benchmarks.harness import ROOT, Part, run_benchmark, spread, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import ROOT, Part, run_benchmark, spread, table
+from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Experiment, Result
 from fedgen.server.store.file_names import EVENTS
 from fedgen.server.store.journal import read_lines

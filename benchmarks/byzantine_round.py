@@ -27,7 +27,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedgen
-from benchmarks.harness import ROOT, header, table
+from benchmarks.helpers.harness import ROOT, header, table
 from fedgen.tracking.observer import Observer
 from fedgen.tracking.record import RoundRecord
 

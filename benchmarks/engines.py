@@ -30,7 +30,7 @@ from typing import Any
 import torch
 from torch.nn.utils import vector_to_parameters
 
-from benchmarks.harness import PEERS, header, measured, python_of_peers, table
+from benchmarks.helpers.harness import PEERS, header, measured, python_of_peers, table
 from benchmarks.loop import averaging
 from benchmarks.peers.common import Work, load, measure, network
 from fedgen.contracts.dataset import Dataset

@@ -4,9 +4,9 @@ python -m benchmarks.ggeur [--tiny] [SEED ...] [TABLE ...]
 
 Tables: office.1, office.5 and banking (which head), baselines, uploads, attacks, privacy.
 
-Numbers are of the test set in the final round, for the cases of benchmarks/ggeur_cases.py, with settings chosen as in
-benchmarks/ggeur_heads.py. "reimplemented": the best round on the test set with the procedure of the public
-implementation (benchmarks/published_ggeur.py).
+Numbers are of the test set in the final round, for the cases of helpers/ggeur_cases.py, with settings chosen as in
+helpers/ggeur_heads.py. "reimplemented": the best round on the test set with the procedure of the public
+implementation (helpers/published_ggeur.py).
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from functools import partial
 from statistics import mean
 from typing import Any
 
-from benchmarks.ggeur_cases import BANKING, CLOSED, OFFICE_1, OFFICE_5, Row
-from benchmarks.ggeur_heads import baseline_table, heads_table
-from benchmarks.harness import header, spread, table
+from benchmarks.helpers.ggeur_cases import BANKING, CLOSED, OFFICE_1, OFFICE_5, Row
+from benchmarks.helpers.ggeur_heads import baseline_table, heads_table
+from benchmarks.helpers.harness import header, spread, table
 from fedgen.geometry.uploads import LowRank, PackedUpload, SumsUpload, dense_bytes, size_bytes
 
 UPLOADS: dict[str, tuple[Row, Any]] = {

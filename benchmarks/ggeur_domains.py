@@ -25,7 +25,7 @@ from torch import Tensor
 
 from benchmarks.backdoors.setting import Tables, merged
 from benchmarks.cifar.setting import SCRATCH
-from benchmarks.harness import ROOT, Part, run_benchmark, table
+from benchmarks.helpers.harness import ROOT, Part, run_benchmark, table
 from fedgen import Experiment, run
 from fedgen.data.label_skew import Domains
 from fedgen.data.partition import Labels, Shards

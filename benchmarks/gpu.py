@@ -19,7 +19,7 @@ from statistics import median
 import torch
 from torch import nn
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from fedgen.contracts import Block, Samples
 from fedgen.engines.trial import measure_model
 from fedgen.engines.vmap import Vmap

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from fedgen import Experiment, run
 
 IMAGES = 150

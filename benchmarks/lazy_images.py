@@ -17,7 +17,7 @@ from time import process_time
 import numpy as np
 from torch import Tensor, nn
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from fedgen import Experiment, run
 from fedgen.basics.arrays import Array
 

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Dataset
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from benchmarks.loop import LR
 from benchmarks.own_task import plain_fedavg
 from fedgen import Experiment

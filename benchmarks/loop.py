@@ -26,7 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from benchmarks.harness import ENVIRONMENT, ROOT, header, table
+from benchmarks.helpers.harness import ENVIRONMENT, ROOT, header, table
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
@@ -52,7 +52,7 @@ class Case:
     batch: int
     steps: int
     cohort: int
-    data: dict[str, Any] = field(default_factory=lambda: {"name": "benchmarks.networks:Pictures"})
+    data: dict[str, Any] = field(default_factory=lambda: {"name": "benchmarks.helpers.networks:Pictures"})
     clients: int = 50
 
     def experiment(self, engine: str) -> Experiment:
@@ -73,12 +73,12 @@ def averaging(
     )
 
 
-GREY = {"name": "benchmarks.networks:Pictures", "shape": (1, 28, 28), "samples": 6_000}
-TEXTS = {"name": "benchmarks.networks:Texts"}
+GREY = {"name": "benchmarks.helpers.networks:Pictures", "shape": (1, 28, 28), "samples": 6_000}
+TEXTS = {"name": "benchmarks.helpers.networks:Texts"}
 
 
 def _own(name: str) -> dict[str, Any]:
-    return {"name": f"benchmarks.networks:{name}"}
+    return {"name": f"benchmarks.helpers.networks:{name}"}
 
 
 CASES = {

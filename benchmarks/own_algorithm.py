@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.harness import ROOT, header, table
+from benchmarks.helpers.harness import ROOT, header, table
 from benchmarks.loop import RunRounds, alternating, as_fast, fedgen_runner
 from fedgen import Experiment, load_experiment, registry
 from fedgen.federation import Federation

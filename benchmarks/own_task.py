@@ -22,7 +22,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import PackedSequence, pack_sequence
 from torch.utils.data import DataLoader
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from benchmarks.loop import LR, RunRounds, alternating, as_fast, fedgen_runner
 from fedgen import Experiment
 from fedgen.federation import Federation

@@ -20,8 +20,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from benchmarks.harness import table
-from benchmarks.superlink import Study, wait
+from benchmarks.helpers.harness import table
+from benchmarks.helpers.superlink import Study, wait
 from fedgen.settings.experiment import Experiment
 
 NAMES = ("one", "two", "three")

@@ -18,7 +18,7 @@ from typing import TypeVar
 import torch
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from fedgen import Experiment
 from fedgen.contracts import PrivacyCost
 from fedgen.privacy.accountant import compose_epsilon

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.harness import PEERS, header, measured, python_of_peers, spread, table
+from benchmarks.helpers.harness import PEERS, header, measured, python_of_peers, spread, table
 from fedgen import Experiment, run
 from fedgen.federation import Federation
 from fedgen.privacy.noise import PerParticipant

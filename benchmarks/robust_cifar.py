@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any
 
 from benchmarks.cifar.setting import SHORT_TRAINING, TUNING_SEED, home, subset
-from benchmarks.harness import Part, run_benchmark, spread, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import Part, run_benchmark, spread, table
+from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Experiment, StressResult, stress
 
 PARTITIONS: dict[str, Any] = {"iid": "iid", "dirichlet": {"name": "dirichlet", "alpha": 0.3}}

@@ -22,8 +22,8 @@ from typing import Any
 
 import torch
 
-from benchmarks.harness import PEERS as ENVIRONMENT_OF_PEERS
-from benchmarks.harness import MeasurementError, header, measured, table
+from benchmarks.helpers.harness import PEERS as ENVIRONMENT_OF_PEERS
+from benchmarks.helpers.harness import MeasurementError, header, measured, table
 from fedgen.contracts import ChunkFunction
 from fedgen.rows import LocalRows
 

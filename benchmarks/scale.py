@@ -20,7 +20,7 @@ from time import monotonic, sleep
 
 import numpy as np
 
-from benchmarks.harness import ROOT, run_benchmark, table
+from benchmarks.helpers.harness import ROOT, run_benchmark, table
 
 DEGRADED = 3
 """Exit code of a run that has completed all its rounds, and perhaps learned little."""

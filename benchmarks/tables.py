@@ -20,7 +20,7 @@ from time import process_time
 
 import numpy as np
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from fedgen import Experiment, run
 from fedgen.parameters import Array
 from fedgen.tables.draft import draft_schema

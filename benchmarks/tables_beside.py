@@ -24,8 +24,8 @@ from time import process_time
 
 import numpy as np
 
-from benchmarks.harness import header, measured, python_of_peers, spread, table
-from benchmarks.small_tables import MADE_UP, PUBLIC, Cells, Sample, sample_of
+from benchmarks.helpers.harness import header, measured, python_of_peers, spread, table
+from benchmarks.helpers.small_tables import MADE_UP, PUBLIC, Cells, Sample, sample_of
 from fedgen import Experiment, evaluate_samples, load_generator, registry, run
 from fedgen.contracts.dataset import Dataset
 from fedgen.parameters import Array

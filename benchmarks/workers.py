@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import median
 from time import process_time
 
-from benchmarks.harness import ROOT, header, table
+from benchmarks.helpers.harness import ROOT, header, table
 from fedgen import Experiment, Observer, Plan, RoundRecord, load_experiment, registry, run
 from fedgen.server.pools import pool
 

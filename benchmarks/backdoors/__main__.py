@@ -15,7 +15,7 @@ from statistics import mean
 from typing import Any
 
 from benchmarks.backdoors.setting import CNN, MLP, RESNET, TRANSFORMER, Measured, Tables, measure, merged
-from benchmarks.harness import Part, run_benchmark, table
+from benchmarks.helpers.harness import Part, run_benchmark, table
 from fedgen import registry
 
 

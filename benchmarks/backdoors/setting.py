@@ -15,7 +15,7 @@ import numpy as np
 from torch import nn
 
 from benchmarks.cifar.setting import SCRATCH, SHORT_TRAINING, folder, read
-from benchmarks.harness import ROOT
+from benchmarks.helpers.harness import ROOT
 from fedgen import Experiment, run
 from fedgen.server.store.journal import read_lines
 
@@ -41,7 +41,7 @@ RESNET: Tables = {
     "byzantine": {"attack": {"name": "backdoor", "size": 5}},
 }
 TRANSFORMER: Tables = {
-    "model": {"name": "benchmarks.networks:VisionTransformer"},
+    "model": {"name": "benchmarks.helpers.networks:VisionTransformer"},
     "training": {"optimizer": {"lr": 0.3}},
 }
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from benchmarks.cifar.gans import fedsyn, fedsyn_hour, membership
 from benchmarks.cifar.methods import gossip
 from benchmarks.cifar.synthetic import synthetic, synthetic_gaussian
-from benchmarks.harness import run_benchmark
+from benchmarks.helpers.harness import run_benchmark
 
 PARTS = {
     "gossip": gossip,

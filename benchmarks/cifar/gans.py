@@ -15,8 +15,8 @@ from torch import Tensor
 
 from benchmarks.cifar.sample_scores import Figures, cnn_accuracy, images_of, kept_figures, resnet_accuracy, to_pixels
 from benchmarks.cifar.setting import home, subset
-from benchmarks.harness import ROOT, spread, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import ROOT, spread, table
+from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Result, load_experiment, sample
 from fedgen.judging.baselines import sample_gaussians
 from fedgen.server.samples.trained import generators_of_run

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from benchmarks.cifar.setting import TUNING_SEED, subset, timed_run, tuned
-from benchmarks.harness import spread, table
+from benchmarks.helpers.harness import spread, table
 from fedgen import Result
 
 MERGES: dict[str, dict[str, Any]] = {

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import numpy as np
 from PIL import Image
 
-from benchmarks.harness import ROOT
+from benchmarks.helpers.harness import ROOT
 from fedgen import Experiment, Result, run
 
 Candidate = TypeVar("Candidate")

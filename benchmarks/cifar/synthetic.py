@@ -11,8 +11,8 @@ from unittest.mock import patch
 import torch
 
 from benchmarks.cifar.setting import home, subset, tuned
-from benchmarks.harness import spread, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import spread, table
+from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Experiment, Result
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation.synthetic import SyntheticPool

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from benchmarks.efficiency.compression import compression
 from benchmarks.efficiency.fedbuff import fedbuff
-from benchmarks.harness import run_benchmark
+from benchmarks.helpers.harness import run_benchmark
 
 PARTS = {"fedbuff": fedbuff, "compression": compression}
 

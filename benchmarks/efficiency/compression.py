@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.efficiency.runs import KEPT, TUNING_SEED, Point, doubling, kept, started, tuned
-from benchmarks.harness import spread, table
+from benchmarks.helpers.harness import spread, table
 from fedgen import Experiment
 from fedgen.basics.amounts import human_bytes
 

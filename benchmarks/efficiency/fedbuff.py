@@ -7,7 +7,7 @@ from math import inf
 from typing import Any
 
 from benchmarks.efficiency.runs import TUNING_SEED, Point, doubling, kept, started, tuned
-from benchmarks.harness import spread, table
+from benchmarks.helpers.harness import spread, table
 from fedgen import Experiment
 from fedgen.native.library import missing
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from benchmarks.harness import ROOT
+from benchmarks.helpers.harness import ROOT
 from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.federation.samples import Loaded, load_dataset

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from benchmarks.fedsyn.byzantine import byzantine
 from benchmarks.fedsyn.quality import digits, mnist
-from benchmarks.harness import run_benchmark
+from benchmarks.helpers.harness import run_benchmark
 
 PARTS: dict[str, Callable[[list[int], bool], str]] = {
     "digits": digits,

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from benchmarks.fedsyn.findings import run_cached
 from benchmarks.fedsyn.setting import Tables, spread, trained
-from benchmarks.harness import table
+from benchmarks.helpers.harness import table
 from fedgen.attacks.base import BaseAttack, Distort, Scaled
 from fedgen.contracts import AttackContext, Rows
 from fedgen.parameters import Tensors

@@ -7,7 +7,7 @@ from math import isnan, nan
 
 from benchmarks.fedsyn.findings import Finding, run_cached
 from benchmarks.fedsyn.setting import Tables
-from benchmarks.harness import ROOT, spread, table
+from benchmarks.helpers.harness import ROOT, spread, table
 
 COLUMNS = (
     "TSTR",

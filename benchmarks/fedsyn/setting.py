@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import Field
 
-from benchmarks import harness
+from benchmarks.helpers import harness
 from fedgen.contracts.dataset import Dataset
 from fedgen.registry import build
 

@@ -20,7 +20,7 @@ from benchmarks.gossip.byzantine import byzantine
 from benchmarks.gossip.cifar_ring import diffusion_cifar
 from benchmarks.gossip.curves import curves, example
 from benchmarks.gossip.speed import speed
-from benchmarks.harness import run_benchmark
+from benchmarks.helpers.harness import run_benchmark
 
 PARTS: dict[str, Callable[[list[int], bool], str]] = {
     **label_skew.PARTS,

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.gossip.setting import CORRECTED, PAPER, TOPOLOGIES, experiment, first, history, rounded
-from benchmarks.harness import table
+from benchmarks.helpers.harness import table
 from fedgen.topology.network import network_of
 
 ATTACKS: dict[str, dict[str, Any]] = {

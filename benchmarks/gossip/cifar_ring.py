@@ -5,7 +5,7 @@ from __future__ import annotations
 from benchmarks.cifar.setting import subset
 from benchmarks.gossip.label_skew import METHODS, RING, SERVER, tuned_runs, with_mean_model
 from benchmarks.gossip.setting import Tables
-from benchmarks.harness import table
+from benchmarks.helpers.harness import table
 
 DIFFUSION = METHODS["exact diffusion"]
 EVERY_STEP: Tables = {"training": {"steps": 1}, "federation": {"rounds": 600}}

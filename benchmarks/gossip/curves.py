@@ -11,7 +11,7 @@ from statistics import median
 import numpy as np
 
 from benchmarks.gossip.setting import CORRECTED, Tables, first, histories, rounded
-from benchmarks.harness import ROOT, table
+from benchmarks.helpers.harness import ROOT, table
 from fedgen import load_experiment, run
 from fedgen.contracts.dataset import Dataset
 from fedgen.registry import build

@@ -10,8 +10,8 @@ from typing import Any
 
 from benchmarks.cifar.setting import SCRATCH
 from benchmarks.gossip.setting import CORRECTED, Tables, experiment
-from benchmarks.harness import ROOT, spread, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import ROOT, spread, table
+from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Result
 from fedgen.server.study.stress_suite import SUITE
 

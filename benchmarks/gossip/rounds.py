@@ -16,7 +16,7 @@ from benchmarks.gossip.setting import (
     histories,
     rounded,
 )
-from benchmarks.harness import table
+from benchmarks.helpers.harness import table
 
 ADDED_UP: dict[str, Tables] = {"delta_sum, corrected": {"aggregation": SUMMED}}
 

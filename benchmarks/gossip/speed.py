@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.harness import table
+from benchmarks.helpers.harness import table
 from fedgen import Experiment, Observer, RoundRecord, run
 
 OPTIMISED_ALIE = {"clients": 6, "per_neighbour": True, "attack": {"name": "alie", "optimize": True}}

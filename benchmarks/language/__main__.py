@@ -1,6 +1,6 @@
 """python -m benchmarks.language [--tiny] [one_client] [four_clients] [attacked] [precision] [prompted]"""
 
-from benchmarks.harness import run_benchmark
+from benchmarks.helpers.harness import run_benchmark
 from benchmarks.language.attacked import attacked
 from benchmarks.language.four_clients import four_clients
 from benchmarks.language.one_client import one_client

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.harness import ROOT, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import ROOT, table
+from benchmarks.helpers.kept_runs import kept_run
 from benchmarks.language.setting import model_name
 from fedgen import load_experiment
 from fedgen.files.folders import data_folder

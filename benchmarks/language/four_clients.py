@@ -9,7 +9,7 @@ from time import process_time
 from typing import Any
 
 from benchmarks.gossip.curves import save
-from benchmarks.harness import ROOT, table
+from benchmarks.helpers.harness import ROOT, table
 from benchmarks.language.setting import ALPHA, BATCH, RANK, TARGETS, dataset, model_name, problems
 from fedgen import Experiment, Observer, RoundRecord, load_experiment, run
 from fedgen.evaluation.measure import finish_metric

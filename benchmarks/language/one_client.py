@@ -12,7 +12,7 @@ from statistics import median
 from time import process_time
 from typing import Any
 
-from benchmarks.harness import measured, table
+from benchmarks.helpers.harness import measured, table
 from benchmarks.language.setting import ALPHA, BATCH, RANK, TARGETS, dataset, model_name, problems
 
 STEPS, LR, REPEATS = 20, 1e-3, 2

@@ -21,8 +21,8 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from benchmarks.harness import ROOT, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import ROOT, table
+from benchmarks.helpers.kept_runs import kept_run
 from benchmarks.language.setting import ALPHA, MODEL, RANK, TARGETS, Problem, dataset, model_name, problems
 from fedgen import Experiment, Result, load_experiment
 from fedgen.evaluation.measure import finish_metric

@@ -20,7 +20,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from benchmarks.harness import ROOT, spread, table
+from benchmarks.helpers.harness import ROOT, spread, table
 from fedgen import Experiment, Result, run
 from fedgen.contracts.targets import Targets
 from fedgen.files.folders import data_folder

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from benchmarks.harness import run_benchmark
+from benchmarks.helpers.harness import run_benchmark
 from benchmarks.spsa.adaptation import adaptation, defences
 from benchmarks.spsa.digits import byzantine, codes
 from benchmarks.spsa.flooding import flooding

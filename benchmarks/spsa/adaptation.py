@@ -8,8 +8,8 @@ from statistics import mean
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from benchmarks.harness import ROOT, spread, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import ROOT, spread, table
+from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Result, load_experiment, registry
 from fedgen.basics.lazy import lazy_property
 from fedgen.spsa.method import Spsa

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from benchmarks.harness import spread, table
+from benchmarks.helpers.harness import spread, table
 from benchmarks.spsa.setting import STEPS, trained
 
 CODES = ("float32", "int8", "log8", "int4", "sign")

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks.gossip.curves import save
-from benchmarks.harness import ROOT, spread, table
-from benchmarks.kept_runs import kept_run
+from benchmarks.helpers.harness import ROOT, spread, table
+from benchmarks.helpers.kept_runs import kept_run
 from benchmarks.spsa.setting import EPS, STEPS
 from fedgen import Experiment, Result
 from fedgen.basics.amounts import human_bytes

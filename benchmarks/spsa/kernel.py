@@ -14,7 +14,7 @@ from types import ModuleType
 
 import torch
 
-from benchmarks.harness import measured, table
+from benchmarks.helpers.harness import measured, table
 from fedgen.spsa import by_numba, by_numpy
 from fedgen.spsa.directions import DirectionStreams
 

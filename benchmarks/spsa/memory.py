@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from benchmarks.harness import measured, table
+from benchmarks.helpers.harness import measured, table
 from fedgen.spsa.codes import CODES
 from fedgen.spsa.recipe import Recipe
 from fedgen.spsa.replica import Replica, SpsaMessages

@@ -14,7 +14,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from benchmarks.harness import table
+from benchmarks.helpers.harness import table
 from fedgen import Experiment, RunFailed, run
 from fedgen.federation import Federation
 from fedgen.files.folders import data_folder

@@ -20,7 +20,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from benchmarks.harness import run_benchmark, table
+from benchmarks.helpers.harness import run_benchmark, table
 from benchmarks.scale import private_kib
 from benchmarks.survival.clusters import nodes, signals
 from benchmarks.survival.histories import histories

@@ -15,7 +15,7 @@ from pathlib import Path
 from threading import Timer
 from typing import Any
 
-from benchmarks.harness import table
+from benchmarks.helpers.harness import table
 from benchmarks.survival.lives import MODES, child, experiment, home, outcome, undisturbed, verdict
 from benchmarks.survival.pace import Pace
 from benchmarks.traffic.cases import TRANSPORTS

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.harness import table
+from benchmarks.helpers.harness import table
 from benchmarks.survival.lives import MODES, child, experiment, home, outcome, resume_run, undisturbed, verdict, warm_up
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.federation import Federation

@@ -11,8 +11,8 @@ from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks.harness import ROOT, table
-from benchmarks.superlink import wait
+from benchmarks.helpers.harness import ROOT, table
+from benchmarks.helpers.superlink import wait
 from benchmarks.survival.lives import home
 from benchmarks.survival.pace import Pace
 from fedgen.server.store.stored_run import StoredRun

@@ -10,7 +10,7 @@ import argparse
 import os
 import signal
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from benchmarks.traffic.cases import CASES, TRANSPORTS
 from benchmarks.traffic.cluster import all_reduce_s, cluster, measured
 

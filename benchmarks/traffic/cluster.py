@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from benchmarks.harness import ROOT
+from benchmarks.helpers.harness import ROOT
 
 sys.path.append(str(ROOT / "tests" / "helpers"))
 

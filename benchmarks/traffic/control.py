@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from time import process_time, thread_time
 from unittest.mock import patch
 
-from benchmarks.harness import header, table
+from benchmarks.helpers.harness import header, table
 from benchmarks.traffic import projection
 from benchmarks.traffic.cases import TRANSPORTS, sized
 from benchmarks.traffic.meter import Calls

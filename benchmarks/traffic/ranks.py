@@ -21,7 +21,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from benchmarks.harness import ROOT
+from benchmarks.helpers.harness import ROOT
 from benchmarks.traffic.cases import sized
 from benchmarks.traffic.projection import placed_graph
 from fedgen import Observer, RoundRecord, run

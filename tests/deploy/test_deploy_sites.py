@@ -21,7 +21,7 @@ from programs import needs
 from sites import NAMES
 from sockets import listening
 
-from benchmarks.superlink import Study, wait
+from benchmarks.helpers.superlink import Study, wait
 from fedgen import Experiment, run
 from fedgen.server.cli import parser
 from fedgen.sites.server.sites_file import begin_study

@@ -14,7 +14,7 @@ from apart import SITES
 from programs import needs
 from site_tables import write_table
 
-from benchmarks.harness import ROOT
+from benchmarks.helpers.harness import ROOT
 
 PACKAGES = "systemd,systemd-sysv,nginx-light,sudo,python3,libstdc++6,libgomp1"
 

@@ -15,7 +15,7 @@ from paths import ROOT
 from site_tables import write_table
 from sites import NAMES
 
-from benchmarks.superlink import Study, wait
+from benchmarks.helpers.superlink import Study, wait
 from fedgen.server.experiment_file import load_experiment
 from fedgen.sites.server.agreement import own_samples
 from fedgen.sites.server.sites_file import SitesFile

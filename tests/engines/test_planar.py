@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from training_tasks import task_of
 
-from benchmarks.networks import LeNet5, ResNet8
+from benchmarks.helpers.networks import LeNet5, ResNet8
 from fedgen import registry
 from fedgen.engines.choose import choose_engine, normalises_planes
 from fedgen.evaluation.losses import cross_entropy

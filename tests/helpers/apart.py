@@ -8,8 +8,8 @@ from typing import Any
 
 from networks import address, inside
 
-from benchmarks.harness import ROOT
-from benchmarks.superlink import Study
+from benchmarks.helpers.harness import ROOT
+from benchmarks.helpers.superlink import Study
 from fedgen import Experiment
 
 SERVER = f"{address(1)}:443"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.superlink import Study
+from benchmarks.helpers.superlink import Study
 from fedgen import Experiment
 
 

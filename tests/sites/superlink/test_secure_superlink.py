@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from superlink_runs import experiment, studies  # noqa: F401
 
-from benchmarks.superlink import Study, wait
+from benchmarks.helpers.superlink import Study, wait
 from fedgen import run
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.sites.client.secure_aggregation import NUMBERS
@@ -19,7 +19,7 @@ from fedgen.sites.client.states import StateFolder
 MORTAL = """
 import os, sys
 from pathlib import Path
-from benchmarks.crowd import Site, join
+from benchmarks.helpers.crowd import Site, join
 from fedgen.sites.client.request import parse_request
 
 file, usual = Path(sys.argv[1]), Site.answer

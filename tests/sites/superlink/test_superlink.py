@@ -15,7 +15,7 @@ from superlink_runs import (
     studies,  # noqa: F401
 )
 
-from benchmarks.superlink import Study, wait
+from benchmarks.helpers.superlink import Study, wait
 from fedgen import Result, run
 from fedgen.server.store.journal import read_lines
 

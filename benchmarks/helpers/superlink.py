@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.harness import ROOT
+from benchmarks.helpers.harness import ROOT
 from fedgen.federation import Federation
 from fedgen.server.experiment_file import dump
 from fedgen.settings.experiment import Experiment
@@ -95,7 +95,7 @@ class Study:
     def crowd(self, names: Sequence[str]) -> None:
         """All of these in one process, each with a connection of its own."""
         files = [f"{name}/{name}.toml" for name in names]
-        self.start(names[0], sys.executable, "-m", "benchmarks.crowd", *files)
+        self.start(names[0], sys.executable, "-m", "benchmarks.helpers.crowd", *files)
 
     def run(self, out: str, experiment: Experiment | None = None) -> None:
         """experiment: another one than that of the study."""

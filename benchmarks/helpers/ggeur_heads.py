@@ -22,9 +22,9 @@ from statistics import mean, stdev
 
 import torch
 
-from benchmarks import published_ggeur as published
-from benchmarks.ggeur_cases import CLOSED, Case, Row
-from benchmarks.harness import spread, table
+from benchmarks.helpers import published_ggeur as published
+from benchmarks.helpers.ggeur_cases import CLOSED, Case, Row
+from benchmarks.helpers.harness import spread, table
 from fedgen.federation import Federation
 from fedgen.geometry.shapes import geometry_of
 from fedgen.geometry.statistics import Statistics, pooled, statistics_of

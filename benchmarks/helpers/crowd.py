@@ -1,4 +1,4 @@
-"""Several participants in one process, each with a connection and a key: python -m benchmarks.crowd FILE.toml ..."""
+"""Several participants in one process, each with a connection and a key. The arguments are their files."""
 
 from __future__ import annotations
 
