@@ -25,14 +25,16 @@ def apply_defence(experiment: Experiment) -> Experiment:
         if is_plain_fedavg(experiment):
             rule["rescale"] = True
             momentum["beta"] = 0.5  # an epoch leaves little sampling noise, and a longer average delays training
-    return experiment.replace(
-        training={"wrappers": [*experiment.training.wrappers, *([momentum] if gains_by_momentum(experiment) else [])]},
-        aggregation={
-            "rule": rule,
-            "wrappers": [*section.wrappers, *([history] if gains_by_history(experiment) else [])],
-            **({} if experiment.merges_models else {"f": section.f or (experiment.cohort_size - 1) // 4}),
-        },
-    )
+    method_wrappers: list[Choice | Table] = [*experiment.training.wrappers]
+    if gains_by_momentum(experiment):
+        method_wrappers.append(momentum)
+    rule_wrappers: list[Choice | Table] = [*section.wrappers]
+    if gains_by_history(experiment):
+        rule_wrappers.append(history)
+    aggregation: Table = {"rule": rule, "wrappers": rule_wrappers}
+    if not experiment.merges_models:
+        aggregation["f"] = section.f or (experiment.cohort_size - 1) // 4
+    return experiment.replace(training={"wrappers": method_wrappers}, aggregation=aggregation)
 
 
 def describe_auto(asked: Experiment, resolved: Experiment) -> str:

@@ -59,19 +59,31 @@ def block_size(experiment: Experiment, work: ClientCost) -> int:
     On a GPU the limits follow from `training.gpu_budget_mb`, never from the actual card.
     """
     cohort = experiment.cohort_size
-    of_block = OPERATIONS_OF_BLOCK + OPERATIONS_OF_WEIGHT * work.row_bytes / 4
-    cheap = -(-cohort // (1 + int(COST * cohort * work.operations / of_block)))
-    most_bytes = BLOCK_BYTES_MOST if experiment.training.device == "cpu" else experiment.training.gpu_budget_mb << 20
-    least_bytes = most_bytes * BLOCK_BYTES_LEAST // BLOCK_BYTES_MOST
-    least = least_bytes // work.row_bytes
+    # The smallest size at which the overhead of the extra blocks stays within `COST`.
+    overhead_per_block = OPERATIONS_OF_BLOCK + OPERATIONS_OF_WEIGHT * work.row_bytes / 4
+    affordable_blocks = 1 + int(COST * cohort * work.operations / overhead_per_block)
+    efficient_size = _divide_up(cohort, affordable_blocks)
+
+    # The largest size.
+    max_bytes = BLOCK_BYTES_MOST if experiment.training.device == "cpu" else experiment.training.gpu_budget_mb << 20
+    min_bytes = max_bytes * BLOCK_BYTES_LEAST // BLOCK_BYTES_MOST
     if experiment.federation.mode == "gossip":
-        most = -(-cohort // -(-cohort * work.row_bytes // (2 * least_bytes)))
+        blocks_to_fit_cache = _divide_up(cohort * work.row_bytes, 2 * min_bytes)
+        max_size = _divide_up(cohort, blocks_to_fit_cache)
     else:
-        most = min(max(-(-cohort // BLOCKS_LEAST), least), max(1, most_bytes // work.row_bytes))
-        if not work.operations:
-            cheap = max(LOCKSTEP_LEAST, 2 * least)
-    size = min(max(1, cohort // BLOCKS, cheap), most)
-    return -(-cohort // -(-cohort // size))  # blocks of equal size
+        min_rows = min_bytes // work.row_bytes
+        rows_in_memory = max(1, max_bytes // work.row_bytes)
+        max_size = min(max(_divide_up(cohort, BLOCKS_LEAST), min_rows), rows_in_memory)
+        if not work.operations:  # the clients train in lockstep
+            efficient_size = max(LOCKSTEP_LEAST, 2 * min_rows)
+
+    size = min(max(1, cohort // BLOCKS, efficient_size), max_size)
+    block_count = _divide_up(cohort, size)
+    return _divide_up(cohort, block_count)  # blocks of equal size
+
+
+def _divide_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)
 
 
 def slice_width(experiment: Experiment) -> int:

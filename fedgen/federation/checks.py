@@ -23,9 +23,9 @@ def target_types(kind: str, name: str, part: Callable[..., object]) -> tuple[Tar
     if not isinstance(part, type):  # a function, for which an adapter declares them
         part = registry.declared_class(kind, name)
     assert isinstance(part, type)
-    based = conformity.of_kind(kind, name, part)
-    assert issubclass(based, Partition | Method | Attack)
-    return based.target_types
+    component_class = conformity.of_kind(kind, name, part)
+    assert issubclass(component_class, Partition | Method | Attack)
+    return component_class.target_types
 
 
 def check_target_types(setting: str, kind: str, name: str, part: Callable[..., object], targets: Targets) -> None:
@@ -35,9 +35,9 @@ def check_target_types(setting: str, kind: str, name: str, part: Callable[..., o
     # An experiment needs another partition, loss or metric where one does not fit.
     members = registry.members(kind).items() if kind in ("partition", "loss", "metric") else ()
     fitting = [each for each, member in members if targets.kind in target_types(kind, each, member)]
-    others = f"choose from {', '.join(fitting)}, or your own" if fitting else "choose another, or leave it out"
+    remedy = f"choose from {', '.join(fitting)}, or your own" if fitting else "choose another, or leave it out"
     raise SettingError(
-        f"{setting} {name!r} is made for {' or '.join(kinds)}, and the targets of the data are {targets.kind}; {others}"
+        f"{setting} {name!r} is made for {' or '.join(kinds)}, and the targets of the data are {targets.kind}; {remedy}"
     )
 
 
@@ -61,16 +61,16 @@ def partitions_by_rank(experiment: Experiment, targets: Targets) -> bool:
 
 
 def check_targets(experiment: Experiment, targets: Targets) -> None:
-    partition = ("data.partition", "partition", experiment.data.partition.name)
-    metrics = [("model.metrics", "metric", metric) for metric in experiment.model.metric_names]
-    is_exempt = has_own_data(experiment) or targets.kind == "custom" or partitions_by_rank(experiment, targets)
-    chosen = [
-        *([] if is_exempt else [partition]),
-        ("training.method", "method", experiment.training.method.name),
-        *(("training.wrappers", "wrapper", wrapper.name) for wrapper in experiment.training.wrappers),
-        ("byzantine.attack", "attack", experiment.byzantine.attack.name),
-        *([] if experiment.training.compute_loss else [("model.loss", "loss", experiment.model.loss_name), *metrics]),
-    ]
+    """Raise one SettingError for all components that do not support this kind of targets."""
+    chosen = []  # the setting, the kind of component, and its name
+    if not (has_own_data(experiment) or targets.kind == "custom" or partitions_by_rank(experiment, targets)):
+        chosen.append(("data.partition", "partition", experiment.data.partition.name))
+    chosen.append(("training.method", "method", experiment.training.method.name))
+    chosen += [("training.wrappers", "wrapper", wrapper.name) for wrapper in experiment.training.wrappers]
+    chosen.append(("byzantine.attack", "attack", experiment.byzantine.attack.name))
+    if not experiment.training.compute_loss:
+        chosen.append(("model.loss", "loss", experiment.model.loss_name))
+        chosen += [("model.metrics", "metric", metric) for metric in experiment.model.metric_names]
     errors = ErrorCollector()
     for setting, kind, name in chosen:
         with errors.collecting():
@@ -90,15 +90,17 @@ def check_test_categories(experiment: Experiment, dataset: Dataset) -> None:
         if column.role != "feature" or column.kind != "category":
             continue
         features = slice(column.first, column.first + column.width)
-        trained, tested = (x[:, features] for x in (dataset.x, dataset.test_x))
-        constant = trained.amin(0) == trained.amax(0)
-        unlearned = (tested > trained[0]).sum(0) * constant
-        rows = int(unlearned.max())
-        if rows >= max(UNLEARNED_ROWS, UNLEARNED_SHARE * len(tested)):
-            category = column.categories[int(unlearned.argmax())]
+        # The column is one-hot encoded and may be standardised, so a category that never occurs is a constant feature.
+        train_x = dataset.x[:, features]
+        test_x = dataset.test_x[:, features]
+        is_constant = train_x.amin(0) == train_x.amax(0)
+        unseen_counts = (test_x > train_x[0]).sum(0) * is_constant
+        rows = int(unseen_counts.max())
+        if rows >= max(UNLEARNED_ROWS, UNLEARNED_SHARE * len(test_x)):
+            category = column.categories[int(unseen_counts.argmax())]
             raise SettingError(
                 f"data.dataset: column {column.name!r} is {repr(category) if category else 'empty'} in {rows:,} of "
-                f"{len(tested):,} test rows and in no training row, so that the model's answers to them are arbitrary; "
+                f"{len(test_x):,} test rows and in no training row, so that the model's answers to them are arbitrary; "
                 f"correct the cells, move some such rows to training, or set ignore = [{column.name!r}]"
             )
 
@@ -116,14 +118,14 @@ def check_batches(experiment: Experiment, model: Model, counts: Sequence[int], r
         )
     if root is not None and len(root) < smallest:
         raise SettingError(f"aggregation.rule.root_samples = {len(root)}: {because}; give at least {smallest}")
-    short = [client for client, count in enumerate(counts) if count < smallest]
-    if short:
-        named = ", ".join(map(str, short[:10]))
-        simulated = "lower data.clients, choose another data.partition"
-        remedy = "leave them out of names in the file of --sites" if experiment.cross_silo else simulated
+    too_small = [client for client, count in enumerate(counts) if count < smallest]
+    if too_small:
+        listing = ", ".join(map(str, too_small[:10]))
+        simulation_remedy = "lower data.clients, choose another data.partition"
+        remedy = "leave them out of names in the file of --sites" if experiment.cross_silo else simulation_remedy
         raise SettingError(
-            f"model.name {because}, and {len(short)} of the clients hold no more: {named}"
-            f"{', ...' if len(short) > 10 else ''}; {remedy}, or normalise with GroupNorm"
+            f"model.name {because}, and {len(too_small)} of the clients hold no more: {listing}"
+            f"{', ...' if len(too_small) > 10 else ''}; {remedy}, or normalise with GroupNorm"
         )
 
 

@@ -30,11 +30,18 @@ from fedgen.streams import Streams
 
 @dataclass(frozen=True)
 class ClientSplit:
-    """The sorted sample numbers of each client in this process, and the sample counts of all N clients.
+    """The sorted sample indices of each client in this process, and the sample counts of all N clients.
 
-    `shards` are the training sets and `client_tests` the local test sets. `held_out` is the server's, for validation
-    and root samples. `counts` int64[N] and `class_counts` int64[N, classes] include clients at other sites. If the
-    data set has `given_tests` for each client, `client_tests` are numbers of test samples.
+    Attributes:
+        shards: The training samples of each client; empty for a client at another site.
+        client_tests: The local test samples of each client.
+        training: All samples that are neither held out by the server nor in a local test set.
+        held_out: The server's validation and root samples.
+        counts: int64[N], the number of training samples, also of clients at other sites.
+        class_counts: int64[N, classes], the same by class, if that is known.
+        owners: The names of the clients, if the data has them.
+        serves: Whether this process has the server's samples, which a site does not.
+        given_tests: Whether `client_tests` index the data set's test set, rather than its training set.
     """
 
     shards: list[Tensor]
@@ -105,12 +112,12 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     section = experiment.data
     check_partition(experiment, dataset)
     streams = Streams(experiment.split_seed)
-    owned = find_owners(experiment, dataset)
-    owners = owned.names if owned is not None and len(owned.names) == section.clients else ()
-    training, held_out = _hold_out(experiment, dataset.labelled, owned, streams)
-    whole = shards_of(experiment, dataset, training, streams)
-    dataset = apply_feature_skew(dataset, whole, skew, streams)
-    shards, tests = hold_out_local(section.client_test, whole, streams)
+    ownership = find_owners(experiment, dataset)
+    owners = ownership.names if ownership is not None and len(ownership.names) == section.clients else ()
+    training, held_out = _hold_out(experiment, dataset.labelled, ownership, streams)
+    whole_shards = shards_of(experiment, dataset, training, streams)
+    dataset = apply_feature_skew(dataset, whole_shards, skew, streams)
+    shards, tests = hold_out_local(section.client_test, whole_shards, streams)
     if section.client_test:
         training = training[~torch.isin(training, torch.cat(tests))]
     counts = torch.tensor([len(shard) for shard in shards])
@@ -119,9 +126,10 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     test_owners = _find_test_owners(experiment, dataset)
     if test_owners is None or owners != dataset.clients:
         return dataset, split
+    # Group the test samples by owner. Those without one have -1, and come first.
     sizes = (test_owners + 1).bincount(minlength=len(owners) + 1).tolist()
-    _without_owner, *given = test_owners.argsort(stable=True).split(sizes)
-    return dataset, replace(split, client_tests=given, given_tests=True)
+    _without_owner, *tests_by_owner = test_owners.argsort(stable=True).split(sizes)
+    return dataset, replace(split, client_tests=tests_by_owner, given_tests=True)
 
 
 def _find_test_owners(experiment: Experiment, dataset: Dataset) -> Tensor | None:
@@ -150,8 +158,8 @@ def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
     classes = len(dataset.classes)
     owner = torch.repeat_interleave(torch.arange(len(shards)), torch.tensor([len(shard) for shard in shards]))
     y = dataset.y[torch.cat(shards)]
-    places = (owner * classes + y)[y >= 0]
-    return torch.bincount(places, minlength=len(shards) * classes).view(len(shards), classes)
+    flat_indices = (owner * classes + y)[y >= 0]
+    return torch.bincount(flat_indices, minlength=len(shards) * classes).view(len(shards), classes)
 
 
 def _hold_out(
@@ -166,19 +174,22 @@ def _hold_out(
     if dataset.validation:
         return torch.arange(samples - dataset.validation), torch.arange(samples - dataset.validation, samples)
     shuffled = shuffled_numbers("validation", torch.arange(samples), streams)
-    spared = np.zeros(samples, np.bool_)
+    is_protected = np.zeros(samples, np.bool_)
     reading = min(part.params.get("reading", 2) for part in (data.dataset, data.partition))
     if ReadingRules(reading).splits_by_group:
-        groups = [dataset.y.numpy()] if dataset.kind == "classes" else []
-        groups += [] if owned is None else [owned.owner]
-        for group in groups:
-            members, places = np.unique(group[shuffled.numpy()][::-1], return_index=True)
-            spared[samples - 1 - places[members >= 0]] = True
-    free = shuffled[torch.from_numpy(~spared)]
-    held_out = free[: int(data.validation * samples + 0.5)].sort().values
-    training = torch.ones(samples, dtype=torch.bool)
-    training[held_out] = False
-    return training.nonzero().flatten(), held_out
+        groupings = [dataset.y.numpy()] if dataset.kind == "classes" else []
+        if owned is not None:
+            groupings.append(owned.owner)
+        for group_of_sample in groupings:
+            # Protect the last sample of each group in the shuffled order. A negative number means no group.
+            from_end = group_of_sample[shuffled.numpy()][::-1]
+            group_ids, positions_from_end = np.unique(from_end, return_index=True)
+            is_protected[samples - 1 - positions_from_end[group_ids >= 0]] = True
+    candidates = shuffled[torch.from_numpy(~is_protected)]
+    held_out = candidates[: int(data.validation * samples + 0.5)].sort().values
+    is_training = torch.ones(samples, dtype=torch.bool)
+    is_training[held_out] = False
+    return is_training.nonzero().flatten(), held_out
 
 
 def find_owners(experiment: Experiment, dataset: Dataset) -> Ownership | None:
@@ -197,10 +208,10 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
     clients = experiment.data.clients
     name = experiment.data.partition.name
     if clients > len(training):
-        of_lists = "; with training.compute_loss, clients that are plain lists must come in a dictionary"
+        list_advice = "; with training.compute_loss, clients that are plain lists must come in a dictionary"
         raise SettingError(
             f"data.clients = {clients} is more than the {len(training)} training samples of {dataset.name!r}; "
-            f"lower data.clients or data.validation{of_lists if dataset.kind == 'custom' else ''}"
+            f"lower data.clients or data.validation{list_advice if dataset.kind == 'custom' else ''}"
         )
     partition = _partition(experiment)
     generator = np.random.default_rng(streams.seed_for("partition"))
@@ -221,8 +232,8 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
         if ":" not in name:
             raise
         raise SettingError(f"data.partition {name!r} failed ({format_exception(error)})") from error
-    if complaint := _shards_problem(shards, clients, len(training)):
-        raise SettingError(f"data.partition {name!r}: {complaint}")
+    if problem := _shards_problem(shards, clients, len(training)):
+        raise SettingError(f"data.partition {name!r}: {problem}")
     return [training[torch.from_numpy(shard.astype(np.int64))] for shard in shards]
 
 
@@ -234,6 +245,7 @@ def _partition_labels(experiment: Experiment, dataset: Dataset) -> Tensor:
 
 
 def _split_arguments(dataset: Dataset, training: Tensor, folder: Path, arguments: Container[str]) -> dict[str, object]:
+    """Return those optional arguments that a partition's `split` names. The others are not computed."""
     numbers = training.numpy()
     offers: dict[str, Callable[[], object]] = {
         "x": lambda: dataset.x[training].numpy(),
@@ -264,9 +276,9 @@ def _shards_problem(shards: list[Shard], clients: int, samples: int) -> str:
             )
         if len(np.unique(shard)) < len(shard):
             return f"the shard of client {client} holds a sample twice"
-        taken = owner[shard]
-        if taken.max() >= 0:
-            return f"clients {taken.max()} and {client} both hold sample {shard[taken.argmax()]}"
+        earlier_owners = owner[shard]
+        if earlier_owners.max() >= 0:
+            return f"clients {earlier_owners.max()} and {client} both hold sample {shard[earlier_owners.argmax()]}"
         owner[shard] = client
     return ""
 
@@ -338,15 +350,17 @@ class Holdings:
         if kind == "numbers":
             y, names = _bin_targets(torch.cat(list(shards)), y)
         samples = torch.tensor([len(shard) for shard in shards])
-        shifts = ("", ()) if skew is None else (skew.measure, tuple(skew.amounts(len(shards)).tolist()))
-        others = (*shifts, owners)
+        measure = "" if skew is None else skew.measure
+        amounts = () if skew is None else tuple(skew.amounts(len(shards)).tolist())
         if kind in ("tokens", "masks", "custom"):
-            return cls(kind, (), torch.zeros(len(shards), 0, dtype=torch.int64), samples, *others)
-        counts = [
-            own.sum(0).long() if kind == "labels" else torch.bincount(own[own >= 0], minlength=len(names))
-            for own in (y[shard] for shard in shards)
-        ]
-        return cls(kind, names, torch.stack(counts), samples, *others)
+            names = ()
+            counts = torch.zeros(len(shards), 0, dtype=torch.int64)
+        elif kind == "labels":
+            counts = torch.stack([y[shard].sum(0).long() for shard in shards])
+        else:
+            by_client = (y[shard] for shard in shards)
+            counts = torch.stack([torch.bincount(labels[labels >= 0], minlength=len(names)) for labels in by_client])
+        return cls(kind, names, counts, samples, measure, amounts, owners)
 
 
 def _bin_targets(sample_numbers: Tensor, y: Tensor) -> tuple[Tensor, tuple[str, ...]]:
@@ -356,7 +370,7 @@ def _bin_targets(sample_numbers: Tensor, y: Tensor) -> tuple[Tensor, tuple[str, 
     try:
         edges = np.histogram_bin_edges(clients_values, BINS)
     except ValueError:  # targets so close to one another that float32 has no numbers between them
-        room = BINS * float(np.spacing(np.abs(clients_values).max()))
-        edges = np.linspace(float(clients_values.min()) - room, float(clients_values.max()) + room, BINS + 1)
+        margin = BINS * float(np.spacing(np.abs(clients_values).max()))
+        edges = np.linspace(float(clients_values.min()) - margin, float(clients_values.max()) + margin, BINS + 1)
     names = tuple(f"{low:.3g} to {high:.3g}" for low, high in pairwise(edges))
     return torch.from_numpy(np.digitize(values, edges[1:-1])), names

@@ -18,13 +18,17 @@ def validation_by_client(
     and domain are, and belong to no client if there is no such training sample.
     """
     if dataset.validation_client is not None:
-        client = dataset.validation_client[validation - (len(dataset.y) - dataset.validation)]
+        first_validation_index = len(dataset.y) - dataset.validation
+        client = dataset.validation_client[validation - first_validation_index]
     else:
         group = _groups(dataset, None if dataset.validation else owned)
         trained_by = torch.arange(len(shards)).repeat_interleave(torch.tensor([*map(len, shards)]))
         client = _in_proportion(group[validation], group[torch.cat(shards)], trained_by)
-    validation, client = validation[client >= 0], client[client >= 0]
-    return [*validation[client.argsort(stable=True)].split(client.bincount(minlength=len(shards)).tolist())]
+    has_client = client >= 0
+    client = client[has_client]
+    ordered_by_client = validation[has_client][client.argsort(stable=True)]
+    sizes = client.bincount(minlength=len(shards)).tolist()
+    return list(ordered_by_client.split(sizes))
 
 
 def _groups(dataset: Dataset, owned: Ownership | None) -> Tensor:
@@ -41,11 +45,19 @@ def _in_proportion(group: Tensor, known_group: Tensor, known_client: Tensor) -> 
     >>> _in_proportion(torch.tensor([7, 8, 7, 9]), torch.tensor([7, 7, 8, 7, 7]), torch.tensor([0, 0, 0, 1, 1]))
     tensor([ 0,  0,  1, -1])
     """
-    known_group, by_group = known_group.sort(stable=True)
+    known_group, known_order = known_group.sort(stable=True)
     group, order = group.sort(stable=True)
-    first, end = torch.searchsorted(known_group, group), torch.searchsorted(known_group, group, right=True)
-    start, stop = torch.searchsorted(group, group), torch.searchsorted(group, group, right=True)
+    known_start, known_count = _find_ranges(known_group, group)
+    start, count = _find_ranges(group, group)
     rank = torch.arange(len(group)) - start
-    place = first + (2 * rank + 1) * (end - first) // (2 * (stop - start))
-    client = known_client[by_group][place.clamp(max=len(known_group) - 1)].where(end > first, -1)
+    # A sample takes the known one at the fraction (rank + 1/2) / count of its group.
+    position = known_start + (2 * rank + 1) * known_count // (2 * count)
+    client = known_client[known_order][position.clamp(max=len(known_group) - 1)]
+    client = client.where(known_count > 0, -1)
     return client[order.argsort()]
+
+
+def _find_ranges(ordered: Tensor, values: Tensor) -> tuple[Tensor, Tensor]:
+    """Return where each value begins in a sorted tensor, and how often it occurs there."""
+    start = torch.searchsorted(ordered, values)
+    return start, torch.searchsorted(ordered, values, right=True) - start

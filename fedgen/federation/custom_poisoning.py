@@ -31,7 +31,7 @@ def poison_held_out(poisoning: SamplePoisoning, store: SampleStore, x: Tensor, y
     """Return the marked numbers and the targets of those samples x[s] that the attack changes."""
     what = "a held-out sample, which it is spared if it has the attribute is_backdoor = False"
     is_changed = _find_changed(poisoning, store, x, what)
-    return ~x[is_changed], y[is_changed]
+    return ~x[is_changed], y[is_changed]  # the bitwise complement of a number marks it as poisoned
 
 
 def _find_changed(poisoning: SamplePoisoning, store: SampleStore, numbers: Tensor, what: str) -> Tensor:

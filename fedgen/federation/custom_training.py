@@ -38,14 +38,18 @@ def fit_of(experiment: Experiment) -> Fit | None:
     function = function_of("training.fit", experiment.training.fit, "model", "loader", "context")
     if function is None:
         return None
-    unread = "" if experiment.training.server else "nothing reads it; name a function as training.server"
-    return Fit(function, experiment.data.augment_dataset, _guarantee_against_extras(experiment) or unread)
+    why_cannot_send = _guarantee_against_extras(experiment)
+    if not why_cannot_send and not experiment.training.server:
+        why_cannot_send = "nothing reads it; name a function as training.server"
+    return Fit(function, experiment.data.augment_dataset, why_cannot_send)
 
 
 def personalise_of(experiment: Experiment) -> Fit | None:
     key = "training.personalise"
     function = function_of(key, experiment.training.personalise, "model", "loader", "context")
-    return function and Fit(function, experiment.data.augment_dataset, "only training.fit can send", key)
+    if function is None:
+        return None
+    return Fit(function, experiment.data.augment_dataset, "only training.fit can send", key)
 
 
 def with_functions(
@@ -53,20 +57,21 @@ def with_functions(
 ) -> Method:
     """Wrap a method for local parameters, `training.fit` and `training.server`. counts[N] are the clients' samples."""
     training = experiment.training
-    load = partial(function_of, "training.server", training.server, "model", "replies", "context")
+    load_server_function = partial(function_of, "training.server", training.server, "model", "replies", "context")
     policy = learner.model.policy
     can_keep_parameters = policy.local and not policy.why_sent and training.effective_method.name == "sgd"
     if can_keep_parameters and (names := frozenset(policy.local_parameters(learner.model.skeleton))):
         inner = registry.plugin("with_local_parameters")(inner=inner, run_info=run_info, learner=learner, names=names)
     method: Method = inner
-    if load() is not None:
+    if load_server_function() is not None:
+        settings = SettingValues(experiment, path="", values={}, defaults={})
         step = registry.plugin("server_step")(
-            load=load,
+            load=load_server_function,
             streams=run_info.streams,
             counts=counts,
             sends_weights=training.send_weights,
             hidden=_guarantee_against_replies(experiment),
-            watches=any(map(SettingValues(experiment, "", {}, {}).is_set, OF_AGGREGATE)),
+            watches=any(settings.is_set(key) for key in OF_AGGREGATE),
         )
         method = registry.plugin("with_server_function")(inner=inner, run_info=run_info, learner=learner, step=step)
     elif training.fit:

@@ -28,6 +28,7 @@ ROBUST_HALF_LIFE = 60
 """The rounds in which the default gain halves under a robust rule. Late in a run, that bias outweighs the benefit."""
 
 SIMULATED_ROUNDS, PROBES, GROWTH_LIMIT = 400, 4, 10.0
+"""`diverges` mixes `PROBES` random vectors for so many rounds, and tests whether their norm grows by this factor."""
 
 
 def with_diffusion_defaults(experiment: Experiment) -> Experiment:
@@ -69,7 +70,8 @@ def _suitable_defaults(experiment: Experiment, network: GossipNetwork) -> list[P
     aggregation, faults = experiment.aggregation, experiment.faults
     if _is_defended(experiment):
         return [ROBUST]
-    misses_messages = faults != type(faults)() or experiment.timed
+    has_faults = faults != type(faults)()  # any setting differs from its default
+    misses_messages = has_faults or experiment.timed
     has_fixed_mixing = network.static and network.graph(0).symmetric and not experiment.weighs_samples
     clips = experiment.training.clip_norm is not None
     if misses_messages or clips or aggregation.wrappers or not (has_fixed_mixing and experiment.gossip.seed_agreement):

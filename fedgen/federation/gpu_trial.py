@@ -40,9 +40,13 @@ def custom_model_keys(experiment: Experiment) -> list[str]:
     section, training = experiment.model, experiment.training
     if not training.on_gpu or is_pretrained(section):
         return []
-    is_own = ":" in section.name or is_custom(registry.find("model", section.name))
-    keys = ["model.name"] * is_own + ["training.compute_loss"] * bool(training.compute_loss)
-    keys += ["training.evaluate"] * bool(training.evaluate)
+    keys = []
+    if ":" in section.name or is_custom(registry.find("model", section.name)):
+        keys.append("model.name")
+    if training.compute_loss:
+        keys.append("training.compute_loss")
+    if training.evaluate:
+        keys.append("training.evaluate")
     if section.name == "gan" and section.params["generator"]:
         keys.append("model.generator")
     return keys + _custom_criteria(experiment)
@@ -80,18 +84,16 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
 
 def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: torch.device) -> ProbeResult:
     model = build_model(experiment, dataset, streams, device=device)
-    if (
-        model.alternates
-        != registry.declared_class("method", experiment.training.effective_method.name).traits.alternating
-    ):
+    traits = registry.declared_class("method", experiment.training.effective_method.name).traits
+    if model.alternates != traits.alternating:
         return ProbeResult.of(model, "sequential", "")  # the combination is refused next
     training = experiment.training
     if training.precision == "bf16" and device != HOST and not training.fit and not is_debugging():
         check_autocast(model, *first_samples(dataset, model, 2), training.precision)
     engine, reason = engine_of(experiment, model, dataset)
-    client_optimizer(experiment, model, engine)
-    counted = operations(model, dataset.x, dataset.y) if engine in ALONE else None
-    return replace(ProbeResult.of(model, engine, reason), operations=counted)
+    client_optimizer(experiment, model, engine)  # only to try it on this device
+    operation_count = operations(model, dataset.x, dataset.y) if engine in ALONE else None
+    return replace(ProbeResult.of(model, engine, reason), operations=operation_count)
 
 
 @contextmanager

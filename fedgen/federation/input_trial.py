@@ -1,4 +1,9 @@
-"""Decides by trials whether the user's module and loss can take their bytes and labels unchanged."""
+"""Decides by trials whether the user's module and loss can take their bytes and labels unchanged.
+
+The reader of a data set asks two questions (see `Receiver`): `byte_form`, whether uint8 samples stay bytes or become
+floats, and `numbering`, what integer labels mean. The aim is to give the user's code what a plain loop would, and to
+convert only what it would fail on. `width` is the number of the module's outputs for one sample.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ from fedgen.settings.experiment import Experiment
 MARKERS = (IGNORED, -1, VOID)
 """The usual labels of samples that have no class."""
 
-_OF_INDICES = (
+_INDEX_LOSSES = (
     *OF_CLASSES,
     functional.multi_margin_loss,
     functional.binary_cross_entropy,
@@ -70,8 +75,8 @@ class OwnModel:
         self._experiment = experiment
         self._byte_form: ByteForm | None = None
         encoder = experiment.data.encoder
-        self._model = f"model.name {experiment.model.name!r}"
-        self._first = self._model if encoder is None else f"data.encoder {encoder.name!r}"
+        self._model_name = f"model.name {experiment.model.name!r}"
+        self._first_module_name = self._model_name if encoder is None else f"data.encoder {encoder.name!r}"
         self.remarks: tuple[str, ...] = ()
 
     @property
@@ -100,9 +105,11 @@ class OwnModel:
                     module = EncoderAndHead.of(first, module) if isinstance(first, nn.Module) else None
         except SettingError:
             return None
-        return module.cpu() if isinstance(module, nn.Module) and not isinstance(module, AlternatingModel) else None
+        if not isinstance(module, nn.Module) or isinstance(module, AlternatingModel):
+            return None
+        return module.cpu()
 
-    def _outputs(self, x: Tensor) -> Any:
+    def _try_module(self, x: Tensor) -> Any:
         """Return the outputs for two copies of the first sample; None if the module fails in both of its modes."""
         if self._module is None:
             return None
@@ -122,27 +129,35 @@ class OwnModel:
         return self._byte_form
 
     def _find_byte_form(self, x: Tensor) -> tuple[ByteForm, str]:
-        scaled = "so they are divided by 255 and given to it as float32 images with channels first"
+        """Return the form in which the module gets uint8 samples, and a remark if they are converted."""
+        scaling_remark = "so they are divided by 255 and given to it as float32 images with channels first"
         if self._experiment.training.fit is not None:
-            scaled += "; training.fit gets them so, and must not scale them again"
+            scaling_remark += "; training.fit gets them so, and must not scale them again"
         if self._module is None:
             return "pixels", ""
-        if self._outputs(x) is None and self._takes_pixels(x):
-            return "pixels", f"{self._first} cannot take the uint8 samples of the data set, {scaled}"
+        if self._try_module(x) is None and self._takes_pixels(x):
+            return (
+                "pixels",
+                f"{self._first_module_name} cannot take the uint8 samples of the data set, {scaling_remark}",
+            )
         if not (setting := _needs_floats(self._experiment)):
             return "bytes", ""
         x = torch.arange(x.numel()).remainder(256).to(x).view(x.shape)  # a black sample would hide a scale
-        of_bytes, of_floats = self._outputs(x), self._outputs(x.float())
-        are_tensors = isinstance(of_bytes, Tensor) and isinstance(of_floats, Tensor)
-        if of_bytes is None or (are_tensors and torch.allclose(of_bytes, of_floats)):
-            became = f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"
-            then = ", and are then standardised, so the module must not scale them again"
-            return "floats", became + (then if self._experiment.data.standardise is True else "")
-        return "pixels", f"{setting} needs floats, which {self._model} treats differently from uint8 samples, {scaled}"
+        byte_outputs, float_outputs = self._try_module(x), self._try_module(x.float())
+        are_tensors = isinstance(byte_outputs, Tensor) and isinstance(float_outputs, Tensor)
+        if byte_outputs is None or (are_tensors and torch.allclose(byte_outputs, float_outputs)):
+            remark = f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"
+            if self._experiment.data.standardise is True:
+                remark += ", and are then standardised, so the module must not scale them again"
+            return "floats", remark
+        return (
+            "pixels",
+            f"{setting} needs floats, which {self._model_name} treats differently from uint8 samples, {scaling_remark}",
+        )
 
     def _takes_pixels(self, x: Tensor) -> bool:
         try:
-            return self._outputs(pixels(x.numpy(), "")) is not None
+            return self._try_module(pixels(x.numpy(), "")) is not None
         except SettingError:  # they are no images
             return False
 
@@ -152,7 +167,7 @@ class OwnModel:
 
     @property
     def _takes_indices(self) -> bool:
-        return declared_traits(self._loss).takes_logits or getattr(self._loss, "function", None) in _OF_INDICES
+        return declared_traits(self._loss).takes_logits or getattr(self._loss, "function", None) in _INDEX_LOSSES
 
     @property
     def _takes_values(self) -> bool:
@@ -167,40 +182,67 @@ class OwnModel:
         return IGNORED if self._takes_indices else None
 
     def numbering(self, x: Tensor, labels: tuple[int, ...]) -> Numbering | None:
+        """Decide what the sorted, distinct labels mean. `Numbering()` makes them the targets of a regression.
+
+        None leaves the decision to the reader.
+        """
         if not has_own_model(self._experiment):
             return None
-        of_measures = supported_kinds(self._experiment)
-        may_regress = not self._takes_indices and "numbers" in of_measures[0] and not _needs_classes(self._experiment)
-        if may_regress and not all("classes" in kinds for kinds in of_measures):
+
+        # 1. The cases that need no module. These are the kinds of targets that the loss, and then each metric, accept.
+        kinds_by_measure = supported_kinds(self._experiment)
+        may_regress = (
+            not self._takes_indices and "numbers" in kinds_by_measure[0] and not _needs_classes(self._experiment)
+        )
+        if may_regress and not all("classes" in kinds for kinds in kinds_by_measure):
             return Numbering()
         ignored = self._ignore_index if self._ignore_index in labels else None
-        if labels == tuple(range(len(labels))) and ignored is None and not (self._takes_values and len(labels) > 2):
+        are_class_indices = labels == tuple(range(len(labels))) and ignored is None
+        may_be_values = self._takes_values and len(labels) > 2
+        if are_class_indices and not may_be_values:
             return Numbering(labels)
-        outputs = self._outputs(x)
+
+        # 2. Try the module and the loss, and find the label that means "no class", if there is one.
+        outputs = self._try_module(x)
         if self._module is None:
             return None
         if not isinstance(outputs, Tensor) or not outputs.dim():  # it may need a GPU; assume that the labels fit
-            largest = max((label for label in labels if label != ignored and label < MOST_TOKENS), default=0)
-            outputs = torch.zeros(2, 1 if self._takes_values or labels == (-1, 1) else max(2, 1 + largest))
+            outputs = torch.zeros(2, self._guess_width(labels, ignored))
         width = outputs[0].numel()
-        if not self._takes_indices and not self._is_taken(outputs, labels):
+        if not self._takes_indices and not self._loss_accepts(outputs, labels):
             return self._renumbered(labels, ignored, width)
-        ignored = self._marker(outputs, labels) if ignored is None else ignored
+        if ignored is None:
+            ignored = self._find_ignored_label(outputs, labels)
         scored = tuple(label for label in labels if label != ignored)
         if not scored:
             raise SettingError(f"data.dataset: all samples have the label {ignored}, which the loss ignores")
+
+        # 3. A single output for labels that are not binary suggests a regression.
         if width == 1 and may_regress and not _are_two_classes(scored):
-            if len(scored) > 2 or all("numbers" in kinds for kinds in of_measures):
+            if len(scored) > 2 or all("numbers" in kinds for kinds in kinds_by_measure):
                 return Numbering()
             if self._takes_values:  # beside a metric of classes, which needs outputs around 0 or 1/2
                 return self._renumbered(scored, ignored, width)
+        return self._number_classes(scored, ignored, width)
+
+    def _guess_width(self, labels: tuple[int, ...], ignored: int | None) -> int:
+        if self._takes_values or labels == (-1, 1):
+            return 1
+        largest = max((label for label in labels if label != ignored and label < MOST_TOKENS), default=0)
+        return max(2, 1 + largest)
+
+    def _number_classes(self, scored: tuple[int, ...], ignored: int | None, width: int) -> Numbering:
+        """Keep the `scored` labels if they index the outputs, or if the user's code interprets them. Else renumber."""
         remarks = () if ignored is None else (f"built-in losses and metrics ignore the samples with label {ignored}",)
         if scored[0] >= 0 and scored[-1] < min(max(2, width), MOST_TOKENS):
             return Numbering(tuple(range(max(2, 1 + scored[-1]))), ignored, remarks=remarks)
         has_own_loop = self._experiment.training.fit is not None and width == 1 and scored == (-1, 1)
         if self._takes_indices and not has_own_loop:
             return self._renumbered(scored, ignored, width)
-        mapping = f"your code gets the labels unchanged; in built-in metrics and predictions, {_mapping(scored, width)}"
+        mapping = (
+            "your code gets the labels unchanged; in built-in metrics and predictions, "
+            f"{_describe_mapping(scored, width)}"
+        )
         return Numbering(scored, ignored, remarks=(*remarks, mapping) if len(scored) <= max(2, width) else remarks)
 
     def takes_numbers(self, values: tuple[int, ...]) -> bool:
@@ -218,7 +260,7 @@ class OwnModel:
             loss: Callable[[Tensor, Tensor], Tensor] = build_measure("loss", self._experiment.model.loss, targets)
             return loss(outputs[[0] * len(labels)], torch.tensor(labels))
 
-    def _is_taken(self, outputs: Tensor, labels: tuple[int, ...]) -> bool:
+    def _loss_accepts(self, outputs: Tensor, labels: tuple[int, ...]) -> bool:
         """Return False if the loss fails on the extreme labels, but not on the first class indices."""
 
         def works(tried: tuple[int, ...]) -> bool:
@@ -231,19 +273,20 @@ class OwnModel:
 
         return works((labels[0], labels[-1])) or not works((0, 1))
 
-    def _marker(self, outputs: Tensor, labels: tuple[int, ...]) -> int | None:
+    def _find_ignored_label(self, outputs: Tensor, labels: tuple[int, ...]) -> int | None:
         """Return the one label without an output, if the user's loss or loop seems to take it for "no class"."""
         width = max(2, outputs[0].numel())
-        outside = [label for label in labels if not 0 <= label < width]
-        if len(outside) != 1 or outside[0] not in MARKERS or len(labels) < 3 or self._takes_values:
+        without_output = [label for label in labels if not 0 <= label < width]
+        if len(without_output) != 1 or without_output[0] not in MARKERS or len(labels) < 3 or self._takes_values:
             return None
         if self._takes_indices:
             has_own_loop = self._experiment.training.fit is not None and declared_traits(self._loss).takes_logits
-            return outside[0] if has_own_loop and len(labels) != width else None
+            return without_output[0] if has_own_loop and len(labels) != width else None
         if len(labels) > width and outputs[0].numel() > 1:
-            return outside[0]
+            return without_output[0]
         try:
-            return None if self._losses(outputs + 0.5, (outside[0],) * 2).any() else outside[0]
+            losses = self._losses(outputs + 0.5, (without_output[0],) * 2)
+            return None if losses.any() else without_output[0]  # a loss of 0 shows that it is ignored
         except Exception:  # the trial of the model reports it
             raise_if_bug()
             return None
@@ -252,7 +295,7 @@ class OwnModel:
         """Number the labels from 0, as torch would fail on them. Raises SettingError if that does not help."""
         misfit = (
             f"the labels run from {labels[0]} to {labels[-1]}, which does not fit model.loss "
-            f"{self._experiment.model.loss_name!r} and the {width} output{'s' * (width > 1)} of {self._model}"
+            f"{self._experiment.model.loss_name!r} and the {width} output{'s' * (width > 1)} of {self._model_name}"
         )
         if len(labels) > max(2, width) or self._ignore_index in range(len(labels)):
             marker = next((label for label in MARKERS if label in labels), None)
@@ -263,8 +306,9 @@ class OwnModel:
                 )
             if len(labels) <= max(2, width):
                 raise SettingError(f"{misfit}; number the labels from 0, or change the last layer")
-        remark = f"{misfit}, so they are renumbered from 0: {_mapping(labels, width)}"
-        remark += "" if self._experiment.training.fit is None else "; training.fit gets the new numbers"
+        remark = f"{misfit}, so they are renumbered from 0: {_describe_mapping(labels, width)}"
+        if self._experiment.training.fit is not None:
+            remark += "; training.fit gets the new numbers"
         return Numbering(labels, ignored, renumbers=True, remarks=(remark,))
 
 
@@ -278,7 +322,7 @@ def _are_two_classes(labels: tuple[int, ...]) -> bool:
     return {*labels} <= {0, 1} or labels == (-1, 1)
 
 
-def _mapping(labels: tuple[int, ...], width: int) -> str:
+def _describe_mapping(labels: tuple[int, ...], width: int) -> str:
     return f"the output scores label {labels[-1]}" if width == 1 else describe_outputs(labels)
 
 
@@ -295,6 +339,7 @@ def _needs_floats(experiment: Experiment) -> str:
     data = experiment.data
     if data.encoder is not None:  # they compute with the embeddings
         return ""
+    has_trigger_value = "value" in experiment.byzantine.attack.params
     settings = {
         "data.standardise": data.standardise is True,
         "data.augment": data.augment,
@@ -302,7 +347,6 @@ def _needs_floats(experiment: Experiment) -> str:
         "data.synthetic": data.synthetic.generator,
         "aggregation.unlearning_samples": experiment.aggregation.unlearning_samples,
         "training.wrappers": any(wrapper.name == "ggeur" for wrapper in experiment.training.wrappers),
-        "byzantine.attack, whose trigger has a `value` in the data's units,": "value"
-        in experiment.byzantine.attack.params,
+        "byzantine.attack, whose trigger has a `value` in the data's units,": has_trigger_value,
     }
     return next((key for key, is_set in settings.items() if is_set), "")

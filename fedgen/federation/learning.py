@@ -1,4 +1,11 @@
-"""Builds the model of an experiment, its training engine and its optimisers."""
+"""Builds the model of an experiment, its training engine and its optimisers.
+
+A model is built in three steps: `maker_of` returns a factory of the module, `unprobed_model` adds the start weights,
+the loss and the metrics, and `build_model` *probes* it, that is, tries it on a few samples. Workers get the
+coordinator's `ProbeResult` and skip the trials. `engine_of` and `learner_of` then add what trains the model.
+
+A name with a colon, such as "my_module:Net", is custom code. A `SavedModel` is a pretrained model of transformers.
+"""
 
 from __future__ import annotations
 
@@ -92,30 +99,36 @@ def build_model(
     section = experiment.model
     model = _for_custom_code(experiment, unprobed_model(experiment, dataset, streams, probe, device))
     if isinstance(model, SavedModel) and probe is None and (is_planning() or experiment.training.device != "cpu"):
-        model = model.replace(weightless=count_parameters(model) >= (LARGE if is_planning() else HUGE))
+        # A large model is probed without its weights if this process will not train it on the CPU.
+        size_limit = LARGE if is_planning() else HUGE
+        model = model.replace(weightless=count_parameters(model) >= size_limit)
     if probe is None or probe.untried:
         _check_module(experiment, model)
     if probe is None:
         if model.shared_weights is not None:
             check_dtypes(experiment, model)
         check_tokens(section, model.skeleton, dataset)
-        model, frozen = probe_model(model, section, dataset, still=not _has_frozen_dropout(section))
-        # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
-        if experiment.training.fit or experiment.training.personalise or experiment.training.evaluate:
-            frozen = frozen.without_cache()
-        elif samples_vary(experiment, dataset):  # no training input comes twice, so only evaluation caches
-            frozen.draws = True
-            frozen = (
-                frozen
-                if registry.declared_class("method", experiment.training.method.name).gradients
-                else FrozenLayers()
-            )
+        model, frozen = probe_model(model, section, dataset, without_dropout=not _has_frozen_dropout(section))
+        frozen = _limit_caching(experiment, dataset, frozen)
     else:
         model, frozen = probe.apply_to(model, section, dataset)
     folder = data_folder(experiment.runtime.data_dir)
     frozen.disk_cache = DiskCacheLocation(folder, dataset.x[:2].clone(), experiment.training.precision)
     model = model.with_caches(frozen, experiment.training.checkpoint_activations)
     return model.replace(metrics={}) if model.alternates else model
+
+
+def _limit_caching(experiment: Experiment, dataset: Dataset, frozen: FrozenLayers) -> FrozenLayers:
+    """Stop caching the outputs of frozen layers where that would be wrong or useless."""
+    training = experiment.training
+    # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
+    if training.fit or training.personalise or training.evaluate:
+        return frozen.without_cache()
+    if samples_vary(experiment, dataset):  # no training input comes twice, so only evaluation caches
+        frozen.draws = True
+        if not registry.declared_class("method", training.method.name).gradients:
+            return FrozenLayers()
+    return frozen
 
 
 def _task_model(
@@ -130,7 +143,8 @@ def _task_model(
         check_dtypes(experiment, model)
         model = probe_task(model, experiment.model, dataset, experiment.training.micro_batch_size)
     else:
-        model = with_findings(probe.apply_to(model, experiment.model, dataset)[0], experiment.model, probe.task)
+        model, _ = probe.apply_to(model, experiment.model, dataset)
+        model = with_findings(model, experiment.model, probe.task)
     return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
 
 
@@ -143,19 +157,17 @@ def _for_custom_code(experiment: Experiment, model: Model) -> Model:
             f"{section.name!r}; leave them out"
         )
     traits = registry.declared_class("method", experiment.training.method.name).traits
-    why_local = ""
+    why_local = ""  # why the buffers that change in training stay with each client
     if privacy.epsilon is not None or privacy.release.name != "none":
         why_local = "as the run has differential privacy"
     elif traits.alternating or not traits.gradients:
         why_local = f"as training.method {experiment.training.method.name!r} does not send them"
     is_checked = ":" in section.name and section.aggregate_changes
-    names = section.name, section.loss_name, *section.metric_names
-    return model.replace(
-        policy=replace(
-            model.policy, is_checked=is_checked, why_local=why_local, why_sent=_why_parameters_are_sent(experiment)
-        ),
-        copies_inputs=bool(experiment.training.compute_loss) or any(":" in name for name in names),
-    )
+    why_sent = _why_parameters_are_sent(experiment)
+    policy = replace(model.policy, is_checked=is_checked, why_local=why_local, why_sent=why_sent)
+    names = (section.name, section.loss_name, *section.metric_names)
+    may_change_inputs = bool(experiment.training.compute_loss) or any(":" in name for name in names)
+    return model.replace(policy=policy, copies_inputs=may_change_inputs)
 
 
 def _why_parameters_are_sent(experiment: Experiment) -> str:
@@ -195,20 +207,22 @@ def unprobed_model(
 ) -> Model:
     """Build the model without instantiating a module. `example_data` has samples of the training samples' form."""
     section = experiment.model
-    loss = _loss(section, example_data, device)
+    loss = _build_loss(section, example_data, device)
     return _without_measures(experiment, example_data, streams, probe).replace(
         device=HOST if is_pretrained(section) else device,  # which is probed on the host, if need be without weights
         loss=loss,
         metrics={
-            name: _measure("metric", metric, example_data, device) for name, metric in section.named_metrics.items()
+            name: _build_checked_measure("metric", metric, example_data, device)
+            for name, metric in section.named_metrics.items()
         },
-        answers=_answers(section, example_data, loss),
+        answers=_build_answer_scoring(section, example_data, loss),
     )
 
 
 def _without_measures(
     experiment: Experiment, example_data: Dataset, streams: Streams, probe: ProbeResult | None = None
 ) -> Model:
+    """Build the model with a placeholder for its loss, and without metrics."""
     section = experiment.model
     traits = traits_of(experiment.training.method)  # None where a saved model is read without its custom method
     has_gradients = traits is None or traits.gradients
@@ -225,10 +239,11 @@ def _without_measures(
     maker = maker_of(experiment, example_data, mapped=is_saved)
     make = _with_start_weights(maker, section, last_layer)
     shared_weights = SharedWeights(make, seed) if isinstance(maker, MadeAhead) else None
-    return (SavedModel if is_saved else Model)(
+    model_class = SavedModel if is_saved else Model
+    return model_class(
         make,
-        BatchScalar(lower_is_better=True),
-        {},
+        loss=BatchScalar(lower_is_better=True),
+        metrics={},
         xavier=section.init == "xavier",
         seed=seed,
         shared_weights=shared_weights,
@@ -240,7 +255,7 @@ def _without_measures(
     )
 
 
-def _answers(section: ModelSection, dataset: Dataset, loss: object) -> AnswerScoring | None:
+def _build_answer_scoring(section: ModelSection, dataset: Dataset, loss: object) -> AnswerScoring | None:
     if not isinstance(dataset.intake, Prompts):
         return None
     generated = {"exact_match": dataset.intake.exact_match} if "exact_match" in section.metrics else {}
@@ -251,22 +266,25 @@ def _check_module(experiment: Experiment, model: Model) -> None:
     """Check that the module can be built, and has the layers that the settings refer to."""
     section = experiment.model
     try:
-        is_needed = isinstance(model, SavedModel) and not (is_planning() or experiment.training.device != "cpu")
-        module: object = model.load() if is_needed else model.skeleton
+        needs_weights = isinstance(model, SavedModel) and not (is_planning() or experiment.training.device != "cpu")
+        module: object = model.load() if needs_weights else model.skeleton
     except Exception as error:
         if isinstance(error, SettingError) or ":" not in section.name:
             raise
         raise SettingError(f"model.name {section.name!r} cannot be made ({format_exception(error)})") from error
     if not isinstance(module, nn.Module):
         raise SettingError(f"model.name {section.name!r} must make a torch.nn.Module; it made {type(module).__name__}")
-    if lazy := [name for name, each in (*module.named_parameters(), *module.named_buffers()) if is_lazy(each)]:
+    tensors = (*module.named_parameters(), *module.named_buffers())
+    lazy = [name for name, tensor in tensors if is_lazy(tensor)]
+    if lazy:
         raise SettingError(
             f"model.name {section.name!r} has a lazy layer whose {lazy[0]!r} has no shape yet; call the module once, "
             "as in model(inputs), before you pass or return it"
         )
     if model.parameters.size == 0:
         raise SettingError(f"model.name {section.name!r} has no parameters to train")
-    if section.frozen_dtype != "float32" and all(each.requires_grad or each.dim() < 2 for each in module.parameters()):
+    has_frozen_matrix = any(weight.dim() >= 2 and not weight.requires_grad for weight in module.parameters())
+    if section.frozen_dtype != "float32" and not has_frozen_matrix:
         raise SettingError(
             f'model.frozen_dtype = "{section.frozen_dtype}": no weight matrix is frozen, and trained weights are '
             'always float32; set model.trained, such as "lora", or leave frozen_dtype out'
@@ -279,7 +297,9 @@ def _check_module(experiment: Experiment, model: Model) -> None:
 
 
 def _has_frozen_dropout(section: ModelSection) -> bool:
-    return not registry.is_pretrained(section.name) if section.frozen_dropout is None else section.frozen_dropout
+    if section.frozen_dropout is not None:
+        return section.frozen_dropout
+    return not registry.is_pretrained(section.name)
 
 
 def maker_of(experiment: Experiment, dataset: Dataset, mapped: bool = False) -> Callable[[], nn.Module]:
@@ -288,15 +308,15 @@ def maker_of(experiment: Experiment, dataset: Dataset, mapped: bool = False) -> 
     build = partial(registry.build, "model", section.name, section.params)
     with isolated_rng():
         seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
-        before = torch.get_rng_state()
+        rng_before = torch.get_rng_state()
         network = made_anywhere(partial(build, targets=dataset.targets))
-        after = torch.get_rng_state()
+        rng_after = torch.get_rng_state()
     if isinstance(network, nn.Module):
         check_supported(network)
         if not contains_hugging_face(network):
             return partial(made_anywhere, build)
         prepare = partial(prepared, section, dataset_kind(experiment, dataset))
-        return MadeAhead(lambda: prepare(made_anywhere(build)), prepare(network), before, after)
+        return MadeAhead(lambda: prepare(made_anywhere(build)), prepare(network), rng_before, rng_after)
     if not isinstance(network, Network):
         raise SettingError(
             f"model.name {section.name!r} is neither a torch.nn.Module nor a class whose module(input_shape, outputs) "
@@ -359,17 +379,17 @@ def _with_start_weights(
     return make_module
 
 
-def _loss(section: ModelSection, dataset: Dataset, device: torch.device) -> Any:
-    loss = _measure("loss", section.loss, dataset, device)
-    chosen, smoothing = section.class_weights, section.label_smoothing
-    if loss is not cross_entropy or (chosen is None and not smoothing):
+def _build_loss(section: ModelSection, dataset: Dataset, device: torch.device) -> Any:
+    loss = _build_checked_measure("loss", section.loss, dataset, device)
+    setting, smoothing = section.class_weights, section.label_smoothing
+    if loss is not cross_entropy or (setting is None and not smoothing):
         return loss
     classes = dataset.targets.outputs
-    is_own = ":" in section.name  # such a module may have outputs for classes that no sample has
-    if chosen is None:
-        return WeighedCrossEntropy((1.0,) * (1 if is_own else classes), smoothing)
-    class_weights = balanced_weights(dataset.y, classes) if chosen == "balanced" else chosen
-    if len(class_weights) < classes or (len(class_weights) > classes and not is_own):
+    is_custom = ":" in section.name  # such a module may have outputs for classes that no sample has
+    if setting is None:
+        return WeighedCrossEntropy((1.0,) * (1 if is_custom else classes), smoothing)
+    class_weights = balanced_weights(dataset.y, classes) if setting == "balanced" else setting
+    if len(class_weights) < classes or (len(class_weights) > classes and not is_custom):
         raise SettingError(
             f"model.class_weights: {len(class_weights)} numbers for {classes} classes; give one for each of "
             f"{', '.join(dataset.classes[:10])}{' ...' if classes > 10 else ''}, in this order"
@@ -377,7 +397,7 @@ def _loss(section: ModelSection, dataset: Dataset, device: torch.device) -> Any:
     return WeighedCrossEntropy(tuple(map(float, class_weights)), smoothing)
 
 
-def _measure(kind: str, setting: str | Choice, dataset: Dataset, device: torch.device) -> Any:
+def _build_checked_measure(kind: str, setting: str | Choice, dataset: Dataset, device: torch.device) -> Any:
     part = build_measure(kind, setting, dataset.targets)
     check_target_types(KEYS[kind], kind, str(name_of(setting)), part, dataset.targets)
     return criterion_on(part, device)
@@ -391,40 +411,45 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
     is_tried_elsewhere = training.on_gpu and model.device == HOST  # whose autocast has other rules than a GPU's
     precision = "float32" if is_tried_elsewhere else training.precision
     if experiment.privacy.per_sample:
-        return _per_sample(model, dataset, precision), ""
+        return _per_sample_engine(model, dataset, precision), ""
     if training.micro_batch_size is not None or training.checkpoint_activations or dataset.has_answers:
-        return "sequential" if training.engine == "auto" else training.engine, ""
+        engine = "sequential" if training.engine == "auto" else training.engine
+        return engine, ""
     if training.engine == "auto" and marked_layers(model.skeleton):
         return "sequential", ""
     if training.engine in ("auto", "sequential") and _is_too_large_to_try(experiment, model):
         return "sequential", ""
-    torch_for = ""
+    why_torch = ""  # a setting that only the engines based on torch support
     if training.device != "cpu":
-        torch_for = f"training.device = {training.device!r}"
+        why_torch = f"training.device = {training.device!r}"
     elif training.precision == "bf16":
-        torch_for = f"training.precision = {training.precision!r}"
+        why_torch = f"training.precision = {training.precision!r}"
     elif experiment.model.frozen_dtype != "float32":
-        torch_for = f"model.frozen_dtype = {experiment.model.frozen_dtype!r}"
+        why_torch = f"model.frozen_dtype = {experiment.model.frozen_dtype!r}"
     if not registry.declared_class("method", training.method.name).gradients:
-        return without_gradients(training.engine, model, *first_samples(dataset, model), torch_for)
+        return without_gradients(training.engine, model, *first_samples(dataset, model), why_torch)
     # Longer batches than this are not tried, whether or not a module minds their length.
-    samples = max(TRIED, min(training.batch_size + 1, 128))
-    largest = LOCKSTEP_SIZE if training.device == "cpu" else LOCKSTEP_SIZE_ON_GPU
-    x, y = first_samples(dataset, model, samples)
-    engine, reason = choose_engine(training.engine, model, x, y, torch_for, largest, training.batch_size, precision)
-    return engine, "" if isinstance(model.skeleton, Pretrained) else reason  # the user cannot change that
+    trial_size = max(TRIED, min(training.batch_size + 1, 128))
+    max_lockstep_size = LOCKSTEP_SIZE if training.device == "cpu" else LOCKSTEP_SIZE_ON_GPU
+    x, y = first_samples(dataset, model, trial_size)
+    engine, reason = choose_engine(
+        training.engine, model, x, y, why_torch, max_lockstep_size, training.batch_size, precision
+    )
+    if isinstance(model.skeleton, Pretrained):  # the user cannot change it, so a reason would not help
+        return engine, ""
+    return engine, reason
 
 
 def _is_too_large_to_try(experiment: Experiment, model: Model) -> bool:
     """Whether a pretrained model gets the sequential engine without a trial of the others, which would copy it."""
     if not isinstance(model, SavedModel) or count_parameters(model) < LARGE:
         return False
-    may_differ = model.layout.size <= LOCKSTEP_SIZE or model.channels_last  # vmap, planar
-    may_differ = may_differ and not isinstance(model.skeleton, LanguageModel)
-    return model.weightless or experiment.training.device != "cpu" or not may_differ
+    may_suit_faster_engine = model.layout.size <= LOCKSTEP_SIZE or model.channels_last  # "vmap" or "planar"
+    is_worth_trying = may_suit_faster_engine and not isinstance(model.skeleton, LanguageModel)
+    return model.weightless or experiment.training.device != "cpu" or not is_worth_trying
 
 
-def _per_sample(model: Model, dataset: Dataset, precision: str) -> str:
+def _per_sample_engine(model: Model, dataset: Dataset, precision: str) -> str:
     """Return the engine that computes the gradient of every sample. Raises SettingError if it fails on the model."""
     with unfused_attention():
         reason = vmap_fails(model, *first_samples(dataset, model), precision)
@@ -444,15 +469,15 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
     has_gradients = registry.declared_class("method", training.method.name).gradients
     if device != HOST and not has_gradients and model.settled:
         model = as_single(model)
-    optimizer = experiment.federation.server_optimizer
+    server_choice = experiment.federation.server_optimizer
     rounds = experiment.federation.rounds
-    steps = client_optimizer(experiment, model, engine)
+    local_optimizer = client_optimizer(experiment, model, engine)
     if engine == "native":
-        descent_of(steps, Adjustment())
+        descent_of(local_optimizer, Adjustment())  # raises for an optimiser that this engine lacks
     trainer = Trainer(
         model=model,
         engine=registry.build("engine", engine, {}),
-        optimizer=steps,
+        optimizer=local_optimizer,
         batch_size=training.batch_size,
         epochs=None if training.steps else training.epochs or 1,
         steps=training.steps,
@@ -465,7 +490,9 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
         fit=fit_of(experiment),
         drop_last=training.drop_last,
     )
-    server_optimizer = registry.build("server_optimizer", optimizer.name, optimizer.params, planned_rounds=rounds)
+    server_optimizer = registry.build(
+        "server_optimizer", server_choice.name, server_choice.params, planned_rounds=rounds
+    )
     return Learner(model, trainer, server_optimizer, device)
 
 
@@ -483,12 +510,12 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         module = copy_module(module, converted_weights(module, module.parameters(), torch.Tensor.cpu))
     try:
         tensors = load_4_bit_weights(without_wrapper(module), tensors)
-        further = module.load_state_dict(tensors, strict=False).unexpected_keys
+        unexpected = module.load_state_dict(tensors, strict=False).unexpected_keys
     except RuntimeError as error:
         why = " ".join(str(error).split())
         raise SettingError(f"{where} does not fit the model {experiment.model.name!r} ({why})") from error
-    if further:
-        raise SettingError(f"{where} has {further[0]!r}, which the model {experiment.model.name!r} does not have")
+    if unexpected:
+        raise SettingError(f"{where} has {unexpected[0]!r}, which the model {experiment.model.name!r} does not have")
     for part in module.modules():
         if isinstance(part, nn.DataParallel):
             part.device_ids = []  # it then works on any device

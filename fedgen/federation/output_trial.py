@@ -1,4 +1,7 @@
-"""Finds out before a run what the model's outputs are, and adapts its loss and metrics to them."""
+"""Finds out before a run what the model's outputs are, and adapts its loss and metrics to them.
+
+The *form* of the outputs is how their shape relates to the targets, and their *scale*, such as logits or probabilities.
+"""
 
 from __future__ import annotations
 
@@ -33,28 +36,28 @@ def find_form(section: ModelSection, model: Model, dataset: Dataset, outputs: Te
     """Interpret the outputs for the first samples. Return None if no loss or metric needs that and it is impossible."""
     if section.output_kind == "legacy":
         return None
-    targets, y = dataset.targets, dataset.y.shape[1:]
-    form = form_of(targets, outputs.shape[1:], y)
+    targets, target_shape = dataset.targets, dataset.y.shape[1:]
+    form = form_of(targets, outputs.shape[1:], target_shape)
     if form is None:
-        named = {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
-        for name, measure in {f"model.loss {section.loss_name!r}": model.loss, **named}.items():
+        metrics = {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
+        for name, measure in {f"model.loss {section.loss_name!r}": model.loss, **metrics}.items():
             if declared_traits(measure).takes_logits:
                 shape = ", ".join(map(str, ["b", *outputs.shape[1:]]))
                 raise SettingError(
                     f"model.name {section.name!r} gives outputs [{shape}], and {name} needs "
-                    f"{expected_outputs(targets, y)}; change the last layer, or {OWN_LOSS}"
+                    f"{expected_outputs(targets, target_shape)}; change the last layer, or {OWN_LOSS}"
                 )
         return None
     scale = _find_scale(model, form, dataset, outputs) if section.output_kind == "auto" else section.output_kind
-    return form_of(targets, outputs.shape[1:], y, scale)
+    return form_of(targets, outputs.shape[1:], target_shape, scale)
 
 
 def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tensor) -> Scale:
     if model.loss is mean_squared_error or model.loss is absolute_error:  # which pull an output towards 0 or 1
         is_imported = dataset.kind == "labels" and dataset.given_y is not None
-        is_scored = any(declared_traits(metric).takes_logits for metric in model.metrics.values())
+        has_class_metric = any(declared_traits(metric).takes_logits for metric in model.metrics.values())
         has_signs = dataset.given_labels is not None and dataset.given_labels.values == (-1, 1)
-        if is_scored and (form.binary or is_imported) and not has_signs:
+        if has_class_metric and (form.binary or is_imported) and not has_signs:
             return "probabilities"
     scale = scale_by_values(form, outputs)
     if scale in ("logits", "log_probabilities"):
@@ -70,44 +73,47 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
     values = []
     for sign, training in ((1, False), (-1, False), (1, True), (-1, True)):
         with model.trial_module() as module, isolated_rng(), torch.no_grad():
-            last = [parameter for name, parameter in module.named_parameters() if name in model.last_layer]
-            for parameter in last or module.parameters():  # model.trained may have replaced them
+            last_layer = [parameter for name, parameter in module.named_parameters() if name in model.last_layer]
+            for parameter in last_layer or module.parameters():  # model.trained may have replaced them
                 parameter.data = sign * AMPLIFICATION * (parameter + 0.1)  # copies may share the old memory
             try:
                 values.append(module.train(training)(x.clone()).flatten())
             except Exception:  # a module may work in one mode only
                 raise_if_bug()
                 continue
-    found = torch.cat([torch.zeros(1, device=x.device), *values]).nan_to_num(0)
-    return bool(found.min() >= 0 and 0 < found.max() <= 1 + 1e-6)
+    outputs = torch.cat([torch.zeros(1, device=x.device), *values]).nan_to_num(0)
+    return bool(outputs.min() >= 0 and 0 < outputs.max() <= 1 + 1e-6)
 
 
 def with_form(section: ModelSection, model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
     """Adapt the built-in loss and metrics to the outputs. Others get the targets as the user's data set gave them."""
-    given = dataset.given_y if dataset.is_converted else None
+    raw_y = dataset.given_y if dataset.is_converted else None
     padding = _padding(section, model.loss) if dataset.kind == "tokens" else None
 
     def adapt(measure: PerSample, form: OutputForm | None) -> PerSample:
         if declared_traits(measure).takes_logits:
             return without_padding(measure if form is None else adapted(measure, form), padding)
-        if given is None or (dataset.kind == "numbers" and is_built_in(measure)):
+        if raw_y is None or (dataset.kind == "numbers" and is_built_in(measure)):
             return measure
-        return with_targets(measure, partial(as_given, given, labels=dataset.given_labels))
+        return with_targets(measure, partial(as_given, raw_y, labels=dataset.given_labels))
 
     def is_built_in(measure: PerSample) -> bool:
         return getattr(measure, "__module__", "").startswith("fedgen.evaluation.")
 
     # A built-in loss that stands in for one of torch gets the raw values, as that would.
-    loss = adapt(model.loss, replace(form, scale="logits") if form and ":" in section.loss_name else form)
+    loss_form = replace(form, scale="logits") if form and ":" in section.loss_name else form
+    loss = adapt(model.loss, loss_form)
     metrics = {name: adapt(metric, form) for name, metric in model.metrics.items()}
     labels = dataset.given_labels
-    if given is not None and form is not None and form.binary and dataset.raw_test is not None:
-        model = model.replace(given_targets=partial(as_given, given, labels=labels))
-    elif given is not None and labels is not None:
+    if raw_y is not None and form is not None and form.binary and dataset.raw_test is not None:
+        model = model.replace(given_targets=partial(as_given, raw_y, labels=labels))
+    elif raw_y is not None and labels is not None:
         # With one output per class, a loop gets class indices as [b], even if the data set has them as [b, 1].
-        like = dataset.y[:0].clone() if dataset.kind == "classes" and not labels.values else given
+        like = dataset.y[:0].clone() if dataset.kind == "classes" and not labels.values else raw_y
         model = model.replace(given_targets=partial(as_given, like, labels=labels))
-    return model if loss is model.loss and metrics == model.metrics else model.replace(loss=loss, metrics=metrics)
+    if loss is model.loss and metrics == model.metrics:
+        return model
+    return model.replace(loss=loss, metrics=metrics)
 
 
 def _padding(section: ModelSection, loss: PerSample) -> int | None:
@@ -118,13 +124,15 @@ def _padding(section: ModelSection, loss: PerSample) -> int | None:
 
 def with_deferred_form(section: ModelSection, model: Model, dataset: Dataset) -> Model:
     """Adapt the loss and metrics like `with_form`, but to the first outputs that they get instead of a trial's."""
-    found: dict[str, PerSample] = {}
+    adapted_measures: dict[str, PerSample] = {}
 
     def defer(name: str, measure: PerSample) -> PerSample:
         def call(outputs: Tensor, y: Tensor) -> Tensor:
-            if not found:
-                found.update(with_form(section, model, find_form(section, model, dataset, outputs), dataset).measures)
-            return found[name](outputs, y)
+            if not adapted_measures:
+                adapted_measures.update(
+                    with_form(section, model, find_form(section, model, dataset, outputs), dataset).measures
+                )
+            return adapted_measures[name](outputs, y)
 
         return with_call(measure, call) if declared_traits(model.measures[name]).takes_logits else measure
 
@@ -145,8 +153,11 @@ def output_notes(section: ModelSection, form: OutputForm | None) -> list[str]:
     """Return a note on outputs other than one logit per class or label."""
     if form is None or (form.scale == "logits" and (form.is_plain or form.targets.kind == "labels")):
         return []
-    readers = "built-in metrics and predictions" if ":" in section.loss_name else "the loss, metrics and predictions"
-    second = "" if form.scale == "logits" else ", without a second softmax or sigmoid"
-    raw = f"; model.loss {section.loss_name!r} gets the outputs unchanged" if ":" in section.loss_name else ""
-    finding = f"model.name {section.name!r} gives {form.describe()} (model.output_kind)"
-    return [Note(f"{finding}; {readers} take that into account{second}{raw}", Topic.COMMON)]
+    has_custom_loss = ":" in section.loss_name
+    readers = "built-in metrics and predictions" if has_custom_loss else "the loss, metrics and predictions"
+    text = f"model.name {section.name!r} gives {form.describe()} (model.output_kind); {readers} take that into account"
+    if form.scale != "logits":
+        text += ", without a second softmax or sigmoid"
+    if has_custom_loss:
+        text += f"; model.loss {section.loss_name!r} gets the outputs unchanged"
+    return [Note(text, Topic.COMMON)]

@@ -24,28 +24,36 @@ class Participants:
         self._counts = counts
         self._churn = Churn(experiment.faults, len(counts), streams)
         self._all = torch.arange(len(counts))
-        self.byzantine = self._byzantine(0)
+        self.byzantine = self._draw_byzantine(0)
         self._redrawn = 0, self.byzantine
 
     def cohort(self, round: int, everyone: bool, row_bytes: int = 0) -> list[Tensor]:
         """Sample the round's clients in blocks, largest first, to match lengths; `row_bytes` limits a block's size."""
-        chosen = self._all.numpy()
-        if not everyone:
-            privacy = self._experiment.privacy
-            size = self._experiment.cohort_size
-            if privacy.epsilon is not None and privacy.unit == "participant":
-                # Poisson sampling: amplification needs independent and secret participation.
-                count = len(self._all)
-                repeats = privacy.noise == "repeatable"
-                drawn = self._streams.uniform("chance", round, self._all, 1)[:, 0] if repeats else system_uniform(count)
-                chosen = chosen[drawn.numpy() < size / count]
-            elif (attack := self._experiment.byzantine).per_cohort and attack.clients and attack.attacks_in(round):
-                chosen = self._with_attackers(round, size, attack.per_cohort)
-            elif size < len(chosen):
-                chosen = np.sort(self._order_candidates(round)[:size].numpy())
-            if self._experiment.federation.mode == "star":
-                chosen = chosen[~self.find_absent(round)[chosen]]
+        if everyone:
+            return self.blocks(self._all.numpy(), row_bytes)
+        chosen = self._sample_cohort(round)
+        if self._experiment.federation.mode == "star":
+            chosen = chosen[~self.find_absent(round)[chosen]]
         return self.blocks(chosen, row_bytes)
+
+    def _sample_cohort(self, round: int) -> Array:
+        """Return the sorted clients of a round, of which some may be absent."""
+        privacy = self._experiment.privacy
+        byzantine = self._experiment.byzantine
+        size = self._experiment.cohort_size
+        clients = self._all.numpy()
+        if privacy.epsilon is not None and privacy.unit == "participant":
+            # Poisson sampling: amplification needs independent and secret participation.
+            if privacy.noise == "repeatable":
+                uniforms = self._streams.uniform("chance", round, self._all, 1)[:, 0]
+            else:
+                uniforms = system_uniform(len(clients))
+            return np.extract(uniforms.numpy() < size / len(clients), clients)
+        if byzantine.per_cohort and byzantine.clients and byzantine.attacks_in(round):
+            return self._with_attackers(round, size, byzantine.per_cohort)
+        if size < len(clients):
+            return np.sort(self._order_candidates(round)[:size].numpy())
+        return clients
 
     def find_absent(self, round: int) -> Array:
         """Return bool[N], the clients that are away in this round or have not joined yet."""
@@ -65,13 +73,13 @@ class Participants:
 
     def lost(self, clients: Tensor, round: int) -> Tensor:
         """Return bool[n], the clients whose update never reaches the server."""
-        return self._missing("loss", self._experiment.faults.loss, clients, round)
+        return self._draw_faults("loss", self._experiment.faults.loss, clients, round)
 
     def late(self, clients: Tensor, round: int) -> Tensor:
         """Return bool[n], the clients whose update arrives after the round, unless it is lost."""
-        return self._missing("late", self._experiment.faults.late, clients, round)
+        return self._draw_faults("late", self._experiment.faults.late, clients, round)
 
-    def _missing(self, purpose: str, probability: float, clients: Tensor, round: int) -> Tensor:
+    def _draw_faults(self, purpose: str, probability: float, clients: Tensor, round: int) -> Tensor:
         if self._experiment.federation.mode == "gossip" or not probability:
             return torch.zeros(len(clients), dtype=torch.bool)
         return self._streams.uniform(purpose, round, clients, 1)[:, 0] < probability
@@ -85,10 +93,15 @@ class Participants:
     def is_compromised(self, clients: Tensor, round: int) -> Tensor:
         """Return bool[n], the clients that the attacker controls, whether or not it attacks in this round."""
         section = self._experiment.byzantine
-        round = max(round, section.start) if section.start else round
-        if section.redraw and round != self._redrawn[0]:
-            self._redrawn = round, self._byzantine(round)
-        return (self._redrawn[1] if section.redraw else self.byzantine).index_select(0, clients)
+        if not section.redraw:
+            return self.byzantine.index_select(0, clients)
+        if section.start:
+            round = max(round, section.start)
+        drawn_round, mask = self._redrawn  # only the last draw is kept
+        if round != drawn_round:
+            mask = self._draw_byzantine(round)
+            self._redrawn = round, mask
+        return mask.index_select(0, clients)
 
     @lazy_property
     def stragglers(self) -> Tensor:
@@ -98,10 +111,11 @@ class Participants:
         slow[self._sample_clients("straggler", 0, round(share * len(self._all)))] = True
         return slow
 
-    def _byzantine(self, round: int) -> Tensor:
+    def _draw_byzantine(self, round: int) -> Tensor:
         chosen = self._experiment.byzantine.clients
         mask = torch.zeros(len(self._all), dtype=torch.bool)
-        mask[chosen if isinstance(chosen, list) else self._sample_clients("byzantine", round, chosen)] = True
+        attackers = chosen if isinstance(chosen, list) else self._sample_clients("byzantine", round, count=chosen)
+        mask[attackers] = True
         return mask
 
     def _with_attackers(self, round: int, size: int, attackers: int) -> Array:

@@ -48,39 +48,37 @@ def pin_revisions(
     experiment = _pin_dataset(experiment, revisions)
     model = experiment.model
     dataset = experiment.data.dataset
+
+    # 1. The model.
     snapshot = None
-    reader = None
-    reads: Table = {}
     if registry.is_pretrained(model.name):
         snapshot = HubSnapshot.of(model.name, model.params["revision"] or revisions.get(model.name), weights=False)
         _check_is_no_adapter(model.name, str(snapshot.folder))
-        own = {"tokenizer": model.name, "revision": snapshot.revision}
-        reads = own if "tokenizer" in dataset.params and _takes_tokenizer(experiment, snapshot) else {}
     elif model.name == "transformers":
         _check_is_no_adapter(model.params["folder"], model.params["folder"])
-        if dataset.name == "chat" and dataset.params["tokenizer"] == "model":
-            reads = {"tokenizer": "transformers", "parameters": {"folder": model.params["folder"]}}
-    elif dataset.name == "chat" and dataset.params["tokenizer"] == "model" and (home := _home_of(model.name)):
-        reads = {
-            "tokenizer": home,
-            "revision": HubSnapshot.of(home, dataset.params["revision"], weights=False).revision,
-        }
+
+    # 2. The data set's tokenizer or encoder, and the size of its images.
+    dataset_settings = _tokenizer_settings(experiment, snapshot)
+    reader = None
     for key in READERS:
         name = str(dataset.params.get(key, ""))
-        if registry.is_pretrained(name) and not reads:
+        if registry.is_pretrained(name) and not dataset_settings:
             reader = HubSnapshot.of(name, dataset.params["revision"] or revisions.get(name))
-            reads = {"revision": reader.revision}
-    if sees := reader or snapshot:
+            dataset_settings = {"revision": reader.revision}
+    input_model = reader or snapshot  # the first model that gets the samples
+    if input_model:
         resizings = {} if resizings is None else resizings
-        key = repr((dataset, sees, experiment.runtime.data_dir))
+        key = repr((dataset, input_model, experiment.runtime.data_dir))
         if key not in resizings:
-            resizings[key] = _resize_settings(dataset.model_dump(), sees, experiment)
-        reads |= resizings[key]
+            resizings[key] = _resize_settings(dataset.model_dump(), input_model, experiment)
+        dataset_settings |= resizings[key]
+
+    # 3. The settings that change, including the revisions of further encoders.
     changes: dict[str, Table] = {}
     if snapshot and model.params["revision"] != snapshot.revision:
         changes["model"] = {"revision": snapshot.revision}
-    if any(dataset.params.get(key) != value for key, value in reads.items()):
-        changes["data"] = {"dataset": {**dataset.model_dump(), **reads}}
+    if any(dataset.params.get(key) != value for key, value in dataset_settings.items()):
+        changes["data"] = {"dataset": {**dataset.model_dump(), **dataset_settings}}
     method = experiment.training.method
     if (encoder := _sample_encoder(experiment)) and not encoder.params.get("revision"):
         revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
@@ -90,6 +88,24 @@ def pin_revisions(
         revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
         changes.setdefault("data", {})["encoder"] = {**encoder.model_dump(), "revision": revision}
     return experiment.replace(**changes) if changes else experiment
+
+
+def _tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> Table:
+    """Return the settings that give the data set the model's tokenizer, or {} if it does not take that."""
+    model = experiment.model
+    dataset = experiment.data.dataset
+    if snapshot is not None:
+        if "tokenizer" in dataset.params and _takes_tokenizer(experiment, snapshot):
+            return {"tokenizer": model.name, "revision": snapshot.revision}
+        return {}
+    if dataset.name != "chat" or dataset.params["tokenizer"] != "model":
+        return {}
+    if model.name == "transformers":
+        return {"tokenizer": "transformers", "parameters": {"folder": model.params["folder"]}}
+    home = _home_of(model.name)
+    if not home:
+        return {}
+    return {"tokenizer": home, "revision": HubSnapshot.of(home, dataset.params["revision"], weights=False).revision}
 
 
 def _home_of(name: str) -> str:
@@ -178,15 +194,16 @@ def _takes_tokenizer(experiment: Experiment, model: HubSnapshot) -> bool:
     """Return whether a text data set uses the model's tokenizer. Refuse one with a different vocabulary."""
     dataset = experiment.data.dataset
     name = dataset.params["tokenizer"]
-    usual = registry.parameters(registry.find("dataset", dataset.name)).model_fields["tokenizer"].default
-    if name in (usual, model.name):
+    default = registry.parameters(registry.find("dataset", dataset.name)).model_fields["tokenizer"].default
+    if name in (default, model.name):
         return True
     if ":" in name:
         return False
     if registry.is_pretrained(name):
         folder = str(HubSnapshot.of(name, dataset.params["revision"]).folder)
-        tokens, known = (from_folder("AutoTokenizer", each).get_vocab() for each in (folder, str(model.folder)))
-        if tokens == known:
+        vocabulary = from_folder("AutoTokenizer", folder).get_vocab()
+        model_vocabulary = from_folder("AutoTokenizer", str(model.folder)).get_vocab()
+        if vocabulary == model_vocabulary:
             return False
     raise SettingError(
         f"data.dataset.tokenizer = {name!r} differs from the tokenizer that {model.name!r} was trained with; leave it "
@@ -211,12 +228,12 @@ def _resize_settings(table: Table, model: HubSnapshot, experiment: Experiment) -
 
 def named_in(experiment: Experiment) -> Iterator[HubSnapshot]:
     """Yield each pretrained model of a pinned experiment once."""
-    dataset = experiment.data.dataset.params
-    named = {experiment.model.name: experiment.model.params.get("revision")}
-    named |= {str(dataset[key]): dataset["revision"] for key in READERS if key in dataset and "revision" in dataset}
+    params = experiment.data.dataset.params
+    revisions = {experiment.model.name: experiment.model.params.get("revision")}
+    revisions |= {str(params[key]): params["revision"] for key in READERS if key in params and "revision" in params}
     for encoder in filter(None, [_sample_encoder(experiment), _data_encoder(experiment)]):
-        named[encoder.name] = encoder.params["revision"]
-    for name, revision in named.items():
+        revisions[encoder.name] = encoder.params["revision"]
+    for name, revision in revisions.items():
         if registry.is_pretrained(name):
             yield HubSnapshot.of(name, revision)
 

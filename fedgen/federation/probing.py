@@ -1,4 +1,8 @@
-"""Probes the model of an experiment once per run; other processes receive the findings."""
+"""Probes the model of an experiment once per run; other processes receive the findings.
+
+A *probe* runs the model on a few samples to learn what its code does not declare: what its outputs mean, which state
+changes in training, and which frozen layers can be cached. A *weightless* model has fake tensors.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +114,7 @@ class ProbeResult:
 
     def apply_to(self, model: Model, section: ModelSection, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the result of `probe_model` without a forward pass."""
-        known = with_form(section, model, self.form, dataset).replace(
+        probed = with_form(section, model, self.form, dataset).replace(
             form=self.form,
             kept=self.kept,
             remembers=self.remembers,
@@ -120,16 +124,20 @@ class ProbeResult:
             channels_last=self.channels_last,
             smallest_batch=self.smallest_batch,
         )
-        return known, self.frozen.unused()
+        return probed, self.frozen.unused()
 
 
-def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bool) -> tuple[Model, FrozenLayers]:
-    """Probe the model on its device, and return it with its cacheable frozen layers (without dropout if `still`)."""
+def probe_model(
+    model: Model, section: ModelSection, dataset: Dataset, without_dropout: bool
+) -> tuple[Model, FrozenLayers]:
+    """Probe the model on its device, and return it with its cacheable frozen layers, perhaps `without_dropout`."""
     x, y = first_samples(dataset, model)
     if isinstance(model, SavedModel):
-        logits = None if dataset.kind == "masks" else OutputForm(dataset.targets)
-        model, frozen = _probe_pretrained(with_form(section, model, logits, dataset), section, x, y, still)
-        return model.replace(form=logits), frozen
+        logits_form = None if dataset.kind == "masks" else OutputForm(dataset.targets)
+        model, frozen = _probe_pretrained(
+            with_form(section, model, logits_form, dataset), section, x, y, without_dropout
+        )
+        return model.replace(form=logits_form), frozen
     form = None
     if model.alternates:
         check_objectives(section, model, dataset)
@@ -146,7 +154,7 @@ def probe_model(model: Model, section: ModelSection, dataset: Dataset, still: bo
         free_heap()
     if not model.settled or model.alternates:
         return model, FrozenLayers()
-    return model, frozen_in(model.module, x, still, model.has_gradients)
+    return model, frozen_in(model.module, x, without_dropout, model.has_gradients)
 
 
 def count_parameters(model: Model) -> int:
@@ -154,7 +162,7 @@ def count_parameters(model: Model) -> int:
 
 
 def _probe_pretrained(
-    model: Model, section: ModelSection, x: Tensor, y: Tensor, still: bool
+    model: Model, section: ModelSection, x: Tensor, y: Tensor, without_dropout: bool
 ) -> tuple[Model, FrozenLayers]:
     """Probe in one pass and without a copy: modules of transformers are deterministic and stateless."""
     assert isinstance(model, SavedModel)
@@ -163,10 +171,13 @@ def _probe_pretrained(
     if isinstance(model.skeleton, LanguageModel):
         few_x, few_y = few_x[..., :TOKENS], few_y[:, :TOKENS]
     try:
-        with model.trial_module() as module, isolated_rng(), free_layers(module, model.has_gradients) as free:
+        with model.trial_module() as module, isolated_rng(), free_layers(module, model.has_gradients) as cacheable:
             outputs = module(few_x)
-        caches = is_worth_caching(module, free) and not (model.weightless or model.answers or model.is_quantised)
-        paths = tuple(path for path, part in module.named_modules() if part in free and not model.weightless)
+        cannot_cache = model.weightless or model.answers or model.is_quantised
+        should_cache = is_worth_caching(module, cacheable) and not cannot_cache
+        cacheable_paths = tuple(
+            path for path, part in module.named_modules() if part in cacheable and not model.weightless
+        )
     except SettingError:
         raise
     except Exception as error:
@@ -174,17 +185,17 @@ def _probe_pretrained(
         if model.weightless and needs_values(error):  # as the routing of experts does; the first round checks the rest
             return model, FrozenLayers()
         if model.weightless:
-            return _probe_pretrained(model.replace(weightless=False), section, x, y, still)
-        outputs = outputs_of(section, model, few_x)
-        caches, paths = False, ()
+            return _probe_pretrained(model.replace(weightless=False), section, x, y, without_dropout)
+        outputs = outputs_of(section, model, few_x)  # tries both modes, and explains the failure
+        should_cache, cacheable_paths = False, ()
     outputs = check_outputs(section, outputs, few_x)
     with cuda_as_host():  # a custom loss may have its weights on a GPU
         check_measures(section, model, torch.zeros(outputs.shape) if model.weightless else outputs.detach(), few_y)
-    normalises = any(isinstance(part, nn.modules.batchnorm._NormBase) for part in model.skeleton.modules())
+    has_batch_norm = any(isinstance(part, nn.modules.batchnorm._NormBase) for part in model.skeleton.modules())
     model = model.replace(
         channels_last=takes_channels_last(model, x[:2], y[:2]),
-        smallest_batch=smallest_batch(model, x, y) if normalises else 1,
+        smallest_batch=smallest_batch(model, x, y) if has_batch_norm else 1,
     )
-    if not caches:
-        return model, FrozenLayers(uncached=paths if still else ())
-    return model, frozen_in(model.module, x, still, model.has_gradients)
+    if not should_cache:
+        return model, FrozenLayers(uncached=cacheable_paths if without_dropout else ())
+    return model, frozen_in(model.module, x, without_dropout, model.has_gradients)

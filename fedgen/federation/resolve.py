@@ -39,17 +39,22 @@ def resolve_device(experiment: Experiment, gpus: int | None = None) -> Experimen
     """Resolve `training.device` to "cpu" or "cuda", given the `gpus` of the cluster or else of this machine."""
     if experiment.training.device != "auto":
         return experiment
-    device = device_name("auto") if gpus is None else "cuda" if gpus else "cpu"
+    if gpus is None:
+        device = device_name("auto")
+    elif gpus:
+        device = "cuda"
+    else:
+        device = "cpu"
     return experiment.replace(training={"device": device})
 
 
 def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] = os.environ) -> bool:
     """Whether Ray workers do all training, so that the process that starts the run needs no GPU and uses none."""
     runtime = experiment.runtime
-    joins = runtime.backend == "auto" and bool(
+    joins_cluster = runtime.backend == "auto" and bool(
         runtime.address or inherited_address(experiment.training.on_gpu, environment)
     )
-    return not experiment.cross_silo and (runtime.backend == "ray" or joins or runtime.is_collective)
+    return not experiment.cross_silo and (runtime.backend == "ray" or joins_cluster or runtime.is_collective)
 
 
 def apply_suggestions(experiment: Experiment) -> Experiment:
@@ -59,8 +64,8 @@ def apply_suggestions(experiment: Experiment) -> Experiment:
     dataset = experiment.data.dataset
     traits = registry.declared_class("method", experiment.training.method.name).traits
     rules = ReadingRules(dataset.params.get("reading", 0))
-    is_filled = dataset.params.get("missing") in ("mean", "median") and rules.marks_missing_for_generators
-    data = {"dataset": {**dataset.model_dump(), "missing": "mark"}} if not traits.predicts and is_filled else {}
+    is_imputed = dataset.params.get("missing") in ("mean", "median") and rules.marks_missing_for_generators
+    data = {"dataset": {**dataset.model_dump(), "missing": "mark"}} if not traits.predicts and is_imputed else {}
     return experiment.replace(training=training, data=data) if training or data else experiment
 
 
@@ -79,13 +84,13 @@ def resolve_auto(
         block = block_size(experiment, work)
     width = experiment.aggregation.slice
     standardise = experiment.data.standardise
-    training = {
+    gradient_settings = {
         "epochs": None if experiment.training.steps else experiment.training.epochs or 1,
         "keep_optimizer": experiment.keeps_optimizer,
     }
     return with_consensus_step(experiment).replace(
         data={"standardise": standardised if standardise == "auto" else standardise},
-        training={"block": block, "engine": engine, **(training if gradients else {})},
+        training={"block": block, "engine": engine, **(gradient_settings if gradients else {})},
         aggregation={
             "slice": slice_width(experiment) if width == "auto" else width,
             "weights": "samples" if experiment.weighs_samples else "equal",
@@ -123,26 +128,29 @@ def _evaluate_every(experiment: Experiment, samples: float, tested: int) -> int:
     given = experiment.federation.evaluate_every
     if given != "auto":
         return given
-    used = training.steps * training.batch_size if training.steps else samples * (training.epochs or 1)
-    models = experiment.data.clients if experiment.federation.mode == "gossip" else 1
-    least = 10 * tested * models / (3 * used * experiment.cohort_size)
-    return next((every for every in (1, 2, 5) if every >= least), 10)  # with more, short runs would have no curve
+    samples_per_round = training.steps * training.batch_size if training.steps else samples * (training.epochs or 1)
+    evaluated_models = experiment.data.clients if experiment.federation.mode == "gossip" else 1
+    min_interval = 10 * tested * evaluated_models / (3 * samples_per_round * experiment.cohort_size)
+    for interval in (1, 2, 5):
+        if interval >= min_interval:
+            return interval
+    return 10  # with more, short runs would have no curve
 
 
 def with_dp_sgd(experiment: Experiment, learner: Learner, samples: float) -> Learner:
     """Add DP-SGD to the learner if the experiment asks for it. `samples` is the mean per client."""
-    section = experiment.privacy
-    if not section.per_sample:
+    privacy = experiment.privacy
+    if not privacy.per_sample:
         return learner
     batch = experiment.training.batch_size
-    steps = PrivateSteps(
+    dp_sgd = PrivateSteps(
         batch_size=min(batch, samples),
         rate=min(1.0, batch / samples),
-        clip=section.clip,
-        multiplier=0.0,
-        repeatable=section.noise == "repeatable",
+        clip=privacy.clip,
+        multiplier=0.0,  # until `with_noise` sets it
+        repeatable=privacy.noise == "repeatable",
     )
-    return replace(learner, trainer=replace(learner.trainer, noisy=steps))
+    return replace(learner, trainer=replace(learner.trainer, noisy=dp_sgd))
 
 
 def with_noise(learner: Learner, multiplier: float) -> Learner:
@@ -155,28 +163,26 @@ def build_privacy_mechanism(
     experiment: Experiment, run_info: RunInfo, method: Method, learner: Learner, participants: Participants
 ) -> PrivacyMechanism:
     """Return the privacy mechanism that the experiment names, or one calibrated to its target epsilon."""
-    section = experiment.privacy
-    if section.epsilon is None:
+    privacy = experiment.privacy
+    if privacy.epsilon is None:
         named: PrivacyMechanism = registry.build(
-            "release", section.release.name, section.release.params, run_info=run_info
+            "release", privacy.release.name, privacy.release.params, run_info=run_info
         )
         return named
-    spent = own_noise(experiment, method)
-    if section.unit == "sample":
-        steps = learner.trainer.noisy
-        assert isinstance(steps, PrivateSteps)
-        times = max(
-            1, round(method.step_multiplier * learner.trainer.noisy_steps) * most_rounds(experiment, participants)
-        )
-        return PerSample(
-            multiplier=multiplier_for(section.epsilon, section.delta, steps.rate, times, spent), rate=steps.rate
-        )
+    method_costs = own_noise(experiment, method)
+    if privacy.unit == "sample":
+        dp_sgd = learner.trainer.noisy
+        assert isinstance(dp_sgd, PrivateSteps)
+        steps_per_round = round(method.step_multiplier * learner.trainer.noisy_steps)
+        total_steps = max(1, steps_per_round * most_rounds(experiment, participants))
+        multiplier = multiplier_for(privacy.epsilon, privacy.delta, dp_sgd.rate, total_steps, method_costs)
+        return PerSample(multiplier=multiplier, rate=dp_sgd.rate)
     rate = experiment.cohort_size / experiment.data.clients
-    multiplier = multiplier_for(section.epsilon, section.delta, rate, max(1, run_info.rounds))
+    multiplier = multiplier_for(privacy.epsilon, privacy.delta, rate, max(1, run_info.rounds))
     return PerParticipant(
         run_info=run_info,
-        clip=section.clip,
-        multiplier=multiplier * method.aggregates**0.5,
+        clip=privacy.clip,
+        multiplier=multiplier * method.aggregates**0.5,  # the aggregates of one round share its budget
         rate=rate,
         divisor=float(experiment.cohort_size),
     )
@@ -201,21 +207,24 @@ def most_rounds(experiment: Experiment, participants: Participants) -> int:
         return ceil(rounds / experiment.virtual_time.training_ticks[0])
     if experiment.cohort_size == clients or rounds * clients > 100_000_000:  # too many to draw all cohorts
         return rounds
-    times = torch.zeros(clients, dtype=torch.int64)
+    rounds_by_client = torch.zeros(clients, dtype=torch.int64)
     for round in range(rounds):
         for block in participants.cohort(round, everyone=False):
-            times[block] += 1
-    return int(times.max())
+            rounds_by_client[block] += 1
+    return int(rounds_by_client.max())
 
 
 def own_noise(experiment: Experiment, method: Method) -> tuple[PrivacyCost, ...]:
     """Return the privacy cost of the method's own noise over all rounds; refuse it if it uses up the budget."""
-    section = experiment.privacy
+    privacy = experiment.privacy
     rounds = range(-method.setup_rounds, experiment.federation.rounds)
-    spent = tuple(each for round in rounds for each in method.planned(round))
-    if section.epsilon is not None and spent and (own := compose_epsilon(spent, section.delta)) >= section.epsilon:
+    costs = tuple(cost for round in rounds for cost in method.planned(round))
+    if privacy.epsilon is None or not costs:
+        return costs
+    method_epsilon = compose_epsilon(costs, privacy.delta)
+    if method_epsilon >= privacy.epsilon:
         raise SettingError(
-            f"privacy.epsilon = {section.epsilon:g} is the budget of the whole run, and {spent[0].what} alone take "
-            f"{own:.3g}; raise it, or lower their epsilon"
+            f"privacy.epsilon = {privacy.epsilon:g} is the budget of the whole run, and {costs[0].what} alone take "
+            f"{method_epsilon:.3g}; raise it, or lower their epsilon"
         )
-    return spent
+    return costs

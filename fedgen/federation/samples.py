@@ -103,33 +103,38 @@ def keep_data_for(owner: str) -> None:
 def load_dataset(experiment: Experiment) -> Loaded:
     data = experiment.data
     _source(experiment).check_partition(data.partition.name, data.partition.params)
-    own = _own_model(experiment)
-    key, of_module = _keys_of(experiment, own)
-    if _KEPT and (kept := _KEPT.get(key) or _KEPT.get(of_module)):
-        return kept
+    own_model = _own_model(experiment)
+    key, key_with_module = _keys_of(experiment, own_model)
+    if _KEPT and (cached := _KEPT.get(key) or _KEPT.get(key_with_module)):
+        return cached
     if _KEPT is not None:
         _KEPT.clear()  # before the next one needs memory
     TAKEN.clear()
-    samples = Loaded.of(standardise_data(experiment, _read_dataset(experiment, own)))
+    loaded = Loaded.of(standardise_data(experiment, _read_dataset(experiment, own_model)))
     if _KEPT is not None:
-        _KEPT[of_module if own and own.was_tried else key] = samples
-    return samples
+        depends_on_module = own_model is not None and own_model.was_tried
+        _KEPT[key_with_module if depends_on_module else key] = loaded
+    return loaded
 
 
 def keep_received(experiment: Experiment, received: Loaded) -> Loaded:
     """Keep the data set that another process has loaded, or return the kept one if that has the user's files open."""
     if _KEPT is None or experiment.data.feature_skew.name != "none":
         return received
-    keys = _keys_of(experiment, _own_model(experiment))
-    key = next(filter(_KEPT.__contains__, keys), keys[-1])
+    key, key_with_module = _keys_of(experiment, _own_model(experiment))
+    if key not in _KEPT:
+        key = key_with_module
     if key not in _KEPT or not (reads_on_demand(received.x) or received.dataset.kind == "custom"):
         _KEPT.clear()
         _KEPT[key] = received
     return _KEPT[key]
 
 
-def _keys_of(experiment: Experiment, own: OwnModel | None) -> tuple[str, str]:
-    """Return the settings that determine a loaded data set, and those with the user's module, which may be asked."""
+def _keys_of(experiment: Experiment, own_model: OwnModel | None) -> tuple[str, str]:
+    """Return two cache keys: the settings that determine a loaded data set, without and with the user's module.
+
+    The module matters only if the reader has tried it on the samples, which is known after loading.
+    """
     data = experiment.data
     folder = data_folder(experiment.runtime.data_dir)
     column = str(data.partition.params.get("by", ""))
@@ -138,9 +143,12 @@ def _keys_of(experiment: Experiment, own: OwnModel | None) -> tuple[str, str]:
     task = experiment.training.compute_loss and (True, data.label)
     key = json.dumps([data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), column, device, task])
     key += str((data.seed_loading, data.encoder, _trains_gan(experiment), reading_day_for(experiment)))
-    key += str(supported_kinds(experiment)) if ":" in data.dataset.name else ""  # they decide on ambiguous targets
-    key += own.settings if own else ""
-    return key, key + (json.dumps([experiment.model.name, experiment.model.params]) if own else "")
+    if ":" in data.dataset.name:
+        key += str(supported_kinds(experiment))  # they decide on ambiguous targets
+    if own_model is None:
+        return key, key
+    key += own_model.settings
+    return key, key + json.dumps([experiment.model.name, experiment.model.params])
 
 
 def _source(experiment: Experiment) -> Source:
@@ -162,7 +170,7 @@ def _trains_gan(experiment: Experiment) -> bool:
     return experiment.model.name == "gan"
 
 
-def _read_dataset(experiment: Experiment, own: OwnModel | None) -> Dataset:
+def _read_dataset(experiment: Experiment, own_model: OwnModel | None) -> Dataset:
     source, name = _source(experiment), experiment.data.dataset.name
     column = str(experiment.data.partition.params.get("by", ""))
     folder = data_folder(experiment.runtime.data_dir)
@@ -177,8 +185,8 @@ def _read_dataset(experiment: Experiment, own: OwnModel | None) -> Dataset:
         ):
             if is_custom:
                 dataset = source.load_custom(folder, label)
-            elif own:
-                dataset = source.load_own(folder, column, own)
+            elif own_model:
+                dataset = source.load_own(folder, column, own_model)
             elif _trains_gan(experiment):
                 dataset = source.load_for_generator(folder, column)
             else:
@@ -195,7 +203,7 @@ def _read_dataset(experiment: Experiment, own: OwnModel | None) -> Dataset:
             f"{type(dataset).__name__}"
         )
     dataset = as_task(dataset, *supported_kinds(experiment))
-    if (has_own_model(experiment) and own and not own.was_tried) or has_custom_networks(experiment):
+    if (has_own_model(experiment) and own_model and not own_model.was_tried) or has_custom_networks(experiment):
         dataset = _with_mapping_note(dataset)
     return _encoded(experiment, dataset, folder)
 
@@ -240,11 +248,13 @@ class Evaluation:
 
     def by_domain(self, domain: Tensor, names: Sequence[str]) -> list[Evaluation]:
         """Split the set by domain, with metrics such as "webcam_accuracy"."""
-        return [
-            Evaluation(self.split, subset(self.x, own), self.y[own], {"accuracy": f"{name}_accuracy"}, domain=True)
-            for number, name in enumerate(names)
-            if bool((own := domain == number).any())
-        ]
+        sets = []
+        for number, name in enumerate(names):
+            in_domain = domain == number
+            if in_domain.any():
+                only = {"accuracy": f"{name}_accuracy"}
+                sets.append(Evaluation(self.split, subset(self.x, in_domain), self.y[in_domain], only, domain=True))
+        return sets
 
     def wanted(self, metrics: Tensors) -> Tensors:
         return metrics if self.only is None else {metric: metrics[metric] for metric in self.only}
@@ -264,22 +274,25 @@ def held_out(
     sets = [Evaluation("test", dataset.test_x, dataset.test_y)]
     if len(validation):
         sets.append(Evaluation("validation", subset(dataset.x, validation), dataset.y[validation]))
+    whole_sets = tuple(sets)
     if "accuracy" in measures and dataset.domain is not None and dataset.test_domain is not None:
         domains = (dataset.test_domain, dataset.domain[validation])
-        for whole, domain in zip(tuple(sets), domains, strict=False):
+        for whole, domain in zip(whole_sets, domains, strict=False):
             sets += whole.by_domain(domain, dataset.domains)
-    renamed = {}
+    attack_metrics = {}
     if attack.metric_prefix:
-        renamed = {name: attack.metric_prefix + name for name in measures}
+        attack_metrics = {name: attack.metric_prefix + name for name in measures}
     elif "accuracy" in measures and dataset.samples is None:
-        renamed = {"accuracy": attack.success_metric}
-    for whole in [each for each in sets if each.only is None] if renamed else ():
+        attack_metrics = {"accuracy": attack.success_metric}
+    if not attack_metrics:
+        return sets
+    for whole in whole_sets:
         if dataset.samples is None:
             triggered = triggered_samples(attack, whole.x, whole.y)
         else:
             triggered = poison_held_out(poisoning, dataset.samples, whole.x, whole.y)
         if triggered is not None and len(triggered[1]):
-            sets.append(Evaluation(whole.split, *triggered, only=renamed, is_triggered=True))
+            sets.append(Evaluation(whole.split, *triggered, only=attack_metrics, is_triggered=True))
     return sets
 
 

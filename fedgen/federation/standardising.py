@@ -18,7 +18,8 @@ def normalises_itself(experiment: Experiment) -> bool:
 
 def standardise_data(experiment: Experiment, dataset: Dataset) -> Dataset:
     data = experiment.data
-    if not (dataset.differs_in_size if data.standardise == "auto" else data.standardise):
+    is_wanted = dataset.differs_in_size if data.standardise == "auto" else data.standardise
+    if not is_wanted:
         return dataset.single()
     if data.standardise_images == "pixel":
         return dataset.standardised(per_channel=False)

@@ -40,8 +40,10 @@ class SyntheticPool:
         self, class_counts: Tensor, share: float, width: int, streams: Streams, round: int, clients: Tensor
     ) -> Tensor:
         """Return int64[n, width]: the pool's sample that replaces each place of a client in this round, or -1."""
-        replaces, label, member = streams.uniform("synthetic", round, clients, 3 * width).view(-1, width, 3).unbind(2)
-        bounds = self.class_shares(class_counts, share).cumsum(1)[:, :-1].contiguous()
+        uniforms = streams.uniform("synthetic", round, clients, 3 * width).view(-1, width, 3)
+        replacement_draw, class_draw, sample_draw = uniforms.unbind(2)
+        cumulative_shares = self.class_shares(class_counts, share).cumsum(1)[:, :-1].contiguous()
         per_class = len(self.x) // len(self.classes)
-        numbers = torch.searchsorted(bounds, label.double()) * per_class + (member.double() * per_class).long()
-        return torch.where(replaces < share, numbers, -1)
+        class_index = torch.searchsorted(cumulative_shares, class_draw.double())
+        index_in_class = (sample_draw.double() * per_class).long()
+        return torch.where(replacement_draw < share, class_index * per_class + index_in_class, -1)

@@ -83,42 +83,52 @@ def first_batch_size(dataset: Dataset, batch_size: int) -> int:
     """Return how many of the first samples form a batch of one client."""
     if dataset.client is None:
         return batch_size
-    return int((dataset.client[:batch_size] == dataset.client[0]).cumprod(0).sum())
+    is_of_first_client = dataset.client[:batch_size] == dataset.client[0]
+    return int(is_of_first_client.cumprod(0).sum())  # up to the first sample of another client
 
 
 def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batch_size: int | None = None) -> Model:
     """Find the scalars that `compute_loss` returns and what training changes, from the first client's first batch."""
     assert isinstance(model, TaskModel)
     size = first_batch_size(dataset, min(model.task.batch_size, micro_batch_size or model.task.batch_size))
-    (x, y), task = first_samples(dataset, model, size), model.task
-    store = task.samples
-    reads_whole_batches = task.collate and isinstance(store, CustomSamples) and store.returns_batch(x.tolist())
-    if task.samples is not None and not reads_whole_batches:
-        task = replace(task, samples=_ReadOnce(dict(zip(x.tolist(), task.samples.read(x.tolist(), 0), strict=True))))
+    x, y = first_samples(dataset, model, size)
+    task = _with_samples_read_once(model.task, x)
     calls = WatchedCalls()  # which takes the place of the autograd graph
     with nullcontext() if model.has_gradients else calls:
-        trained = _try_batch(model, task, x.clone(), y, training=True)
-    evaluated: Mapping[str, Any] = {}
+        training_result = _try_batch(model, task, x.clone(), y, training=True)
+    evaluation_result: Mapping[str, Any] = {}
     if not task.has_test_loop:
-        evaluated = _try_batch(model, task, x.clone(), y, training=False)
+        evaluation_result = _try_batch(model, task, x.clone(), y, training=False)
         _check_held_out_batches(model, dataset)
-    for name in (*scalar_names(trained), *scalar_names(evaluated)):
+    for name in (*scalar_names(training_result), *scalar_names(evaluation_result)):
         if not name or MetricName.of(str(name)).measure != name:
             raise SettingError(
                 f"training.compute_loss returns the scalar {name!r}; name it by a string without a prefix such as "
                 "train_, validation_ or client_, which fedgen adds itself"
             )
-    findings = TaskFindings(scalar_names(trained), scalar_names(evaluated))
+    findings = TaskFindings(scalar_names(training_result), scalar_names(evaluation_result))
     if task.batch_weight not in (None, *findings.evaluated):
         raise SettingError(
             f"training.batch_weight = {task.batch_weight!r}: training.compute_loss returns no such scalar in "
             f'evaluation; return it, as in {{"loss": loss, "{task.batch_weight}": (targets != 0).sum()}}'
         )
     if not task.has_test_loop:
-        findings = _with_metrics(findings, section, trained, evaluated, len(y), calls)
-    tried = with_findings(model.replace(task=task), section, findings)
+        findings = _with_metrics(findings, section, training_result, evaluation_result, len(y), calls)
+    trial_model = with_findings(model.replace(task=task), section, findings)
     model.drop_module()
-    return measure_model(tried, x[:TRIED], y[:TRIED]).replace(task=model.task, channels_last=False)
+    return measure_model(trial_model, x[:TRIED], y[:TRIED]).replace(task=model.task, channels_last=False)
+
+
+def _with_samples_read_once(task: CustomTask, x: Tensor) -> CustomTask:
+    """Read these samples ahead, unless their data set returns whole batches. For custom samples, x has indices."""
+    store = task.samples
+    if store is None:
+        return task
+    indices = x.tolist()
+    if task.collate and isinstance(store, CustomSamples) and store.returns_batch(indices):
+        return task
+    samples = dict(zip(indices, store.read(indices, 0), strict=True))
+    return replace(task, samples=_ReadOnce(samples))
 
 
 def _check_held_out_batches(model: TaskModel, dataset: Dataset) -> None:
@@ -153,22 +163,29 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
         return BatchScalar(lower_is_better) if is_loss else BatchMetric(lower_is_better)
 
     scalars = {name: scalar(name, find_direction(task.compute_loss, name)) for name in findings.evaluated}
-    computed = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
+    output_metrics = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
     row_metrics = {}
     if findings.has_other_rows:  # the model reduces these itself, and gives each sample the result
-        row_metrics = {name: RowMetric(metric, partial(finish_metric, metric)) for name, metric in computed.items()}
-        computed = {name: SetScalar(declared_traits(metric).lower_is_better) for name, metric in computed.items()}
+        row_metrics = {
+            name: RowMetric(metric, partial(finish_metric, metric)) for name, metric in output_metrics.items()
+        }
+        output_metrics = {
+            name: SetScalar(declared_traits(metric).lower_is_better) for name, metric in output_metrics.items()
+        }
     return model.replace(
-        findings=findings, row_metrics=row_metrics, loss=scalar("loss", True), metrics={**computed, **scalars}
+        findings=findings,
+        row_metrics=row_metrics,
+        loss=scalar("loss", lower_is_better=True),
+        metrics={**output_metrics, **scalars},
     )
 
 
 def _with_metrics(
     findings: TaskFindings,
     section: ModelSection,
-    trained: Mapping[str, Any],
-    evaluated: Mapping[str, Any],
-    size: int,
+    training_result: Mapping[str, Any],
+    evaluation_result: Mapping[str, Any],
+    batch_size: int,
     calls: WatchedCalls,
 ) -> TaskFindings:
     """Add the `model.metrics` that are no scalars already. The default, accuracy, is added only if it applies."""
@@ -176,18 +193,19 @@ def _with_metrics(
     if not metrics:
         return findings
     try:
-        outputs, targets = predictions_of(evaluated, None)
-        if isinstance(of_training := trained.get("outputs"), Tensor) and of_training.shape == outputs.shape:
-            outputs = of_training  # whose autograd graph tells a sigmoid from small logits
+        outputs, targets = predictions_of(evaluation_result, None)
+        training_outputs = training_result.get("outputs")
+        if isinstance(training_outputs, Tensor) and training_outputs.shape == outputs.shape:
+            outputs = training_outputs  # whose autograd graph tells a sigmoid from small logits
         traits = [declared_traits(registry.find("metric", metric.name)) for metric in metrics.values()]
-        kinds = [kind for kind in KINDS if all(kind in each.target_types for each in traits)]
-        scale = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
-        interprets = any(each.target_types != KINDS for each in traits)
+        common_kinds = [kind for kind in KINDS if all(kind in each.target_types for each in traits)]
+        output_kind = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
+        needs_target_kind = any(each.target_types != KINDS for each in traits)
         is_bounded = None if calls.is_unused else calls.is_sigmoid(outputs)
-        form = find_outputs(outputs, targets, kinds, scale, is_bounded) if interprets else None
-        found = replace(findings, metrics=tuple(metrics), form=form, has_other_rows=len(outputs) != size)
+        form = find_outputs(outputs, targets, common_kinds, output_kind, is_bounded) if needs_target_kind else None
+        found = replace(findings, metrics=tuple(metrics), form=form, has_other_rows=len(outputs) != batch_size)
         if form is not None and form.targets.kind in ("classes", "tokens", "masks"):
-            found = with_padding(found, section, trained, calls)
+            found = with_padding(found, section, training_result, calls)
         for name, chosen in metrics.items():
             metric = _metric_of_outputs(chosen, found)
             values = metric(outputs.detach().clone(), targets.clone()).double()
@@ -198,7 +216,7 @@ def _with_metrics(
         why = str(error) if isinstance(error, FedgenError) else format_exception(error)
         if section.metrics != ModelSection(name=section.name).metrics:
             raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error
-        is_wanted = "metrics" in section.model_fields_set or bool({*PREDICTIONS, "logits"} & evaluated.keys())
+        is_wanted = "metrics" in section.model_fields_set or bool({*PREDICTIONS, "logits"} & evaluation_result.keys())
         note = WarningNote(
             f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
         )
@@ -247,7 +265,8 @@ def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, trainin
             raise SettingError(f"{error}{advice}") from error
         except Exception as error:
             mode = "training mode" if training else "evaluation mode"
-            mode += "" if differentiates else ", where gradients are off"
+            if not differentiates:
+                mode += ", where gradients are off"
             raise SettingError(
                 f"training.compute_loss failed on a batch of {len(y)} samples in {mode} ({format_exception(error)})"
                 f"{advice}"

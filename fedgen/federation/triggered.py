@@ -45,5 +45,7 @@ class _Triggered(SampleReader):
         for chunk in np.unique(chunk_of):
             triggered = self.attack.triggered(self.x[parts[chunk]], self.y[parts[chunk]])
             assert triggered is not None
-            samples[chunk_of == chunk] = triggered[0].numpy()[numbers[chunk_of == chunk] - self.starts[chunk]]
+            triggered_x, _ = triggered
+            in_chunk = chunk_of == chunk
+            samples[in_chunk] = triggered_x.numpy()[numbers[in_chunk] - self.starts[chunk]]
         return samples
