@@ -155,9 +155,10 @@ class Trainer:
         task = self._build_task(block, control, objectives)
         if extra_loss:
             task = self._add_loss_term(task, extra_loss)
-        if self.noisy is None and isinstance(self.engine, ClientByClient):
-            # Let samples on disk be loaded ahead. That needs their order, which only these engines keep.
-            expect_clients(block, lambda upcoming: [self.batches(upcoming)], self._list_custom_requests)
+        if self.noisy is None:
+            # Let samples on disk be loaded ahead. That needs their order, which only some engines keep.
+            if isinstance(self.engine, ClientByClient):
+                expect_clients(block, lambda upcoming: [self.batches(upcoming)], self._list_custom_requests)
             trained = self._run_engine(task)
         else:
             trained = self._run_dp_sgd(self.noisy, task, block.counts)
