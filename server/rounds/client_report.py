@@ -26,9 +26,11 @@ def log_clients(session: Session, tested: Tensor, is_counted: Tensor, values: Te
     session.journal.table(CLIENTS, _format_table(session, tested, values))
     if not session.federation.experiment.tracking.report:
         return
+    is_honest = honest(session.federation, tested, session.run_state.round)
+    groups = {"honest": is_counted, "Byzantine": ~is_honest, "absent": is_honest & ~is_counted}
     plotted = [name for name in values if name != "loss"] or list(values)
     for name in plotted:
-        figure = _plot_metric(session.federation, name, values[name][tested], is_counted)
+        figure = _plot_metric(session.federation, name, values[name][tested], groups)
         if figure is not None:
             session.journal.exhibit({"round": session.run_state.round, "by": "run", **figure.to_json()})
 
@@ -51,15 +53,15 @@ def _format_table(session: Session, tested: Tensor, values: Tensors) -> str:
     return csv_lines([header, *rows])
 
 
-def _plot_metric(federation: Federation, name: str, values: Tensor, is_counted: Tensor) -> Curves | None:
-    """Plot the clients' sorted values[n], honest and Byzantine separately. Return None if none is defined."""
+def _plot_metric(federation: Federation, name: str, values: Tensor, groups: Tensors) -> Curves | None:
+    """Plot the clients' sorted values[n], a curve per mask in `groups`. Return None if none is defined."""
     is_defined = ~values.isnan()
     if not is_defined.any():
         return None
     members = members_of(federation.experiment.federation.mode)
     scale = 100 if MetricName(name).is_share else 1
-    groups = {"honest": is_defined & is_counted, "Byzantine": is_defined & ~is_counted}
-    curves = tuple(_quantile_curve(group, scale * values[mask]) for group, mask in groups.items() if mask.any())
+    by_group = {group: values[mask & is_defined] for group, mask in groups.items()}
+    curves = tuple(_quantile_curve(group, scale * part) for group, part in by_group.items() if len(part))
     caption = f"Evaluated: {int(is_defined.sum())} of {len(values)}; undefined for the others."
     return Curves(
         f"each-client-{name}",
