@@ -11,6 +11,16 @@ OVERLAP = "which gives too good a score if samples overlap, as the windows of a 
 READERS = ("chat", "corpus", "features", "hub", "images", "leaf", "sequences", "table", "text", "tokenised")
 """The built-in data sets that read the user's files."""
 
+TEST_ARRAYS = "add x_test and y_test to the file"
+TEST_REMEDIES = {
+    "features": TEST_ARRAYS,
+    "hub": "name a split as data.dataset.test",
+    "images": "divide the images between the folders train and test, or add x_test and y_test to an .npz file",
+    "sequences": TEST_ARRAYS,
+    "table": "set data.dataset.test to a second file, or to a column with the values train and test",
+}
+"""How each reader that can hold out samples is given a test set."""
+
 
 def pooled_note(federation: Federation) -> str:
     """Warn if the data have owners, and the partition divides their samples anew."""
@@ -35,14 +45,15 @@ def random_test_note(federation: Federation) -> str:
         return ""
     dataset = federation.dataset
     if dataset.places is not None and dataset.places.is_random:
+        remedy = TEST_REMEDIES.get(_reader_name(federation), 'give data.dataset as {"train": ..., "test": ...}')
         return WarningNote(
-            f"the {len(dataset.test_y):,} test samples are held out at random, {OVERLAP}; in that case, give "
-            "data.dataset a test set of its own",
+            f"the {len(dataset.test_y):,} test samples are held out at random, {OVERLAP}; in that case, {remedy}",
             Topic.RANDOM_SPLIT,
         )
     if federation.experiment.data.client_test:
         return WarningNote(
-            f"data.client_test holds out samples at random, {OVERLAP}; in that case, give each client a test set",
+            f"data.client_test holds out samples at random, {OVERLAP}; in that case, leave it out, and give each "
+            "client test samples in data.dataset",
             Topic.RANDOM_SPLIT,
         )
     return ""
@@ -51,17 +62,19 @@ def random_test_note(federation: Federation) -> str:
 def random_validation_note(federation: Federation) -> str:
     if not _scores_users_data(federation) or federation.dataset.validation or not len(federation.validation):
         return ""
-    return Note(
-        f"data.validation holds out samples at random, {OVERLAP}; in that case, give a validation set, or set it to 0",
-        Topic.RANDOM_SPLIT,
-    )
+    remedy = "set it to 0" if _reader_name(federation) in READERS else "give a validation set, or set it to 0"
+    return Note(f"data.validation holds out samples at random, {OVERLAP}; in that case, {remedy}", Topic.RANDOM_SPLIT)
 
 
 def _scores_users_data(federation: Federation) -> bool:
+    name = _reader_name(federation)
+    return federation.declared.traits.predicts and (":" in name or name in READERS)
+
+
+def _reader_name(federation: Federation) -> str:
     source = federation.experiment.data.dataset
     inner = source.params.get("dataset", "") if source.name == "encoded" else source.name
-    name = inner["name"] if isinstance(inner, dict) else inner
-    return federation.declared.traits.predicts and (":" in name or name in READERS)
+    return str(inner["name"] if isinstance(inner, dict) else inner)
 
 
 def index_lists_note(federation: Federation) -> str:

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from PIL.ImageDraw import ImageDraw
 
 SIDE = 64
-FROM_EACH = 60
-"""Images of each class."""
+SPLITS = ("train",) * 48 + ("test",) * 12
+"""The split of each image of a class."""
 
 Colour = tuple[int, int, int]
 Box = tuple[float, float, float]
@@ -21,19 +21,19 @@ Box = tuple[float, float, float]
 
 
 def draw_images(folder: Path) -> None:
-    """Write FOLDER/CLASS/NUMBER.png."""
+    """Write FOLDER/SPLIT/CLASS/NUMBER.png."""
     from PIL import Image, ImageDraw
 
     random = Random(0)
     for name, draw in THINGS.items():
-        (folder / name).mkdir(parents=True)
-        for number in range(FROM_EACH):
+        for number, split in enumerate(SPLITS):
+            (folder / split / name).mkdir(parents=True, exist_ok=True)
             image = Image.new("RGB", (4 * SIDE, 4 * SIDE), _colour(random, 150, 255))
             side = random.uniform(0.4, 0.8) * 4 * SIDE
             left, top = (random.uniform(0, 4 * SIDE - side) for _ in range(2))
             draw(ImageDraw.Draw(image), (left, top, side), random)
             image = image.rotate(random.uniform(-15, 15), fillcolor=image.getpixel((0, 0)))
-            image.resize((SIDE, SIDE), Image.Resampling.LANCZOS).save(folder / name / f"{number:02}.png")
+            image.resize((SIDE, SIDE), Image.Resampling.LANCZOS).save(folder / split / name / f"{number:02}.png")
 
 
 def _colour(random: Random, low: int = 0, high: int = 170) -> Colour:

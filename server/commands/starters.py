@@ -37,7 +37,7 @@ STARTERS: Mapping[str, Starter] = MappingProxyType(
         "spsa": Starter(),
         "gossip": Starter(),
         "robust": Starter(),
-        "table": Starter((PATIENTS,)),
+        "table": Starter((PATIENTS, "patients-test.csv")),
         "rows": Starter((PATIENTS, "patients.schema.toml")),
         "text": Starter(("messages.csv", "messages-test.csv")),
         "chat": Starter(("chat.jsonl", "chat-test.jsonl")),

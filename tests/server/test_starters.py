@@ -9,7 +9,6 @@ import pytest
 from paths import ROOT
 
 from fedgen import run
-from fedgen.basics.notes import Topic
 from fedgen.server.cli import main
 from fedgen.server.commands.starters import STARTERS, TEMPLATES
 from fedgen.server.experiment_file import load_experiment
@@ -65,8 +64,7 @@ def test_every_starter_experiment_learns(purpose: str, tmp_path: Path) -> None:
         load_experiment(path).replace(runtime={"backend": "serial"}), tmp_path / "run", search_path=[str(tmp_path)]
     )
     metric, least = LEARNED[purpose]
-    topics = [Topic.RANDOM_SPLIT] if purpose in ("table", "pictures") else []
-    assert (result.state, [warning.topic for warning in result.warnings]) == ("completed", topics)
+    assert (result.state, result.warnings) == ("completed", ())
     assert (result.metrics[metric] or 0) > least
 
 

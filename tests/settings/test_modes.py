@@ -14,6 +14,7 @@ from messages import missing
 from paths import ROOT
 
 from fedgen.aggregation.krum import MultiKrum
+from fedgen.basics.notes import Topic, topic_of
 from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -182,12 +183,16 @@ def test_settings_without_effect_are_noted(
     assert all(fragment in note for fragment, note in zip(told, found, strict=True))
 
 
+def notes_beside_the_split(experiment):
+    return [note for note in notes(Federation(experiment)) if topic_of(note) != Topic.RANDOM_SPLIT]
+
+
 def test_features_of_large_numbers_are_noted() -> None:
     """With them a table learns nothing, and nothing else says why."""
     examples = ROOT / "examples"
     own = {"data.dataset.path": str(examples / "patients.csv")}
-    assert notes(Federation(load_experiment(examples / "patients.toml", own))) == []
-    [note] = notes(Federation(load_experiment(examples / "patients.toml", {**own, "data.standardise": False})))
+    assert notes_beside_the_split(load_experiment(examples / "patients.toml", own)) == []
+    [note] = notes_beside_the_split(load_experiment(examples / "patients.toml", {**own, "data.standardise": False}))
     assert "set data.standardise = true" in note
     counted = {**own, "data.dataset.schema": str(examples / "patients.schema.toml")}
     generator = notes(Federation(load_experiment(examples / "tables.toml", counted)))  # which computes no gradients
@@ -209,7 +214,7 @@ def test_targets_of_large_numbers_are_noted(tmp_path: Path) -> None:
             },
             model={"name": "logistic", "loss": "mean_squared_error", "metrics": ["r_squared"]},
         )  # fmt: skip
-        all_notes += notes(Federation(experiment))
+        all_notes += notes_beside_the_split(experiment)
     assert len(all_notes) == 1
     assert "column 'price', are of size 5" in all_notes[0]
     assert "divide them by 1,000,000" in all_notes[0]
