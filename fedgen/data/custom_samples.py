@@ -85,13 +85,15 @@ class CustomSamples:
                 digest.update(piece)
         return digest.hexdigest()
 
-    def all_contents(self) -> Iterator[tuple[float, bytes]]:
+    def all_contents(self, skips_callables: bool) -> Iterator[tuple[float, bytes]]:
         """Yield the contents of all samples piece by piece, each with the fraction that has been read."""
         count = self._starts[-1]
+        is_skipped = callable if skips_callables else _is_code
         for first in range(0, count, HASHED_AT_ONCE):
             numbers = range(first, min(first + HASHED_AT_ONCE, count))
             samples = self.read(numbers, seed=1)
-            yield numbers.stop / count, b"".join(piece for sample in samples for piece in _contents(sample, {}))
+            pieces = (piece for sample in samples for piece in _contents(sample, {}, is_skipped))
+            yield numbers.stop / count, b"".join(pieces)
 
     def read(self, numbers: Sequence[int], seed: int) -> list[Any]:
         samples: list[Any] = self.read_for(None, numbers, seed)

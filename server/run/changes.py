@@ -45,7 +45,7 @@ VARIABLES, ALL_SAMPLES = "variables", "all_samples_sha256"
 CHEAP_S, TRIAL_S = 3.0, 0.1
 """All custom samples are hashed if that takes at most so many seconds, as estimated once the trial has passed."""
 
-_HASHES = WeakKeyDictionary[CustomSamples, dict[float, str]]()
+_HASHES = WeakKeyDictionary[CustomSamples, dict[tuple[float, bool], str]]()
 """The results of `_hash_all`, as the runs of a study share their samples."""
 
 _OF_STUDY: ContextVar[Hashes | None] = ContextVar("of_study", default=None)
@@ -165,19 +165,23 @@ def compare_samples(before: Mapping[str, Any], dataset: Dataset) -> CodeChanges:
             compared = "a sample of them" if dataset.samples.is_repeatable else "their number"
             return CodeChanges(unknown=frozenset({f"of the samples of {dataset.name!r}, only {compared} was compared"}))
         is_same = _hash_all(dataset.samples, inf) == before[ALL_SAMPLES]
+        if not is_same and _hash_all(dataset.samples, inf, skips_callables=True) == before[ALL_SAMPLES]:
+            unknown = f"an earlier version did not record the callable samples of {dataset.name!r}, such as graphs"
+            return CodeChanges(unknown=frozenset({unknown}))
     return CodeChanges(frozenset() if is_same else frozenset({dataset.name}))
 
 
-def _hash_all(samples: CustomSamples, seconds: float) -> str:
+def _hash_all(samples: CustomSamples, seconds: float, skips_callables: bool = False) -> str:
     """Return a hash of all samples, or "" if they are not repeatable, or cannot be read within this time."""
     known = _HASHES.setdefault(samples, {})
-    if seconds not in known and samples.is_repeatable:
-        known[seconds] = ""
+    key = (seconds, skips_callables)
+    if key not in known and samples.is_repeatable:
+        known[key] = ""
         digest, began = sha256(), monotonic()
         with suppress_unless_bug():  # the run explains a sample that cannot be read, if it needs it
-            for done, contents in samples.all_contents():
+            for done, contents in samples.all_contents(skips_callables):
                 digest.update(contents)
                 if monotonic() - began > max(TRIAL_S, seconds * done):
                     return ""
-            known[seconds] = digest.hexdigest()
-    return known.get(seconds, "")
+            known[key] = digest.hexdigest()
+    return known.get(key, "")
