@@ -23,7 +23,7 @@ from fedgen.data.dataset import Source
 from fedgen.data.embeddings import pin_revision
 from fedgen.data.hub import Revision
 from fedgen.data.prompts import Prompts
-from fedgen.data.targets import name_indices
+from fedgen.data.targets import name_indices, owner_indices
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate
 from fedgen.files.parquet import SUFFIXES
@@ -86,7 +86,7 @@ class Chat(Source):
 
     def load(self, folder: Path) -> Dataset:
         paths = [locate(folder, self.train, "data.dataset.train"), locate(folder, self.test, "data.dataset.test")]
-        conversations = [self._read(paths[0], self.client), self._read(paths[1], None)]
+        conversations = [self._read(paths[0], self.client), self._read_test(paths[1])]
         prompts = self._prompts()
         say("loading the tokenizer")
         form = prompts.chat_format()
@@ -108,6 +108,7 @@ class Chat(Source):
             kind="tokens",
             client=client,
             clients=clients,
+            test_owner=owner_indices(clients, np.array(test.clients) if any(test.clients) else None),
             remarks=tuple(dict.fromkeys((*encodings, *unused, *training.remarks, *test.remarks))),
             intake=prompts,
         )
@@ -119,6 +120,12 @@ class Chat(Source):
         if not conversations:
             raise SettingError(f"{path} has no records; expected one conversation per line")
         return conversations
+
+    def _read_test(self, path: Path) -> list[Conversation]:
+        try:
+            return self._read(path, self.client)
+        except SettingError:  # a test file need not name the owners
+            return self._read(path, None)
 
     def _note_unused(self, conversations: Sequence[Conversation]) -> tuple[str, ...]:
         counts = Counter(what for each in conversations for what in each.unused)

@@ -23,7 +23,7 @@ from fedgen.data.hub_datasets import dataset_revision, open_splits
 from fedgen.data.image_files import ImageFiles
 from fedgen.data.images import ImageInputReader, as_displayed
 from fedgen.data.own_images import ImageSize
-from fedgen.data.targets import checked_class_indices, name_indices
+from fedgen.data.targets import checked_class_indices, name_indices, owner_indices
 from fedgen.data.test_part import Share, draw_test_mask
 from fedgen.errors import SettingError, suggest
 from fedgen.files.measurements import key_of
@@ -99,7 +99,10 @@ class HubImages(Source):
         labels = self._values(splits, label)
         domain = self.domain or ("domain" if "domain" in splits[self.train].features else None)
         domains = None if domain is None else self._names(splits, "domain", domain)
-        with_owners = {self.train: splits[self.train]}
+        has_test_owners = self.client is not None and not any(
+            _count_unlabelled(table, self.client) for table in splits.values()
+        )
+        with_owners = splits if has_test_owners else {self.train: splits[self.train]}
         owners = None if self.client is None else self._names(with_owners, "client", self.client)
         if len(splits) > 1:
             is_test = np.arange(len(labels)) >= len(splits[self.train])
@@ -120,7 +123,8 @@ class HubImages(Source):
             dataset = replace(dataset, domains=names, domain=numbers[training], test_domain=numbers[test])
         if owners is not None:
             names, numbers = name_indices(owners[training.numpy()])
-            dataset = replace(dataset, clients=names, client=numbers)
+            test_owner = owner_indices(names, owners[is_test]) if has_test_owners else None
+            dataset = replace(dataset, clients=names, client=numbers, test_owner=test_owner)
         return dataset
 
     def size_within(self, folder: Path, largest: tuple[int, int]) -> tuple[int, int] | None:

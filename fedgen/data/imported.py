@@ -47,7 +47,7 @@ from fedgen.data.splits import (
     with_indexed_sets,
 )
 from fedgen.data.target_transforms import follow_target_transforms
-from fedgen.data.targets import imported_targets, owners, owners_as_read
+from fedgen.data.targets import imported_targets, owner_indices, owners, owners_as_read
 from fedgen.data.unlabelled import with_one_class
 from fedgen.errors import SettingError
 from fedgen.files.iterables import limiting_streams
@@ -342,6 +342,7 @@ def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Data
         clients=splits.train.clients or clients,
         is_per_client=bool(splits.train.clients),
         test_client=splits.owners_in(splits.test),
+        test_owner=None if splits.train.clients or splits.test.clients else owner_indices(clients, test.client),
         validation_client=splits.owners_in(splits.validation),
         validation=validation,
         places=places,

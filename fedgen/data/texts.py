@@ -25,7 +25,14 @@ from fedgen.contracts.targets import IGNORED
 from fedgen.data.dataset import Source
 from fedgen.data.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
-from fedgen.data.targets import ThirdReading, checked_class_indices, labels_as_read, name_indices, owners_as_read
+from fedgen.data.targets import (
+    ThirdReading,
+    checked_class_indices,
+    labels_as_read,
+    name_indices,
+    owner_indices,
+    owners_as_read,
+)
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.folders import locate
 from fedgen.files.table import note_unused_cells, place_of, placed_columns, read_columns, remarks_on
@@ -181,8 +188,17 @@ class Sentences(Source):
             classes=classes,
             client=client,
             clients=clients,
+            test_owner=owner_indices(clients, self._read_test_owners(paths[1])),
             remarks=remarks_on_texts(paths, self.columns, self.client, self.reading),
         )
+
+    def _read_test_owners(self, path: Path) -> Array | None:
+        if self.client is None:
+            return None
+        try:
+            return np.array(read_columns(path, [*self.columns, self.client], self.reading)[-1])
+        except SettingError:  # a test file need not name them
+            return None
 
     def _read(self, path: Path) -> list[list[str]]:
         texts, labels = read_columns(path, [self.text, self.label], self.reading)

@@ -223,6 +223,7 @@ def test_truncated_samples_are_counted(tmp_path: Path) -> None:
     dataset = loaded(tmp_path, TEMPLATE, records, length=7, client="who")
     assert marked(dataset) == ["user w0 <turn> assistant W1 <TURN>", "user w0 <turn> assistant W1 W1 W1"]
     assert dataset.clients == ("a", "b")
+    assert dataset.test_owner.tolist() == dataset.client.tolist()
     assert not missing(dataset.remarks[0], "own.jsonl", "2 of 3", "7 tokens", "1 are left out")
     with pytest.raises(SettingError, match=r"answer.* 4 tokens"):
         loaded(tmp_path, TEMPLATE, records, length=4)

@@ -98,6 +98,7 @@ def test_writers_become_clients_and_domains_are_found(save, tmp_path):
     assert (dataset.clients, dataset.domains, len(dataset.test_y)) == (("f0", "f1", "f2"), ("photo", "sketch"), 6)
     rows = torch.from_numpy(dataset.places.numbers)
     assert (dataset.client.tolist(), dataset.domain.tolist()) == ((rows // 10).tolist(), (rows % 2).tolist())
+    assert dataset.test_owner.tolist() == [row // 10 for row in range(30) if row not in rows]
     assert dataset.y.tolist() == (rows % 3).tolist()
 
 

@@ -41,7 +41,23 @@ def table(folder):
     return dataset, [[2], [], [0, 3]]
 
 
-@pytest.mark.parametrize("write", [leaf, table])
+def texts(folder):
+    for split, owners in OWNERS.items():
+        rows = [f"{owner},{split} {row},{row % 2}" for row, owner in enumerate(owners)]
+        (folder / f"{split}.csv").write_text("\n".join(["user,text,category", *rows]))
+    files = {split: str(folder / f"{split}.csv") for split in OWNERS}
+    return {"name": "text", "client": "user", **files}, [[2], [], [0, 3]]
+
+
+def records(folder):
+    dataset = {
+        split: [{"x": torch.ones(2) * row, "y": row % 2, "client": owner} for row, owner in enumerate(owners)]
+        for split, owners in OWNERS.items()
+    }
+    return dataset, [[2], [], [0, 3]]
+
+
+@pytest.mark.parametrize("write", [leaf, table, texts, records])
 def test_owners_keep_their_test_samples_or_a_warning_says_that_they_are_pooled(write, tmp_path):
     dataset, expected = write(tmp_path)
     pooled = fedgen.Experiment(data={"dataset": dataset, "clients": 2, "partition": "dirichlet"})
