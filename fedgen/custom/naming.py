@@ -13,9 +13,10 @@ from collections.abc import Mapping
 from copy import deepcopy
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from fedgen import registry
-from fedgen.custom.objects import Held, is_data, is_module
+from fedgen.custom.objects import Held, is_data, is_module, lookup, references_in
 from fedgen.custom.origin import is_function, is_importable
 from fedgen.errors import SettingError
 
@@ -25,6 +26,9 @@ NAME_KEYS = ("model", "name", "dataset", "encoder", "tokenizer")
 
 TOPOLOGY_KEYS = ("gossip.topology", "gossip.topology.name")
 SPLITS = ("train", "validation", "test")
+
+_GIVEN_MODULES = WeakValueDictionary[str, Any]()
+"""The user's own modules by the references of their copies, for as long as the user has them."""
 
 
 def by_name(value: Any, held: list[Held], key: str = "") -> Any:
@@ -173,6 +177,7 @@ def _copy_containers(data: Any) -> Any:
 
 def _hold(value: Any, held: list[Held], of_data: bool = False, is_copy: bool = False) -> str:
     """Add an object to `held`, and return its reference. A module is copied, as the user may change it later."""
+    given = value
     if is_module(value):
         value = registry.plugin("module_snapshot")(value)
         is_copy = True
@@ -182,7 +187,20 @@ def _hold(value: Any, held: list[Held], of_data: bool = False, is_copy: bool = F
     label = re.sub(r"\W", "", str(name)) or "object"
     reference = f"object:{label}-{digest[:12]}"
     held.append(Held(reference, value, modules, shared=not (of_data or is_copy)))
+    if is_module(given):
+        _GIVEN_MODULES[reference] = given
     return reference
+
+
+def hold_modules_again(tables: object) -> list[Held]:
+    """Copy the modules of these settings again, if their experiment is freed. A changed one gets another reference."""
+    held: list[Held] = []
+    for _, reference in references_in(tables):
+        if existing := lookup(reference):
+            held.append(existing)
+        elif (module := _GIVEN_MODULES.get(reference)) is not None:
+            _hold(module, held)
+    return held
 
 
 def check_unchanged(key: str, held: Held) -> None:

@@ -23,6 +23,7 @@ from fedgen.server.exports.folder import check_new_folder, digests_of, export_mo
 from fedgen.server.exports.private_card import public_origin
 from fedgen.server.exports.readme import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.verify import compare, verifying
+from fedgen.server.run.given_modules import with_given_modules
 from fedgen.server.run.result import Result
 from fedgen.server.run.trained_model import trains_generator
 from fedgen.server.run.without_gpu import also_without_gpu
@@ -159,6 +160,7 @@ NOTICE_OF_NOISE = (
 )
 
 
+@with_given_modules
 @also_without_gpu
 def export(
     run: str | Path, out: str | Path, best: bool = False, client: str | int | None = None, adapter: bool = False

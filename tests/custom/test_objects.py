@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import Dataset, Subset, TensorDataset
 
-from fedgen import Experiment, Result, SettingError, resume, run, sweep
+from fedgen import Experiment, Result, SettingError, export, resume, run, sweep
 from fedgen.custom import objects
 from fedgen.server.pools import process_pool
 from fedgen.server.report.page import write_report
@@ -245,6 +245,19 @@ def test_objects_are_freed_with_their_experiment():
     reference = experiment(network(seed=77)).model.name
     gc.collect()
     assert objects.lookup(reference) is None
+
+
+@pytest.mark.extra
+def test_a_folder_is_exported_while_the_script_has_the_unchanged_module(tmp_path):
+    module = nn.Linear(4, 2)
+    run(experiment(module), tmp_path / "run")
+    gc.collect()
+    export(tmp_path / "run", tmp_path / "exported")
+    assert (tmp_path / "exported" / "model.safetensors").exists()
+    nn.init.zeros_(module.weight)
+    gc.collect()
+    with pytest.raises(SettingError, match="Python object"):
+        export(tmp_path / "run", tmp_path / "changed")
 
 
 def test_slices_of_a_tensor_are_sent_without_the_rest():
