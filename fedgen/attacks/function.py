@@ -78,8 +78,12 @@ class FunctionAttack(BaseAttack):
             "model": self._model(attack_context) if "model" in function.binding.supplied else None,
         }
         seed = context.streams.seed_for("attack.function", attack_context.receiver or 0, context.round)
-        result, memory = function(matrix[~byzantine], offered, attack_context.memory, seed)
-        sent = function.as_tensor(result, matrix.device)
+        try:
+            result, memory = function(matrix[~byzantine], offered, attack_context.memory, seed)
+            sent = function.as_tensor(result, matrix.device)
+        except FedgenError as error:
+            error.args = (f"{error}; it gets the honest updates, unless its first parameter is named `sample`",)
+            raise
         if sent.shape not in ((size,), (1, size), (attackers, size)) or sent.is_complex():
             raise FedgenError(
                 f"{function.name} must return [{size}] numbers, or [{attackers}, {size}] with a row for each "

@@ -26,6 +26,7 @@ from fedgen.basics.lazy_samples import (
 from fedgen.basics.notes import WarningNote
 from fedgen.basics.scaling import Scaling, is_image
 from fedgen.contracts.intake import InputReader
+from fedgen.contracts.outputs import OTHER_SHAPES
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import GivenLabels, TargetKind, Targets, cast_targets, targets_problem
 from fedgen.errors import SettingError
@@ -157,9 +158,10 @@ class Dataset:
         self._check_column("training", "client", self.client, self.clients, len(self.y))
         for what, training, test in (("samples", self.x, self.test_x), ("targets", self.y, self.test_y)):
             if training.shape[1:] != test.shape[1:] or training.dtype != test.dtype:
+                remedy = f"; {OTHER_SHAPES}" if training.dim() > 2 and training.dtype == test.dtype else ""
                 self._refuse(
                     f"test {what} must be as those of training, {list(training.shape[1:])} of {training.dtype}; got "
-                    f"{list(test.shape[1:])} of {test.dtype}"
+                    f"{list(test.shape[1:])} of {test.dtype}{remedy}"
                 )
 
     @property

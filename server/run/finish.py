@@ -22,6 +22,7 @@ from fedgen.server.run.ending import (
     client_sha256,
     closing_remarks,
     how_to_resume,
+    outdated_metrics_warnings,
     try_report,
 )
 from fedgen.server.run.observers import Observers
@@ -176,6 +177,8 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         if all(warning.topic != Topic.UNDEFENDED for warning in warnings):
             warnings += broken_bound_warnings(recovery.folder)
         warnings += absent_attackers_warnings(recovery.federation, recovery.folder)
+    if state in ("stopped", "failed"):
+        warnings += outdated_metrics_warnings(records)
     privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,

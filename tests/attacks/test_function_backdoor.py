@@ -60,7 +60,7 @@ def test_a_random_trigger_does_not_depend_on_the_block(tiny):
         (lambda x, y: (x, 10), "label 10"),
         (lambda x, y: (x / 0, 7), "not finite"),
         (lambda img, label: None, "it returned a NoneType"),
-        (lambda pixels, digits: (pixels, 7), "a function whose first parameters are named x and y"),
+        (lambda pixels, digits: (pixels, 7), "the first parameters of a backdoor are named x and y"),
         (lambda x, y: 1 / 0, "ZeroDivisionError"),
     ],
 )

@@ -125,3 +125,9 @@ def test_under_fit_alone_masks_have_the_form_of_the_data_set(run_in):
         )
 
     assert run({"name": invert, "share": 1}, "function").sha256 == run("label_flip", "built-in").sha256
+
+
+@pytest.mark.parametrize("attack", [lambda data: data.edge_index, lambda pair: (pair[0], 7)], ids=["data", "pair"])
+def test_a_function_with_another_name_for_the_sample_is_told_the_right_one(attack, tiny, run_in):
+    with pytest.raises(fedgen.RunFailed, match="first parameter is named `sample`"):
+        run_in(tiny(byzantine={"attack": attack, "clients": 1}, federation={"cohort": 1.0}))

@@ -3,7 +3,9 @@
 import pytest
 
 import fedgen
+from fedgen.server.pools.pool import StopRequested
 from fedgen.server.rounds import unlearning
+from fedgen.server.rounds.star import StarLoop
 
 NEVER_BETTER = {"on": "train_loss", "patience": 2, "min_delta": 100.0}
 
@@ -49,3 +51,26 @@ def test_delivering_the_last_messages_does_not_undo_the_stop(tiny, run_in):
     assert stopped.rounds < 25
     assert [record.metrics for record in stopped.records] == [record.metrics for record in planned.records]
     assert fedgen.resume(stopped.folder).rounds == stopped.rounds
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(("rounds", "is_outdated"), [(2, False), (3, True)])
+@pytest.mark.parametrize("error", [StopRequested, fedgen.FedgenError])
+def test_an_interrupted_run_says_if_its_metrics_are_older(error, rounds, is_outdated, tiny, run_in, monkeypatch):
+    run_round = StarLoop.run_round
+
+    def interrupted_round(loop, session, evaluate):
+        if session.run_state.round == rounds:
+            raise error("interrupted")
+        return run_round(loop, session, evaluate)
+
+    def is_warned(result):
+        return any("measured after 2 rounds" in warning for warning in result.warnings)
+
+    monkeypatch.setattr(StarLoop, "run_round", interrupted_round)
+    with pytest.raises((fedgen.RunStopped, fedgen.RunFailed)) as raised:
+        run_in(tiny(federation={"rounds": 5, "evaluate_every": 2}))
+    result = raised.value.result
+    assert is_warned(result) == is_warned(fedgen.Result.open(result.folder)) == is_outdated
+    monkeypatch.setattr(StarLoop, "run_round", run_round)
+    assert not is_warned(fedgen.resume(result.folder))
