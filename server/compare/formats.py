@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 
 from fedgen.files import delimited
 from fedgen.server.compare.caveats import caveats_of
+from fedgen.server.compare.expanded import with_expanded_settings
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.table import (
     SPREADS,
@@ -87,7 +88,11 @@ def as_lines(table: RunTable) -> str:
 def as_csv(table: RunTable) -> str:
     """Write mean, low and high of every metric as CSV. New columns come last, for programs that read these tables."""
     numbers = [f"{metric}{part}" for metric in table.metrics for part in ("", "_low", "_high")]
-    head = [*table.names, *numbers, "runs", "remark", "state", "reason", "spread", "choice"]
+    labels_by_run = {
+        id(run): each.labels for run, each in zip(table.runs, with_expanded_settings(table.runs), strict=True)
+    }
+    keys = dict.fromkeys(key for labels in labels_by_run.values() for key in labels)
+    head = [*keys, *numbers, "runs", "remark", "state", "reason", "spread", "choice"]
     has_auto = any(row.auto_rules for row in table.rows)
     rows = []
     choice = " ".join(table.choice.sentences) if table.choice else ""
@@ -100,13 +105,14 @@ def as_csv(table: RunTable) -> str:
         about = [states_in(row.runs), "; ".join(reasons), SPREADS[table.spread], choice]
         about += ["; ".join(row.auto_rules)] if has_auto else []
         about.append("; ".join(caveats_of(row.runs, table.metrics)))
-        rows.append([*row.labels, *values, sum(run.is_usable for run in row.runs), row.remark, *about])
+        settings = ["; ".join(dict.fromkeys(labels_by_run[id(run)][key] for run in row.runs)) for key in keys]
+        rows.append([*settings, *values, sum(run.is_usable for run in row.runs), row.remark, *about])
     return delimited.as_csv([*head, "auto_rule", "caveats"] if has_auto else [*head, "caveats"], rows)
 
 
 def runs_as_csv(table: RunTable) -> str:
     """Write one CSV line per run, including runs that failed, were refused or were not selected."""
-    rows = run_rows(all_runs(table), table.choice)
+    rows = run_rows(with_expanded_settings(all_runs(table)), table.choice)
     return delimited.as_csv(list(rows[0]), [list(row.values()) for row in rows])
 
 

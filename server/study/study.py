@@ -11,6 +11,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
 from fedgen.server.compare.choose import RunSelection, choice_in
 from fedgen.server.compare.differences import UNSET
+from fedgen.server.compare.expanded import with_expanded_settings
 from fedgen.server.compare.figures import summary
 from fedgen.server.compare.formats import as_text, cells, heads
 from fedgen.server.compare.metric_curves import MetricCurve, curve_of
@@ -189,7 +190,7 @@ class Study:
         Raises:
             SettingError: pandas is not installed.
         """
-        runs = [run for run in self._current if run.begun]
+        runs = [run for run in with_expanded_settings(self._current) if run.begun]
         shown = self._shown
         text_rows = run_rows(runs, shown if isinstance(shown, RunSelection) else None)
         metrics = dict.fromkeys(name for run in runs for name in run.metrics)

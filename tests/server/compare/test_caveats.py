@@ -74,6 +74,8 @@ def test_auto_keeps_its_name_and_the_frame_has_the_rows_of_the_csv_file(tmp_path
     for column in ("aggregation.rule", "chosen", "method_name", "caveats"):
         assert list(frame[column]) == [row[column] for row in rows]
     assert sorted(frame["chosen"]) == ["no", "no", "yes", "yes"]
+    assert frame["aggregation.wrappers"].nunique() == 2, "what auto adds keeps its column"
+    assert "aggregation.wrappers" in (tmp_path / "table.csv").read_text("utf-8-sig").splitlines()[0]
     assert set(frame["method_name"]) == {"FedAvg", "FedProx"}
 
 

@@ -1,0 +1,35 @@
+"""The settings in CSV files and frames, where f and the wrappers of the rule "auto" have the values that ran."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fedgen.files.keys import get
+from fedgen.server.compare.differences import UNSET, differing, is_within
+from fedgen.server.compare.labels import labels_of, merge_labels
+from fedgen.server.compare.requested import BOUND, RULE
+from fedgen.server.compare.runs import Run
+
+
+def with_expanded_settings(runs: Sequence[Run]) -> list[Run]:
+    """Give runs the `settings` and `labels` that were derived for them. The rule keeps the name that was written."""
+    configs = [run.config for run in runs]
+    replaced = {key for run in runs for key in run.requested}
+    columns: dict[str, list[object]] = {}
+    if replaced:
+        for key, values in merge_labels(differing(configs, ()), configs, ()).items():
+            if key != RULE and any(is_within(key, above) for above in (*replaced, BOUND)):
+                columns[key] = values
+            elif key in runs[0].settings:  # which keeps its place among them
+                columns[key] = [run.settings[key] for run in runs]
+    if any(BOUND in run.settings for run in runs):
+        columns[BOUND] = [get(config, BOUND, UNSET) for config in configs]
+    labels = {key: labels_of(values) for key, values in columns.items()}
+    expanded = []
+    for position, run in enumerate(runs):
+        keys = dict.fromkeys([*columns, *run.settings] if replaced else run.settings)
+        own_settings = {key: columns[key][position] if key in columns else run.settings[key] for key in keys}
+        own_labels = {key: labels[key][position] if key in labels else run.labels[key] for key in keys}
+        expanded.append(replace(run, settings=own_settings, labels=own_labels))
+    return expanded
