@@ -37,9 +37,9 @@ class BaseRule(Rule):
         """Switch off the inherited shortcuts that would bypass a custom subclass's own computation."""
         super().__init_subclass__(**keywords)
         if is_custom(cls):
-            for shortcut in ("linear", "batched"):
-                if _overrides_computation_of(cls, shortcut):
-                    setattr(cls, shortcut, vars(Rule)[shortcut])
+            cls.replaces_sum = bool(cls.linear) and _overrides_computation_of(cls, "linear")
+            if _overrides_computation_of(cls, "batched"):
+                cls.batched = Rule.batched  # type: ignore[method-assign]
 
     def __post_init__(self) -> None:
         model = parameters(type(self))

@@ -243,12 +243,14 @@ class Rule(ABC):
 
     Attributes:
         linear: Whether the weights alone decide the coefficients, so that workers may return sums of blocks.
+        replaces_sum: Whether the rule inherits `linear` but has its own computation, which needs the single rows.
         merges_statistics: Whether the rule also aggregates the columns of running statistics. Otherwise
             `fedgen.aggregation.running_statistics` does.
         keeps_weights: For a wrapper, whether rows have the same weights in the inner rule as without the wrapper.
     """
 
     linear: ClassVar[bool] = False
+    replaces_sum: ClassVar[bool] = False
     merges_statistics: ClassVar[bool] = False
     keeps_weights: ClassVar[bool] = False
 

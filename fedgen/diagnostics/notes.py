@@ -139,7 +139,7 @@ def _run_checks(federation: Federation, checks: tuple[Check, ...]) -> list[str]:
 
 def _list_ignored_by_rule(federation: Federation) -> list[NoEffect]:
     """Return `aggregation.f` as a setting without effect if the rule is not robust."""
-    if not (federation.rule.linear or federation.merges_batched):
+    if federation.rule.replaces_sum or not (federation.rule.linear or federation.merges_batched):
         return []
     aggregation = federation.experiment.aggregation
     rule = within(aggregation.rule, aggregation.wrappers)

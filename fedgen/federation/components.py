@@ -281,7 +281,8 @@ class Components:
 
     def sums_rows(self, broadcast: Broadcast) -> bool:
         """Return whether workers add the rows of an exchange as they arise, because nothing reads them singly."""
-        is_linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and self.rule.linear)
+        is_plain_mean = self.rule.linear and not self.rule.replaces_sum
+        is_linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and is_plain_mean)
         return is_linear and not (broadcast.keeps_rows or self.attack.omniscient)
 
     def limits(self, changes: bool = True) -> Limits:

@@ -415,7 +415,9 @@ def _poisons_data(setup: ExperimentSetup) -> bool:
 
 
 NONLINEAR = feature(
-    "a rule other than the plain mean", lambda s: not s.attribute("aggregation.rule", "linear"), "aggregation.rule"
+    "a rule other than the plain mean",
+    lambda s: not s.attribute("aggregation.rule", "linear") or s.attribute("aggregation.rule", "replaces_sum"),
+    "aggregation.rule",
 )
 ROBUST = feature('a robust rule with `aggregation.scope = "all"`', _is_robust, "aggregation.rule")
 ROOT_SAMPLES = feature("a rule with `root_samples`", _has_root_samples, "aggregation.rule")

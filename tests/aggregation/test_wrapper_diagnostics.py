@@ -11,6 +11,7 @@ from fedgen.aggregation.delta_sum import with_delta
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.krum import MultiKrum
 from fedgen.aggregation.mean import Mean
+from fedgen.errors import SettingError
 from fedgen.parameters import Layout
 
 WRAPPERS = sorted(registry.members("rule_wrapper"))
@@ -83,3 +84,19 @@ def test_no_shortcut_bypasses_the_aggregate_method_of_a_subclass(mode, wrappers,
         return run_in(experiment, name).metrics["loss"]
 
     assert loss(Halved, "halved") != pytest.approx(loss("mean", "mean"), abs=1e-5)
+
+
+class Watching(Mean):
+    def aggregate(self, updates, weights, context):
+        return super().aggregate(updates, weights, context)
+
+
+def test_a_subclass_of_the_mean_keeps_its_weights(tiny, run_in):
+    tables = {"data": {"partition": "dirichlet"}, "federation": {"rounds": 1}}
+    own = run_in(tiny(**tables, aggregation={"rule": Watching}), "own")
+    assert own.metrics["loss"] == pytest.approx(run_in(tiny(**tables), "mean").metrics["loss"], abs=1e-6)
+
+
+def test_central_noise_refuses_a_subclass_that_may_change_the_sensitivity(tiny, run_in):
+    with pytest.raises(SettingError, match="sensitivity of the mean"):
+        run_in(tiny(aggregation={"rule": Halved}, privacy={"epsilon": 8.0, "unit": "participant"}), "halved")
