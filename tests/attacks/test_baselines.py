@@ -43,6 +43,18 @@ HARMLESS = {
 }
 """(attack, a part of the settings' names) -> why it does no harm there. It must still change the run."""
 
+HARM, SLIGHT_HARM = 1.1, 1.03
+"""The factors by which an attack must raise the loss. Merely losing the attackers' data changes it by 1 %."""
+
+SLIGHT = {
+    **{(name, "gossip"): "it costs at most 2 points there" for name in ("alie", "min_max", "min_sum", "veiled")},
+    ("drift", ""): "it is slow by design, and the run is short",
+    ("dropped", "gossip"): "it is a fault that affects a tenth of the values",
+    ("poisoned_fl", "server-1"): "a single attacker hardly moves a robust rule",
+    ("zeros", "server-1"): "it only shortens the step by a tenth",
+}
+"""(attack, a part of the settings' names) -> why only `SLIGHT_HARM` is required."""
+
 NO_DEFENCES = {"mean", "delta_sum", "variance_correction"}
 
 THREATS = {
@@ -100,7 +112,16 @@ def test_an_attack_does_its_harm(attack, setting):
         assert attacked["backdoor_rate"] > 0.15
         assert attacked["accuracy"] > 0.85
     else:
-        assert attacked["loss"] > 1.03 * last_record(setting, rule, "none", task).metrics["loss"]
+        factor = SLIGHT_HARM if is_listed(SLIGHT, attack, setting) else HARM
+        assert attacked["loss"] > factor * last_record(setting, rule, "none", task).metrics["loss"]
+
+
+@pytest.mark.extra
+def test_a_disarmed_attack_does_not_count_as_harmful(monkeypatch):
+    monkeypatch.setattr("fedgen.attacks.alie.DEFAULT_Z", 0.0)
+    rule, task = TARGETS["alie"]
+    disarmed = last_record.__wrapped__("server-1-of-10", rule, "alie", task)  # which must not enter the cache
+    assert disarmed.metrics["loss"] < HARM * last_record("server-1-of-10", rule, "none", task).metrics["loss"]
 
 
 @pytest.mark.parametrize(("defence", "setting"), [*cases(THREATS, DEFENCELESS)])
