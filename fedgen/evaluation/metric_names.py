@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Literal, get_args
 
 SHORT = {
@@ -88,6 +89,7 @@ class MetricName:
     statistic: Statistic = "mean"
 
     @classmethod
+    @lru_cache(maxsize=1024)
     def of(cls, text: str) -> MetricName:
         """Parse a name. Without a split, it refers to the test set."""
         split: Split = next((name for name in get_args(Split)[1:] if text.startswith(f"{name}_")), "test")
@@ -108,7 +110,7 @@ class MetricName:
         return self.measure if self.statistic == "mean" else f"{self.statistic}_{self.measure}"
 
     def over(self, statistic: Statistic) -> MetricName:
-        return replace(self, statistic=statistic)
+        return MetricName(self.measure, self.split, statistic)
 
     def on(self, split: Split) -> MetricName:
         return replace(self, split=split)

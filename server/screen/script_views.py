@@ -39,8 +39,10 @@ class ScriptLogView(PlainView):
         self._said_at = self.tally.clock()
 
     def round(self, record: RoundRecord) -> None:
-        super().round(record)
-        self._unsaid = None
+        if self._is_line_due(has_news=False):
+            super().round(record)
+        else:
+            self.tally.add(record)
 
     def end(self, result: Result) -> None:
         super().end(replace(result, message=without_warnings(result.message, result.warnings)))
