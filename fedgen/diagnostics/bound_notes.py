@@ -15,8 +15,13 @@ from fedgen.settings.choice import within
 
 
 def derived_f_note(federation: Federation) -> str:
-    """Show the f that the run has derived. The rule "auto" has a note of its own."""
+    """Show the f that the run has derived. The rule "auto" has its own note, and warns if it replaces a 0."""
     asked, f = federation.unresolved.aggregation, federation.experiment.aggregation.f
+    if f and not asked.f and not asked.has_default_f:
+        return WarningNote(
+            f'the rule "auto" takes aggregation.f = 0 as unset, and has f = {f}; leave aggregation.f out, or choose '
+            'the rule "voices" for f = 0'
+        )
     if not f or not asked.has_default_f or asked.rule.name == "auto":
         return ""
     where = "among a peer's neighbours" if federation.experiment.merges_models else "in a round"

@@ -77,6 +77,7 @@ def _float(result: StressResult) -> list[str]:
         r"\centering",
         rf"\caption{{{latex(' '.join(_sentences(result)))}}}",
         r"\label{tab:stress}",
+        r"\smallskip",
         *([r"\resizebox{\linewidth}{!}{%", *tabular, "}"] if width > PAGE_POINTS else tabular),
         *footnote_lines(_footnotes(matrix).sentences()),
         rf"\end{{{environment}}}",

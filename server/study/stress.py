@@ -25,8 +25,10 @@ from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
+from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.concurrency import AtOnce
 from fedgen.server.study.inputs import tables_from
+from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.stress_app import CohortSchedule
 from fedgen.server.study.stress_attacks import split_attacks
@@ -128,7 +130,8 @@ def run_stress(
     if _is_app(experiment):
         split_attacks(request.attacks)  # refuses an unknown name before the first run
         schedule = CohortSchedule.of(runner.run_attack_free_app(), experiment)
-    cases = cases_of(experiment, request.rules, request.attacks, request.quick, schedule)
+    keeps_zero_f = not StoredRuns(folder).with_defaults(experiment, {}).aggregation.has_default_f
+    cases = cases_of(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f)
     study, runs = runner.run(cases.settings, hides_test=request.split == "validation", is_expected=is_provoked)
     result = build_result(study, runs, cases, request, describe_conditions(experiment, cases, request, seeds))
     result.write()
@@ -190,6 +193,9 @@ def _continuation_of(folder: Path) -> tuple[Table, str, list[str]]:
     changes["training.wrappers"] = [_without_new_head(wrapper.model_dump()) for wrapper in experiment.training.wrappers]
     if "by" not in experiment.data.partition.params and (shards := folder.resolve() / file_names.SHARDS).exists():
         changes["data.partition"] = {"name": "file", "path": str(shards)}  # so that other seeds keep it
+    stored = StoredRun(folder)
+    if not experiment.aggregation.f or ("aggregation.f" in stored.automatic_settings and not stored.auto_rule):
+        changes["aggregation.f"] = "auto"  # the test has its own rules and attackers
     changes["aggregation.legacy_arguments"] = False  # these are new runs
     changes["aggregation.legacy_pooling"] = False
     return with_overrides(tables_from(experiment)[0], str(folder), changes), str(folder), list(recorded.search_path)

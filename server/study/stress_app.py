@@ -80,7 +80,7 @@ class CohortSchedule:
         """Return the largest number of attackers in any round. Raises SettingError if a run would have none."""
         most = []
         for seed, rounds in self.cohorts.items():
-            federation = _federation(experiment.replace(experiment={"seed": seed}))
+            federation = build_on_host(experiment.replace(experiment={"seed": seed}))
             counts = (federation.byzantine_among(torch.tensor(each), round).sum() for round, each in rounds.items())
             most.append(int(max(counts, default=0)))
         if not all(most):
@@ -92,10 +92,13 @@ class CohortSchedule:
 
     def bound_for(self, label: str, experiment: Experiment, attackers: int) -> int:
         """Return `aggregation.f` if it is set, else the f nearest to `attackers` with which no round is skipped."""
-        rule, given = _federation(experiment).rule, experiment.aggregation.f
-        bounds = [given] if given else range(attackers, 0, -1)
-        if f := next((f for f in bounds if rule.minimum(f) <= self.min_replies), 0):
-            return f
+        rule = build_on_host(experiment).rule
+        section = experiment.aggregation
+        is_unset = section.has_default_f or (section.rule.name == "auto" and not section.f)
+        bounds = range(attackers, 0, -1) if is_unset else [section.f]
+        for f in bounds:
+            if rule.minimum(f) <= self.min_replies:
+                return f
         raise SettingError(
             f"{label} needs {rule.minimum(bounds[-1])} updates for f = {bounds[-1]}, but the app has a cohort of only "
             f"{self.min_replies} for a model in a round; let it sample more clients, lower aggregation.f "
@@ -103,6 +106,6 @@ class CohortSchedule:
         )
 
 
-def _federation(experiment: Experiment) -> Federation:
+def build_on_host(experiment: Experiment) -> Federation:
     with process_kept():
         return Federation(experiment, on_host=True)

@@ -30,12 +30,13 @@ def cases_of(
     attacks: Sequence[object],
     quick: bool,
     schedule: CohortSchedule | None = None,
+    keeps_zero_f: bool = False,
 ) -> Cases:
     """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
     names, custom = split_attacks(attacks)
     check_triggers(experiment, custom)
     threat = Threat.of(experiment, schedule)
-    defences = defences_of(experiment, rules, threat, schedule)
+    defences = defences_of(experiment, rules, threat, schedule, keeps_zero_f)
     tables = {name: attack_table(entry, experiment, threat) for name, entry in {**SUITE, **custom}.items()}
     inapplicable = inapplicable_attacks(experiment, tables, schedule)
 

@@ -9,7 +9,7 @@ from typing import Any
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
 from fedgen.server.compare.stress_result import UNDEFENDED
-from fedgen.server.study.stress_app import CohortSchedule
+from fedgen.server.study.stress_app import CohortSchedule, build_on_host
 from fedgen.server.study.stress_suite import NO_RULE, UNATTACKED, Threat
 from fedgen.server.study.table import flat
 from fedgen.settings.experiment import Experiment, experiment_of
@@ -17,9 +17,12 @@ from fedgen.settings.sections import AggregationSection
 
 
 def defences_of(
-    experiment: Experiment, rules: Sequence[object], threat: Threat, schedule: CohortSchedule | None
+    experiment: Experiment, rules: Sequence[object], threat: Threat, schedule: CohortSchedule | None, keeps_zero_f: bool
 ) -> dict[str, Table]:
-    """Return the dotted settings of each rule by its label; without `rules`, those of the experiment's own."""
+    """Return the dotted settings of each rule by its label; without `rules`, those of the experiment's own.
+
+    `keeps_zero_f` continues a test from before version 0.5, which derived no f in gossip or for a wrapped mean.
+    """
     section = experiment.aggregation
     labelled_rules = [_rule_settings(rule) for rule in rules] or [_own_rule_settings(section)]
     app_attackers = 0
@@ -32,13 +35,27 @@ def defences_of(
             raise SettingError(f'rules: {label!r} is given twice, reserved or empty; name the rule with label = "..."')
         settings = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": [], **labelled}
         name = _name(settings["aggregation.rule"])
-        needs_f = name not in ("auto", "mean") and not experiment.merges_models
-        default_f = threat.per_round if needs_f else 0
-        defences[label] = {"aggregation.f": section.f or default_f, **settings}
         is_plain_mean = name == "mean" and not settings["aggregation.wrappers"]
+        f = settings.get("aggregation.f", section.model_dump()["f"])
         if schedule is not None and not is_plain_mean:
-            defences[label]["aggregation.f"] = _bound_for_app(experiment, label, settings, app_attackers, schedule)
+            f = _bound_for_app(experiment, label, settings, app_attackers, schedule)
+        elif f == "auto":
+            if is_plain_mean or (keeps_zero_f and (experiment.merges_models or name == "mean")):
+                f = 0
+            elif name != "auto" or experiment.merges_models:  # otherwise that rule chooses its own
+                f = _derive_bound(experiment, label, settings, threat)
+        defences[label] = {"aggregation.f": f} | {key: settings[key] for key in settings if key != "aggregation.f"}
     return defences
+
+
+def _derive_bound(experiment: Experiment, label: str, settings: Table, threat: Threat) -> int:
+    """Return the f that an attacked run derives, so that the rule's run without an attack can have it too."""
+    attacked = {**settings, **threat.settings, "byzantine.attack": "none"}
+    try:
+        federation = build_on_host(experiment_of(experiment.model_dump(), f"rule {label}", deepcopy(attacked)))
+    except SettingError:  # the study reports why it refuses these runs
+        return threat.per_round
+    return federation.experiment.aggregation.f
 
 
 def _own_rule_settings(section: AggregationSection) -> Table:

@@ -117,7 +117,7 @@ def describe_conditions(experiment: Experiment, cases: Cases, request: StressReq
 
 
 def _describe_bounds(experiment: Experiment, cases: Cases) -> str:
-    """State the rules' f where it does not follow from the attackers: for an app, and in gossip."""
+    """State the rules' f for an app, in gossip, and where it is not the number of attackers in a round."""
     bounds = {}
     for (rule, attack), settings in cases.settings.items():
         if attack == NO_ATTACK:
@@ -126,11 +126,13 @@ def _describe_bounds(experiment: Experiment, cases: Cases) -> str:
         mean = "The mean stands for the app's own strategy"
         listed = ", ".join(f"f = {f} for {rule}" for rule, f in bounds.items() if f)
         return f"{mean}; {listed}." if listed else f"{mean}."
-    # In gossip, the number of Byzantine neighbours depends on the graph, so the test does not choose f.
-    without_f = [rule for rule, f in bounds.items() if not f and rule not in ("auto", "mean")]
-    if without_f and experiment.merges_models:
-        return f"f = 0 for {join_words(without_f)}; set aggregation.f to the number of Byzantine neighbours."
-    return ""
+    rules_by_bound: dict[int, list[str]] = {}
+    for rule, f in bounds.items():
+        is_evident = not experiment.merges_models and (rule == "auto" or f in ("auto", cases.threat.per_round))
+        if rule != "mean" and not is_evident:
+            rules_by_bound.setdefault(f, []).append(rule)
+    listed = "; ".join(f"f = {f} for {join_words(rules)}" for f, rules in rules_by_bound.items())
+    return f"{listed}." if listed else ""
 
 
 def _describe_coverage(runs: Mapping[Case, Sequence[Run]]) -> str:

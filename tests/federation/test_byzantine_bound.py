@@ -10,7 +10,7 @@ import torch
 
 from fedgen import Experiment, registry
 from fedgen.aggregation.rule_traits import is_mean_without_f
-from fedgen.diagnostics.bound_notes import insufficient_f_note, low_f_note
+from fedgen.diagnostics.bound_notes import derived_f_note, insufficient_f_note, low_f_note
 from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
 from fedgen.server import experiment_file
@@ -130,3 +130,11 @@ def test_the_rules_that_are_a_mean_without_f_declare_it(name):
 )
 def test_a_rule_that_is_a_mean_warns_without_attackers(aggregation, warns, tiny):
     assert bool(insufficient_f_note(Federation(tiny(aggregation=aggregation)))) == warns
+
+
+def test_the_rule_auto_warns_if_it_replaces_an_explicit_zero(tiny):
+    def note_for(**bound):
+        return derived_f_note(Federation(tiny(federation={"cohort": 12}, aggregation={"rule": "auto", **bound})))
+
+    assert "has f = 2" in note_for(f=0)
+    assert note_for() == note_for(f=1) == ""

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import WEIGHT_LIMIT, Limits, decide
 from fedgen.aggregation.aggregate import rule_of
+from fedgen.aggregation.rule_traits import is_mean_without_f
 from fedgen.contracts import Context
 from fedgen.flower.messages import WEIGHTS, metrics_of, to_legacy
 from fedgen.flower.private import LEGACY_INSTRUCTIONS
@@ -147,6 +148,8 @@ class RuleStrategy(FedAvg):
             raise ValueError(f"f is the number of Byzantine replies per round, at least 0; got {f}")
         self.rule = rule_of(rule, wrappers, parameters or {})
         self.f = f
+        if not f and is_mean_without_f(self.rule):
+            log(WARNING, "With f = 0, this rule is the plain mean; pass the number of attackers in a round as f")
         self.root = root
         if root is None and self.rule.root_samples:
             raise ValueError(f"rule {rule!r} needs the server's own update: give root, which trains the arrays")

@@ -136,10 +136,31 @@ def test_the_attackers_follow_the_experiment(tables, expected, tiny):
 
 
 @pytest.mark.extra
-def test_a_rule_that_runs_with_f_0_in_gossip_is_named(tiny, tmp_path):
+def test_the_f_that_is_derived_in_gossip_is_named(tiny, tmp_path):
     gossip = tiny(federation={"mode": "gossip", "rounds": 1}, gossip={"topology": "complete"})
     result = fedgen.stress(gossip, rules=["mean", "krum"], attacks=["none"], out=tmp_path / "out", runs_at_once=1)
-    assert not missing(result.conditions, "f = 0 for krum", "set aggregation.f")
+    assert result.conditions.endswith("f = 2 for krum.")
+
+
+GOSSIP = {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}}
+
+
+@pytest.mark.parametrize(
+    ("tables", "rule", "keeps_zero_f", "f"),
+    [
+        ({}, "trimmed_mean", False, 3),
+        ({}, "bulyan", False, 2),
+        ({}, "arc+mean", False, 3),
+        ({}, "arc+mean", True, 0),
+        ({"aggregation": {"f": 0}}, "trimmed_mean", False, 0),
+        (GOSSIP, "auto", False, 3),
+        (GOSSIP, "trimmed_mean", True, 0),
+    ],
+)
+def test_a_rule_has_the_same_f_with_and_without_an_attack(tables, rule, keeps_zero_f, f, tiny):
+    experiment = tiny(**{"federation": {"cohort": 12}, "byzantine": {"clients": 3}, **tables})
+    cases = cases_of(experiment, [rule], ["sign_flip"], False, keeps_zero_f=keeps_zero_f).settings
+    assert [settings["aggregation.f"] for (name, _), settings in cases.items() if name == rule] == [f, f]
 
 
 @pytest.mark.extra
