@@ -22,7 +22,7 @@ from fedgen.machine import linux
 from fedgen.server.doctor import machine as doctor
 from fedgen.server.run import backend
 from fedgen.server.run.chaos import descendants
-from fedgen.server.study import sweep
+from fedgen.server.study import concurrency
 
 NAMES = (
     *(name for names in ATTRIBUTES.values() for name in names),
@@ -67,12 +67,12 @@ def test_another_backend_replaces_the_process_pool(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(backend, "cores", lambda: 4)
-    monkeypatch.setattr(sweep, "cores", lambda: 4)
+    monkeypatch.setattr(concurrency, "cores", lambda: 4)
     experiment = tiny(training={"block": 1}, runtime=runtime)
     chosen = backend.backend_of(Federation(experiment), {})
     assert chosen.name == expected
     assert "Linux" in chosen.reason
-    assert sweep._count_concurrent_runs("auto", experiment, runs=8) == (1 if expected == "ray" else 4)
+    assert concurrency.count_concurrent_runs("auto", experiment, runs=8) == (1 if expected == "ray" else 4)
 
 
 def test_child_processes_are_found_by_their_command(macos: None) -> None:
