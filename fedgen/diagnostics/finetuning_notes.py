@@ -70,7 +70,7 @@ def _lora_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterat
         )
     targets = section.trained.params["target_modules"]
     paths = [path for path, _ in module.named_modules()]
-    names = () if isinstance(targets, str) else targets or ()
+    names = () if isinstance(targets, str) else targets or ()  # a string is a pattern, and no list of layers
     if absent := [name for name in names if not any(is_named(path, [name]) for path in paths)]:
         yield WarningNote(
             f"model.trained.target_modules: the model has no layer {', '.join(map(repr, absent))}; "
@@ -99,6 +99,7 @@ def _trains_beside_quantised(module: nn.Module) -> bool:
 
 
 def _head_notes(weights: str, model: Model) -> Iterator[str]:
+    """Warn if the head in `model.weights` does not fit the classes of the data, or does not name its own."""
     module, subject = model.skeleton, f"the head of model.weights = {weights!r}"
     if (adapter := read_adapter(weights)) is None:
         if other_head(module, model.find_last_layer, without_prefix(read_weights(weights), module.state_dict())):
@@ -123,6 +124,7 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
 
 
 def _why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:
+    """Return why peft could not reproduce the run's adapter, or "". The samples `x` are for a trial forward pass."""
     if why := why_no_adapter(section):
         return f"the run {why}"
     module = model.skeleton
@@ -131,7 +133,7 @@ def _why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:
         config, _ = adapter_of(module, model.layout.shapes, section.trained.params["alpha"])
         extra = _peft_targets(module, config["target_modules"], config["r"]) - _adapted_names(module)
     except SettingError as error:
-        return str(error).partition(";")[0]
+        return str(error).partition(";")[0]  # without the remedy
     if extra:
         return f"peft would also adapt {_join_names(extra)}"
     if not (model.can_be_tried and len(x)):
@@ -173,6 +175,7 @@ def _bypassed_names(model: Model, x: Tensor) -> set[str]:
     read: set[str] = set()
     called: set[str] = set()
     with model.trial_module() as module, ExitStack() as hooks, torch.no_grad(), isolated_rng(), evaluating(module):
+        # Reading a weight runs its parametrisation, which is a submodule of the layer that owns the weight.
         for path, layer in module.named_modules():
             owner, is_parametrisation, _ = path.partition(".parametrizations.")
             seen = read if is_parametrisation else called

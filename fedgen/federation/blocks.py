@@ -1,4 +1,8 @@
-"""Automatic block sizes and slice widths, chosen identically on every machine."""
+"""Automatic block sizes and slice widths, chosen identically on every machine.
+
+A *block* is the clients that a worker trains together: in *lockstep*, or one by one with an engine in `ALONE`.
+A *row* is one client's flattened model, and a *slice* is the columns of all rows that a rule reads at a time.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ class ClientCost:
         counted: float | None = None,
     ) -> ClientCost:
         """Estimate the cost for a client with the mean number of `samples`. A trial may have `counted` operations."""
-        row_bytes = 4 * model.layout.size
+        row_bytes = 4 * model.layout.size  # float32
         if engine not in ALONE or experiment.training.block != "auto":
             return cls(row_bytes)
         training = experiment.training
@@ -90,5 +94,6 @@ def slice_width(experiment: Experiment) -> int:
     """Choose the columns per slice. A GPU synchronises once per slice, so it fills its budget (float32 + float64)."""
     if experiment.training.device == "cpu":
         return SLICE
-    fitting = (experiment.training.gpu_budget_mb << 20) // (12 * experiment.cohort_size)
-    return max(1, fitting // SLICE) * SLICE
+    column_bytes = 12 * experiment.cohort_size
+    columns_in_budget = (experiment.training.gpu_budget_mb << 20) // column_bytes
+    return max(1, columns_in_budget // SLICE) * SLICE

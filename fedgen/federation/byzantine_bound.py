@@ -61,6 +61,7 @@ def _largest_bound(experiment: Experiment, rule: Rule, attackers: int, updates: 
     """Return the largest f, up to `attackers`, for which so many updates are enough."""
     is_star = experiment.federation.mode == "star"
     if is_star and "root_samples" not in experiment.aggregation.rule.params:
+        # Without trusted samples on the server, a rule needs an honest majority.
         attackers = min(attackers, (updates - 1) // 2)
     may_stay_silent = not is_star and not experiment.merges_models  # flooding must go on without the f attackers
     for f in range(attackers, 0, -1):
@@ -73,7 +74,8 @@ def _examine_inboxes(experiment: Experiment, participants: Participants, network
     """Return the largest number of Byzantine neighbours of an honest peer, and the size of a small inbox."""
     schedule = experiment.byzantine
     attackers, sizes = 0, []
-    for index in range(1 if network.static and not schedule.redraw else EXAMINED_ROUNDS):
+    are_rounds_alike = network.static and not schedule.redraw
+    for index in range(1 if are_rounds_alike else EXAMINED_ROUNDS):
         round = schedule.start + index * schedule.every
         if index and round >= experiment.federation.rounds:
             break
@@ -81,4 +83,5 @@ def _examine_inboxes(experiment: Experiment, participants: Participants, network
         exposure = byzantine_exposure(participants, graph.in_weights, torch.arange(graph.peers), round)
         attackers = max(attackers, int(exposure.max()))
         sizes.append(count_awaited_messages(experiment, graph.degrees))
-    return attackers, int(np.quantile(sizes, 0 if network.static else SHORT_INBOXES, method="lower"))
+    share_too_small = 0 if network.static else SHORT_INBOXES
+    return attackers, int(np.quantile(sizes, share_too_small, method="lower"))

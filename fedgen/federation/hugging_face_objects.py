@@ -67,10 +67,10 @@ def check_dtypes(experiment: Experiment, model: Model) -> None:
     for name, weight in _weights_that_need_float32(experiment, model.skeleton).items():
         if weight.dtype == torch.float32:
             continue
-        freeze = "" if _has_frozen_matrix(model.skeleton) else 'model.trained = "lora" and '
+        lora_advice = "" if _has_frozen_matrix(model.skeleton) else 'model.trained = "lora" and '
         raise SettingError(
             f"model.name {experiment.model.name!r} trains {name!r} in {weight.dtype}, and trained weights are always "
-            f'float32; call .float() on the model and its inputs, or set {freeze}model.frozen_dtype = "bfloat16"'
+            f'float32; call .float() on the model and its inputs, or set {lora_advice}model.frozen_dtype = "bfloat16"'
         )
 
 
@@ -79,7 +79,10 @@ def _has_frozen_matrix(module: nn.Module) -> bool:
 
 
 def _weights_that_need_float32(experiment: Experiment, module: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the trained weights, and those whose outputs are added to an adapter's without autocast."""
+    """Return the trained weights, and those whose outputs are added to an adapter's without autocast.
+
+    An adapter is a parametrisation, so the frozen weight that it adapts has a name that ends in ".original".
+    """
     has_adapters = experiment.model.trained.name in ("lora", "subspace") and experiment.training.precision == "float32"
     return {
         name: weight

@@ -2,6 +2,9 @@
 
 The state of all N peers is stacked, so `state["model"]` is [N, d]. Who receives what is a sparse matrix of mixing
 weights, in CSR form, with a row per receiver and a column per message.
+
+A peer is *away* if it is offline in a round. It is *absent* if it takes no part for any reason: it is away, drops out
+or misses the deadline. `kept` is the client state that the round has computed and not yet committed.
 """
 
 from __future__ import annotations
@@ -150,7 +153,7 @@ class Gossip(Loop):
         state = dict(federation.method.initial_state(0))
         own_names = [name for name in state if name not in federation.common_state]
         for name in own_names:
-            state[name] = state[name].repeat(peers, *[1] * state[name].ndim)
+            state[name] = state[name].repeat(peers, *[1] * state[name].ndim)  # one copy per peer
         if not federation.experiment.gossip.seed_agreement:
             for peer in range(1, peers):
                 peer_state = federation.method.initial_state(peer)
@@ -288,7 +291,7 @@ def finish_gossip_round(
     means = honest_means(session.peer_storage, counted, merged.diagnostics)
     # With compression, the next round has to know which receivers have missed a message.
     link_state = message_counts.links.state(session, is_away)
-    variances: Metrics = {}
+    variances: Metrics = {}  # filled by `measure`, if the round is evaluated
 
     def measure(state: Tensors) -> tuple[Metrics, Tensors]:
         variances.update(mean_variances(session.peer_storage, counted, state["model"]))

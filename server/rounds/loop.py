@@ -42,7 +42,7 @@ from fedgen.tracking.record import RoundRecord
 
 @dataclass
 class Session:
-    """A running federation. Only `run_state` changes, once per round and as a whole.
+    """A running federation. Its `run_state` changes once per round and as a whole.
 
     Attributes:
         federation: The experiment's components and data.
@@ -100,8 +100,8 @@ class Session:
 
     def build_block_inputs(self, clients: Tensor) -> BlockClients:
         """Return a block's client state, and its own models if it consists of SPSA's gossip peers."""
-        floods = self.federation.run_info.gossip and not self.federation.experiment.merges_models
-        models = {"model": select_rows(self.run_state.state["model"], clients)} if floods else None
+        uses_flooding = self.federation.run_info.gossip and not self.federation.experiment.merges_models
+        models = {"model": select_rows(self.run_state.state["model"], clients)} if uses_flooding else None
         return BlockClients(clients, self.run_state.clients.handles(clients), models)
 
     def shared_state(self, state: Tensors) -> Tensors:
@@ -142,7 +142,7 @@ class Session:
             ("training.optimizer", training.optimizer.name),
             ("byzantine.attack", self.federation.experiment.byzantine.attack.name),
         )
-        custom = [f"{key} {name!r}" for key, name in components if ":" in name]
+        custom = [f"{key} {name!r}" for key, name in components if ":" in name]  # as in "module:function"
         return f"; look at {' and '.join(custom)}" if custom else ""
 
     def run_evaluation(

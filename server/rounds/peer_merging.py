@@ -1,6 +1,9 @@
 """The second half of a gossip round, synchronous or asynchronous: peers merge the models that they have received.
 
 The coordinator hands out blocks of receivers and collects the results. Workers merge in `fedgen.clients.merging`.
+
+A *block* is some peers that merge together, and a *table* is a tensor with one row per peer. On a cluster, a *plan* is
+the blocks of one task, and their results stay on its node in *pages* of a few rows.
 """
 
 from __future__ import annotations
@@ -126,7 +129,7 @@ class _MergeCollector:
         self._diagnostics_by_weight = TableBuilder(peer_count, fill_value=torch.nan)
         self._refused: Refused = {}
         self._unmerged_peers: list[int] = []
-        self._lowered_f: dict[int, int] = {}
+        self._lowered_f: dict[int, int] = {}  # receiver -> the f that its inbox still tolerates
 
     def add(self, report: MergeReport) -> None:
         for name, rows in report.state.items():

@@ -19,7 +19,7 @@ INFINITE = "infinite in some rounds; return NaN for the samples that it should l
 
 
 def may_be_undefined(federation: Federation, name: str) -> bool:
-    """Return whether a reported number is a metric of a predictor, whose value says nothing about divergence."""
+    """Return whether a metric can be NaN although training has not diverged, as an AUC can and a loss cannot."""
     metric = MetricName.of(name)
     if metric.is_loss or not federation.declared.traits.predicts:
         return False
@@ -41,14 +41,13 @@ def screen_metrics(session: Session, metrics: Metrics) -> Metrics:
     defined = without_undefined(session.federation, metrics)
     left_out = [name for name in metrics if name not in defined and MetricName.of(name).statistic == "mean"]
     note_undefined(session, left_out, WHOLE)
-    note_undefined(
-        session, [name for name in _find_not_finite(defined) if MetricName.of(name).statistic == "mean"], INFINITE
-    )
+    infinite = [name for name in _find_not_finite(defined) if MetricName.of(name).statistic == "mean"]
+    note_undefined(session, infinite, INFINITE)
     return defined
 
 
 def note_undefined(session: Session, names: Iterable[str], where: str) -> None:
-    """Warn once of each of these metrics."""
+    """Warn once of each of these metrics. `where` ends the sentence, and is a constant such as `SOME_BATCHES`."""
     for name in names:
         warning = WarningNote(f"the {in_words(name)} is {where}")
         if warning not in session.noted_undefined:
@@ -63,6 +62,7 @@ def note_not_finite(session: Session, metrics: Metrics) -> None:
 
 
 def log_divergence(session: Session, names: list[str], what: str, **who: list[int]) -> None:
+    """Log that these metrics are not finite. `what` begins the message, and `who` adds fields such as `clients`."""
     reason = f"{what}: training diverged, or a loss or metric is not defined for the model's outputs"
     session.journal.event("not_finite", session.run_state.round, metrics=names, **who, reason=reason)
 

@@ -1,4 +1,8 @@
-"""Distributes the runs of a study over its processes, whose number follows the cluster."""
+"""Distributes the runs of a study over its processes, whose number follows the cluster.
+
+A *member* is a process of the pool, and executes one run at a time. Members are forked where possible. A fork can hang
+or fail to load the data; a spawned process then replaces it and takes over its run.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,7 @@ def _may_be_data_fault(report: Report | None) -> bool:
 
 
 def _with_snapshot(job: RunJob, member: PoolProcess) -> RunJob:
+    """Return the job as it is sent, with the snapshot of the user's code that this process needs."""
     if job.study_project is None:
         return job
     only_forks = member.is_direct_fork and not _may_use_ray(job)
@@ -56,7 +61,7 @@ def _with_snapshot(job: RunJob, member: PoolProcess) -> RunJob:
 class RunPool:
     """Executes runs, `at_once` at a time, in processes that end with the context. `listener` gets their reports.
 
-    Several processes take one each of the jobs' `gpus`, in turn.
+    If there are several processes, each gets one of the jobs' `gpus`, in round-robin order.
     """
 
     def __init__(self, jobs: Sequence[RunJob], at_once: int, log: Path, listener: Listener) -> None:
@@ -90,8 +95,8 @@ class RunPool:
             elif self._is_stuck(member, largest, interrupt):
                 member = self._replace_fork(member, largest)
                 member.send(ProcessCall(measure, _with_snapshot(largest, member)))
-        if size := member.receive_answer():
-            self._cluster = ClusterWatch(self._start(None), largest.cluster, size)
+        if run_size := member.receive_answer():
+            self._cluster = ClusterWatch(self._start(None), largest.cluster, run_size)
             self._cluster.await_first_answer(len(self.waiting), interrupt)
             self.at_once = self._cluster.capacity.fitting
             self.members += [self._start(None) for _ in range(self.at_once - len(self.members))]
@@ -185,13 +190,13 @@ class RunPool:
             self._restart(member, job, stopped)
             return
         if report is None:
-            how = member.end()
+            exit_reason = member.end()
             member = self._replace(member)
             self.tries[job.name] += 1
             if self.tries[job.name] < MAX_ATTEMPTS and not stopped:
                 self._assign(member, job)
                 return
-            died = f"its process ended with {how}, {MAX_ATTEMPTS} times; {self.log} has what it printed"
+            died = f"its process ended with {exit_reason}, {MAX_ATTEMPTS} times; {self.log} has what it printed"
             report = Ended(job.name, "stopped") if stopped else Ended(job.name, "failed", died)
         if isinstance(report, Ended):
             member.job = None
@@ -235,7 +240,8 @@ class RunPool:
         """Divide the cores among the runs in progress, so that the last ones have more workers each."""
         busy = self._busy_members()
         for number, member in enumerate(busy):
-            share = Share(max(1, (cores() + number) // len(busy)), number, len(busy))
+            own_cores = (cores() + number) // len(busy)  # the last members get the remainder
+            share = Share(cores=max(1, own_cores), rank=number, runs=len(busy))
             if member.share != share:
                 member.share = share
                 member.send(share)

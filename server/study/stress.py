@@ -112,7 +112,7 @@ def run_stress(
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
     keep_fork_server()  # before the model is tried
-    held: list[Held] = []
+    held: list[Held] = []  # keeps the user's objects alive, which `by_name` replaces by references
     rules, attacks, overrides = by_name((request.rules, request.attacks, request.overrides), held)
     request = replace(request, rules=rules, attacks=attacks, overrides=overrides)
     tables, source, search_path = _read_experiment(given)
@@ -130,6 +130,7 @@ def run_stress(
     if _is_app(experiment):
         split_attacks(request.attacks)  # refuses an unknown name before the first run
         schedule = CohortSchedule.of(runner.run_attack_free_app(), experiment)
+    # A test that an earlier version began keeps f = 0 as its default, so that its runs are reused.
     keeps_zero_f = not StoredRuns(folder).with_defaults(experiment, {}).aggregation.has_default_f
     cases = cases_of(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f)
     study, runs = runner.run(cases.settings, hides_test=request.split == "validation", is_expected=is_provoked)
@@ -140,7 +141,7 @@ def run_stress(
 
 
 def _read_experiment(given: Experiment | str | Path) -> tuple[Table, str, list[str]]:
-    """Return what `tables_from` does, also for the folder of a run."""
+    """Return the tables of an experiment or a run's folder, its name for messages, and its module search path."""
     if not isinstance(given, Experiment) and Path(given, file_names.RESOLVED).is_file():
         return _continuation_of(Path(given))
     return tables_from(given)
@@ -205,8 +206,8 @@ def _without_new_head(wrapper: Table) -> Table:
     """Keep GGEUR from replacing the run's model by a closed-form head."""
     if wrapper["name"] != "ggeur":
         return wrapper
-    of_head = ("penalty", "balanced", "sharpness", "shrinkage")
-    return {key: value for key, value in wrapper.items() if key not in of_head} | {"start": "none"}
+    head_settings = ("penalty", "balanced", "sharpness", "shrinkage")
+    return {key: value for key, value in wrapper.items() if key not in head_settings} | {"start": "none"}
 
 
 def _check_request(experiment: Experiment, request: StressRequest) -> None:

@@ -1,4 +1,7 @@
-"""Executes the cases of a stress test as a study, and knows the warnings that they provoke on purpose."""
+"""Executes the cases of a stress test as a study, and knows the warnings that they provoke on purpose.
+
+A *case* is a pair (rule, attack), and has one run per seed.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,7 @@ class CaseRunner:
         return study, runs
 
     def run_attack_free_app(self) -> list[Run]:
-        """Run the baseline that reveals an app's cohorts. Its warnings are shown later, with those of all runs."""
+        """Run the baseline that reveals a Flower app's cohorts. Its warnings are shown later, with all others."""
         case = (NO_RULE, ATTACK_FREE)
         settings = MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}
         _, runs = self.run({case: settings}, hides_test=True, is_expected=lambda config, warning: True)
@@ -87,6 +90,7 @@ def _label(rule: str, attack: str) -> str:
 
 
 def _runs_by_id(study: Study) -> dict[str, Run]:
+    """Return the runs by their ids, with which the names of their folders end."""
     by_name = {folder.name: run for run in study.planned for folder in (run.folder, *run.repeats)}
     by_id = {name.rpartition("-")[2]: run for name, run in by_name.items()}
     for run_id, name in study.index.longer.items():  # runs that were continued in the folder of their first id
@@ -104,5 +108,8 @@ def is_provoked(config: Mapping[str, object], warning: WarningNote) -> bool:
 
 
 def _is_about_trigger(config: Mapping[str, object], warning: WarningNote) -> bool:
-    """Return whether it says that an attack has no effect in a baseline, which has it only to measure its trigger."""
+    """Return whether a warning is about the attack's settings in a run without attackers.
+
+    Such a baseline names a backdoor only to measure how often its trigger succeeds on a clean model.
+    """
     return not get(config, "byzantine.clients") and any(key.startswith("byzantine.") for key in warning.settings)
