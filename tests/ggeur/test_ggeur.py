@@ -64,6 +64,8 @@ def state_after_setup(federation: Federation) -> dict[str, Tensor]:
 
 
 class SilentJournal:
+    pending = ()
+
     def event(self, *_: Any, **__: Any) -> None: ...
 
 
