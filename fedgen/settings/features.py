@@ -414,11 +414,14 @@ def _poisons_data(setup: ExperimentSetup) -> bool:
     return setup.declared("byzantine.attack").poison is not registry.declared_class("attack", "none").poison
 
 
-NONLINEAR = feature(
-    "a rule other than the plain mean",
-    lambda s: not s.attribute("aggregation.rule", "linear") or s.attribute("aggregation.rule", "replaces_sum"),
-    "aggregation.rule",
-)
+def _find_nonlinear_rule(setup: ExperimentSetup) -> FeatureMatch | None:
+    key = "aggregation.rule"
+    if setup.attribute(key, "replaces_sum"):
+        return FeatureMatch(f"{setup.named(key)} (set linear = True in its class if it computes the mean)", (key,))
+    return None if setup.attribute(key, "linear") else FeatureMatch(setup.named(key), (key,))
+
+
+NONLINEAR = Feature("a rule other than the plain mean", _find_nonlinear_rule)
 ROBUST = feature('a robust rule with `aggregation.scope = "all"`', _is_robust, "aggregation.rule")
 ROOT_SAMPLES = feature("a rule with `root_samples`", _has_root_samples, "aggregation.rule")
 SENDS_CHANGE = part_is("aggregation.wrappers", "delta_sum") | feature(
