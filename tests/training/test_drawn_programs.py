@@ -92,5 +92,5 @@ def test_a_drawn_program_equals_plain_fedavg(seed, tmp_path):
 
 
 def test_the_accepted_refusals_are_documented():
-    exceptions = PAGE.read_text().partition("## The script")[0]
+    exceptions = PAGE.read_text().partition("## The rule")[2].partition("## Limits")[0]
     assert [words for words in REFUSALS if words not in exceptions] == []

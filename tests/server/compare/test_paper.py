@@ -240,7 +240,7 @@ def test_methods_are_named_without_the_key_that_distinguishes_fedprox_from_fedav
     pairs = (("sgd", 0.0), ("sgd", 0.1), ("scaffold", 0.0))
     runs = [attacked_run(place, {"method": name, "proximal": mu}) for place, (name, mu) in enumerate(pairs)]
     together = as_paper_table(table_of(with_settings(runs)), axes=[("training.method", "training.proximal")])
-    assert [line.partition(" & ")[0] for line in together.splitlines()[8:11]] == ["FedAvg", "FedProx", "SCAFFOLD"]
+    assert [line.partition(" & ")[0] for line in together.splitlines()[9:12]] == ["FedAvg", "FedProx", "SCAFFOLD"]
     apart = as_paper_table(table_of(with_settings([*runs, attacked_run(3, {"method": "scaffold", "proximal": 0.1})])))
     assert r"method & 0 & 0.1 \\" in apart
     assert re.findall(r"^(?!method)[\w ]+(?= & .*\d\.)", apart, re.MULTILINE) == ["local SGD", "SCAFFOLD"], (

@@ -119,7 +119,8 @@ def test_every_command_opens_a_stored_study(commit: str, command: Command, tmp_p
     for word in ("report", "resume"):
         status, errors = command(word, Study.open(folder).runs[0].folder)
         assert status == 0, word
-        assert all("majority class" in line for line in errors.splitlines()), "its rounds are too few to learn"
+        # Its rounds are too few to learn, and its table has no test set.
+        assert all("majority class" in line or "held out at random" in line for line in errors.splitlines())
 
 
 @pytest.mark.extra
