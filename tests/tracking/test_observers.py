@@ -6,6 +6,7 @@ import csv
 import json
 import logging
 import pickle
+import re
 import signal
 import subprocess
 import sys
@@ -145,7 +146,7 @@ def test_all_observers_may_be_dropped_and_each_is_logged(
     with caplog.at_level(logging.WARNING):
         assert run(tiny(), tmp_path / "run", observers=bad).state == "completed"
     assert ["one" in event["reason"] for event in dropped(tmp_path / "run")] == [True, False]
-    assert [message.rpartition("ValueError: ")[2] for message in caplog.messages] == ["one", "two"]
+    assert re.findall(r"ValueError: (\w+); read the later rounds", caplog.text) == ["one", "two"]
 
 
 def test_a_failed_run_stays_failed_and_has_its_end(
