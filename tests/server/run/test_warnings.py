@@ -245,6 +245,6 @@ def test_a_gan_with_finite_losses_can_have_diverged(lr, diverges, tmp_path):
 
 @pytest.mark.extra
 def test_a_sweep_says_once_that_the_model_gives_probabilities(tmp_path, capfd):
-    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10), torch.nn.Softmax(1))
+    model = nn.Sequential(nn.Linear(8, 3), nn.Softmax(1))
     fedgen.sweep(experiment(model=model), out=tmp_path, seeds=2, runs_at_once=1)
     assert capfd.readouterr().err.count("(model.output_kind)") == 1
