@@ -37,6 +37,8 @@ def riding(wrappers: list[str], **attack: Any) -> Federation:
 class Quiet:
     """A journal that keeps nothing."""
 
+    pending = ()
+
     def event(self, *words: Any, **details: Any) -> None:
         pass
 

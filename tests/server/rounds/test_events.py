@@ -225,7 +225,7 @@ def test_a_recorded_trace_replays_to_the_same_bits(
     for _ in range(TICKS):
         VirtualTime().run_round(session, evaluate=False)
     session.journal.close()
-    assert len(pool.trace) == 2 * TICKS
+    assert len(pool.trace) == 2 * TICKS + 1, "each tick trains and merges, and the last one evaluates"
     other = Federation(experiment)
     for task, items, shared, results in reversed(pool.trace):
         for item, result in zip(items, results, strict=True):
