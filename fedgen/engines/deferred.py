@@ -147,7 +147,8 @@ class Pending:
 
     def foresee(self, x: Tensor, parameters: Arrays) -> None:
         """Compute the outputs for x[n, s, i], the samples of all steps, in one product."""
-        outputs, _ = self.layer.forward(parameters, x.numpy(), Draws((), np.zeros(0)))
+        with np.errstate(all="ignore"):  # admission rejects an update that is not finite
+            outputs, _ = self.layer.forward(parameters, x.numpy(), Draws((), np.zeros(0)))
         self.inputs = x
         self.foreseen = torch.from_numpy(outputs), self._alike(x, x)
 
