@@ -120,12 +120,12 @@ def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Mo
 
     files = files_of(module, preparation) if isinstance(module, LanguageModel) else {}
     exact = model.replace(frozen_dtype=torch.float32, settled=False)
-    untrained = without_wrapper(exact.fresh())
+    initial = exact.fresh()
+    untrained = without_wrapper(initial)
     # Rounding and quantising the base again, perhaps on another device, need not give the same bits.
     is_rounded = any(weight.element_size() < 4 for weight in untrained.parameters())
     # A copy of the parameters, because `in_float32` would change the shared ones.
-    trained = exact.fresh()
-    trained = in_float32(copy_module(trained, converted_weights(trained, trained.parameters(), Tensor.cpu)))
+    trained = in_float32(copy_module(initial, converted_weights(initial, initial.parameters(), Tensor.cpu)))
     samples = None if experiment.training.compute_loss else example_inputs(module, preparation)
     expected = ExpectedResults.of(
         without_wrapper(model.load_row(trained, row)), samples, tolerance=10 * TOLERANCE if is_rounded else TOLERANCE

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from statistics import median
 
+from fedgen.basics.notes import Topic
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
 from fedgen.server.report.run_record import RunFolder
@@ -51,7 +52,7 @@ def state_words(run: RunFolder) -> str:
     if count := run.honest_rejected:
         words += f" Admission rejected {format_count(count, 'update')} of {run.members} that were not set to attack."
     broken = [event for event in run.events if event.get("event") == "bound_broken"]
-    if not broken:
+    if not broken or any(warning.topic == Topic.BOUND_BROKEN for warning in run.warnings):
         return words
     most = max(int(finite(event.get("byzantine")) or 0) for event in broken)
     where = "in an inbox, " if run.members == "peers" else ""

@@ -46,6 +46,10 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
         )
     elif is_whole_model:
         remedy = "check the learning rate, and that the updates reach the model"
+    elif run_state.round == 1 and not set(names) <= set(federation.learner.model.reach.unused):
+        remedy = (
+            "run more rounds, as a layer of zeros, such as LoRA's second matrix, passes no gradient in the first step"
+        )
     return WarningNote(f"the trained tensors {list_names(names)} never changed; {remedy}", Topic.UNCHANGED)
 
 
