@@ -64,7 +64,7 @@ class Result:
         folder: The run folder.
         state: "completed", "degraded", "failed" or "stopped".
         rounds: The number of rounds that were run.
-        metrics: The metrics of the last evaluated round; None where one is undefined.
+        metrics: The metrics of the last round, unless a warning says that they are older; None where one is undefined.
         sha256: The hash of the server's state.
         client_sha256: The hash of the client state; None if clients keep nothing.
         seconds: The wall time, including that before a resume.

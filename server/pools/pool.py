@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from math import inf
 from time import monotonic
 from typing import Any, Generic, Protocol, TypeVar, overload
 
@@ -33,6 +34,10 @@ OnEvent = Callable[..., None]
 
 class WorkLost(FedgenError):
     """Results of a round were lost with a machine, so the round must be re-run."""
+
+
+class TaskFailed(FedgenError):
+    """No worker could compute a task that the run cannot do without, such as an evaluation."""
 
 
 @dataclass(frozen=True)
@@ -123,25 +128,25 @@ class Interrupt:
     def __init__(self) -> None:
         self.requested = False
         self.listen: Callable[[], None] = lambda: None
-        self._postponed = False
+        self._postponed_until = -inf
 
     @property
     def is_due(self) -> bool:
-        return self.requested and not self._postponed
+        return self.requested and monotonic() >= self._postponed_until
 
     def check(self) -> None:
         if self.is_due:
             raise StopRequested("stopped by a signal")
 
     @contextmanager
-    def postpone(self) -> Iterator[None]:
+    def postpone(self, limit_s: float = inf) -> Iterator[None]:
         """Defer stop requests during a `with` block that may use the pool, such as a commit or a checkpoint."""
-        before = self._postponed
-        self._postponed = True
+        before = self._postponed_until
+        self._postponed_until = max(before, monotonic() + limit_s)
         try:
             yield
         finally:
-            self._postponed = before
+            self._postponed_until = before
 
 
 class Usage:
@@ -320,10 +325,10 @@ class Placed(Sequence[LazyItem], Generic[LazyItem]):
 
 
 def results_of(results: Iterable[Result | BlockFailure], what: str) -> list[Result]:
-    """Collect all results of a call, or raise a `FedgenError` that begins with `what` if an item failed."""
+    """Collect all results of a call, or raise a `TaskFailed` that begins with `what` if an item failed."""
     whole = []
     for result in results:
         if isinstance(result, BlockFailure):
-            raise FedgenError(f"{what}: {result.reason}")
+            raise TaskFailed(f"{what}: {result.reason}")
         whole.append(result)
     return whole

@@ -144,12 +144,15 @@ class FolderReader(RunReader):
         records = run.records
         ended = run.result if (folder / RESULT).exists() else _so_far(folder, records)
         try:
+            metrics = final_metrics(records)
+            if records and not records[-1].evaluated:  # only the result has the evaluation after an interruption
+                metrics = parse_metrics(ended.get("metrics")) or metrics
             return Result(
                 leading=StoredRun(folder).leading,
                 folder=folder,
                 state=ended["state"],
                 rounds=ended["rounds"],
-                metrics=final_metrics(records),
+                metrics=metrics,
                 sha256=ended["sha256"],
                 client_sha256=ended["client_sha256"],
                 seconds=ended["seconds"],

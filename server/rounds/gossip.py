@@ -178,6 +178,13 @@ class Gossip(Loop):
     def adopt(self, federation: Federation, state: Tensors) -> Tensors:
         return shard_state(federation, state)
 
+    def evaluate_committed(self, session: Session) -> Metrics:
+        run_state = session.run_state
+        state = run_state.state
+        counted = counted_participants(session.federation, replace(run_state, round=run_state.round + 1))
+        by_peer = evaluate_all_peers(session, state, counted) | assess_peers(session, state, ())
+        return summarise_peers(session, state, by_peer, counted, ())
+
     def final_model(self, federation: Components, run_state: RunState) -> Tensor:
         """Return the mean model of the honest members."""
         models = federation.for_evaluation(run_state.state)["model"]

@@ -37,7 +37,7 @@ from fedgen.server.words import members_of, round_name
 from fedgen.settings.choice import name_of
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
-from fedgen.tracking.record import RoundRecord
+from fedgen.tracking.record import Metrics, RoundRecord
 
 
 @dataclass
@@ -239,6 +239,10 @@ class Loop(ABC):
     @abstractmethod
     def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
         """Run the next round, or raise FedgenError. `session.run_state` changes atomically at its end, if at all."""
+
+    @abstractmethod
+    def evaluate_committed(self, session: Session) -> Metrics:
+        """Return the held-out metrics of the session's state, which round `session.run_state.round` has committed."""
 
     @abstractmethod
     def final_model(self, federation: Components, run_state: RunState) -> Tensor:

@@ -53,6 +53,9 @@ class StarLoop(Loop):
     def initial_state(self, federation: Federation) -> Tensors:
         return federation.method.initial_state(0)
 
+    def evaluate_committed(self, session: Session) -> Metrics:
+        return self.evaluate_state(session, session.run_state.state, ())
+
     def final_model(self, federation: Components, run_state: RunState) -> Tensor:
         return fetch_remote(federation.for_evaluation(run_state.state)["model"])
 

@@ -31,7 +31,7 @@ from fedgen.server.rounds.rank_commands import JournalCalls, RoundReport, Tensor
 from fedgen.server.run.observers import Counted
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import PIECE_BYTES
-from fedgen.tracking.record import RoundRecord
+from fedgen.tracking.record import Metrics, RoundRecord
 
 
 class ResidentTensor(Remote):
@@ -81,6 +81,9 @@ class ResidentLoop(Loop):
 
     def adopt(self, federation: Federation, state: Tensors) -> Tensors:
         return self._inner.adopt(federation, state)
+
+    def evaluate_committed(self, session: Session) -> Metrics:
+        return self._inner.evaluate_committed(session)
 
     def final_model(self, federation: Components, run_state: RunState) -> Tensor:
         return self._inner.final_model(federation, run_state)

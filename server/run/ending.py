@@ -95,18 +95,6 @@ def closing_remarks(
     return [*filter(None, remarks)]
 
 
-def outdated_metrics_warnings(records: Sequence[RoundRecord]) -> list[WarningNote]:
-    """Return a warning if an interrupted run has trained its model further since the last evaluation."""
-    evaluated = [record for record in records if record.evaluated and record.round >= 0]
-    if not evaluated or records[-1].evaluated:
-        return []
-    text = (
-        f"the metrics were measured after {format_count(evaluated[-1].round + 1, 'round')}, and do not describe the "
-        f"saved model, which has had {records[-1].round + 1:,}; finish the run to evaluate its model"
-    )
-    return [WarningNote(text)]
-
-
 def broken_bound_warnings(folder: Path) -> list[WarningNote]:
     """Return a warning if some rounds had more Byzantine updates than the rule is set to tolerate."""
     events = [event for event in events_with(folder, b'"bound_broken"') if event["event"] == "bound_broken"]

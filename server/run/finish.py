@@ -8,13 +8,10 @@ from dataclasses import replace
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.contracts.dataset import Dataset
-from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
-from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.input_trial import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json
-from fedgen.machine.device import on_host
 from fedgen.server.rounds.rejections import describe_limited_attackers, describe_rejections
 from fedgen.server.run.ending import (
     absent_attackers_warnings,
@@ -22,15 +19,15 @@ from fedgen.server.run.ending import (
     client_sha256,
     closing_remarks,
     how_to_resume,
-    outdated_metrics_warnings,
     try_report,
 )
+from fedgen.server.run.final_evaluation import FinalEvaluation
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.raw_check import MISMATCH
 from fedgen.server.run.recorded import record_of
 from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.result import Result, State
-from fedgen.server.run.scoring import Scorer, is_scored, read_initial_metrics, scores_rows, with_saved_metrics
+from fedgen.server.run.scoring import Scorer, is_scored, read_initial_metrics
 from fedgen.server.run.unchanged_tensors import describe_unchanged
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
@@ -55,7 +52,7 @@ def finish(
     """Complete the run folder. If it cannot be written, the run has failed.
 
     `room` is whether to write a checkpoint. It is false after a failed write to a log, which then matches the
-    newest checkpoint, and if the client state is damaged. The `scorer` evaluates the model of a run that has ended.
+    newest checkpoint, and if the client state is damaged. Without a `scorer`, nothing is evaluated.
     """
     folder, federation, loop = recovery.folder, recovery.federation, recovery.loop
     try:
@@ -63,23 +60,13 @@ def finish(
         result = _result(recovery, run_state, state, message)
         loop.write_model(folder / file_names.MODEL, federation, run_state, {"sha256": result.sha256})
         recovery.best.write(run_state)
-        if state in ("completed", "degraded") and is_scored(federation) and scorer is not None:
-            if scores_rows(federation):
-                last = loop.final_model(federation, run_state)
-                best = on_host(run_state.best["model"]) if run_state.best else None
-                scorer = replace(scorer, rows=(on_host(last), best))
-                del last
-            if federation.declared.traits.replicated and federation.experiment.training.on_gpu:
-                run_state.state = {}  # it is saved, and the scored module needs its memory
-            result = _score(scorer, result, journal, observers)
-        elif state in ("completed", "degraded") and has_custom_networks(federation.experiment):
-            result = _with_mismatch(result, _check_generator(federation, run_state), journal)
+        result = _evaluate(recovery, run_state, journal, observers, result, scorer)
         write_json(folder / file_names.RESULT, result.to_json())
         if federation.experiment.tracking.report:
             result = replace(result, report=try_report(folder, observers))
     except (Unwritable, Unreadable) as error:
         first = message if state == "failed" else _with_remedy(recovery, "failed", str(error))
-        result = _result(recovery, run_state, "failed", first)
+        result = FinalEvaluation(_result(recovery, run_state, "failed", first)).result
         with suppress(Unwritable):
             write_json(folder / file_names.RESULT, result.to_json())
     observers.end(result)
@@ -100,18 +87,32 @@ def finish_without_gpu(
     return result
 
 
-def _score(scorer: Scorer, result: Result, journal: Journal, observers: Observers) -> Result:
-    """Score the saved model. An obstacle becomes a note, as it must not fail a run that has ended."""
-    try:
-        result, mismatch = with_saved_metrics(result, scorer.federation, scorer)
-    except FedgenError as error:
-        raise_if_bug()
-        reason = f"the saved model was not scored: {error}"
+def _evaluate(
+    recovery: Recovery,
+    run_state: RunState,
+    journal: Journal,
+    observers: Observers,
+    result: Result,
+    scorer: Scorer | None,
+) -> Result:
+    """Add the metrics of the final state. An obstacle becomes a note."""
+    federation = recovery.federation
+    is_interrupted = result.state in ("stopped", "failed")
+    evaluation = FinalEvaluation(result)
+    if scorer is None:
+        return evaluation.result
+    if is_interrupted:  # a second signal may end the process during the evaluation
+        write_json(recovery.folder / file_names.RESULT, evaluation.result.to_json())
+    evaluation.run(scorer, recovery.loop, run_state, journal)
+    if evaluation.obstacle:
+        reason = f"the saved model was not scored: {evaluation.obstacle}"
         journal.event("note", reason=reason)
         journal.flush()
         observers.note(reason)
-        return result
-    return _with_mismatch(result, mismatch, journal)
+    mismatch = evaluation.mismatch
+    if not (is_interrupted or is_scored(federation)) and has_custom_networks(federation.experiment):
+        mismatch = _check_generator(federation, run_state)
+    return _with_mismatch(evaluation.result, mismatch, journal)
 
 
 @skipped_when_debugging("")
@@ -125,14 +126,16 @@ def _check_generator(federation: Federation, run_state: RunState) -> str:
 
 
 def _with_mismatch(result: Result, mismatch: str, journal: Journal) -> Result:
-    """Degrade a run whose `model()` differs from what was evaluated."""
+    """Warn if `model()` differs from what was evaluated. That degrades a completed run."""
     if not mismatch:
         return result
     warning = WarningNote(mismatch)
     journal.event(MISMATCH, reason=warning)
     journal.flush()
-    message = "; ".join(filter(None, [mismatch, result.message]))
-    return replace(result, state="degraded", message=message, warnings=(*result.warnings, warning))
+    result = replace(result, warnings=(*result.warnings, warning))
+    if result.state in ("stopped", "failed"):
+        return result
+    return replace(result, state="degraded", message="; ".join(filter(None, [mismatch, result.message])))
 
 
 def _close_logs(
@@ -177,8 +180,6 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         if all(warning.topic != Topic.UNDEFENDED for warning in warnings):
             warnings += broken_bound_warnings(recovery.folder)
         warnings += absent_attackers_warnings(recovery.federation, recovery.folder)
-    if state in ("stopped", "failed"):
-        warnings += outdated_metrics_warnings(records)
     privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,

@@ -34,7 +34,7 @@ from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.process import deterministic_if_possible
 from fedgen.server.memory_plan.cluster_plan import check_needs
 from fedgen.server.pools.limits import limit_reached
-from fedgen.server.pools.pool import Interrupt, Pool, StopRequested, WorkLost
+from fedgen.server.pools.pool import Interrupt, Pool, StopRequested, TaskFailed, WorkLost
 from fedgen.server.pools.shared_memory import Spare
 from fedgen.server.pools.worker_output import append_output, copying_output
 from fedgen.server.rounds.collect_exhibits import note_exhibits
@@ -241,7 +241,9 @@ class Runner:
         if cause is not None:
             message = with_memory_advice(message, cause, self.federation, self.loop, self._ray_worker_count)
         can_save = not isinstance(cause, Unwritable | Unreadable)
-        scorer = Scorer(self.federation, self.interrupt, partial(self._get_scoring_pool, journal, backend))
+        scorer = None
+        if can_save and self._can_evaluate(run_state, ending):
+            scorer = Scorer(self.federation, self.interrupt, partial(self._get_scoring_pool, journal, backend))
         try:
             with gpu_errors():
                 result = finish(
@@ -254,6 +256,19 @@ class Runner:
                 journal.event("failed", reason=message)
             result = finish_without_gpu(self.recovery, run_state, journal, self.observers, message)
         return result, cause
+
+    def _can_evaluate(self, run_state: RunState, ending: RunEnding) -> bool:
+        """Return whether the final state can be evaluated without meeting again what has ended the run."""
+        if ending.state in ("completed", "degraded"):
+            return True
+        if run_state.round <= 0 or is_debugging():
+            return False
+        needs_workers = self.federation.only_workers_have_gpus
+        if ending.state == "stopped":
+            has_quit_debugger = not self.interrupt.requested
+            return not has_quit_debugger and (self._scoring_pool is not None or not needs_workers)
+        # An evaluation that has killed or hung its workers would do the same to this process.
+        return not (needs_workers or isinstance(ending.cause, TaskFailed))
 
     # The pool.
 

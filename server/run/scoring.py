@@ -116,20 +116,24 @@ def read_initial_metrics(folder: Path) -> Metrics | None:
     return parse_metrics(next(events, {}).get("metrics"))
 
 
-def with_saved_metrics(result: Result, federation: Federation, scorer: Scorer) -> tuple[Result, str]:
+def with_saved_metrics(result: Result, scorer: Scorer, replaces_metrics: bool) -> tuple[Result, str]:
     """Add the metrics of the saved models to a result, and a remark if they differ from its headline.
 
-    Also return the `mismatch` of the user's module, if there is one.
+    Also return the `mismatch` of the user's module, if there is one. With `replaces_metrics`, the result's own metrics
+    are older than the saved model, whose scores replace them.
     """
+    federation = scorer.federation
     saved, check = score_saved_model(result.folder, federation, scorer)
-    if result.records and not result.records[-1].evaluated:  # a resume has found the privacy budget spent
+    if replaces_metrics:
         result = replace(result, metrics=saved)
     best = result.best
     if best is not None and differing(saved, result.metrics):  # else the logs describe the best model too
         is_last = best.round == result.records[-1].round
         of_best = saved if is_last else score_saved_model(result.folder, federation, scorer, best=True)[0]
         best = replace(best, saved_metrics=of_best)
-    message = "; ".join(filter(None, [result.message, _describe_difference(federation, saved, result.metrics)]))
+    message = result.message
+    if result.state in ("completed", "degraded"):  # else the message says how to continue
+        message = "; ".join(filter(None, [message, _describe_difference(federation, saved, result.metrics)]))
     result = replace(result, saved_metrics=saved, best=best, message=message)
     return result, "" if check is None else mismatch(federation, result, check)
 

@@ -1,11 +1,16 @@
 """Whatever ends a run, its last round is concluded once, and describes the model that is saved."""
 
+import signal
+from unittest.mock import Mock, patch
+
 import pytest
 
 import fedgen
-from fedgen.server.pools.pool import StopRequested
+from fedgen.server.pools.pool import Interrupt, StopRequested, TaskFailed
 from fedgen.server.rounds import unlearning
 from fedgen.server.rounds.star import StarLoop
+from fedgen.server.run import final_evaluation
+from fedgen.server.run.runner import Runner
 
 NEVER_BETTER = {"on": "train_loss", "patience": 2, "min_delta": 100.0}
 
@@ -53,24 +58,101 @@ def test_delivering_the_last_messages_does_not_undo_the_stop(tiny, run_in):
     assert fedgen.resume(stopped.folder).rounds == stopped.rounds
 
 
+def press_ctrl_c():
+    signal.raise_signal(signal.SIGINT)
+
+
+def raising(error):
+    def interrupt():
+        raise error("interrupted")
+
+    return interrupt
+
+
+@pytest.fixture
+def interrupted(tiny, run_in):
+    """interrupted(interrupt, **tables) -> the result of a run that ends after 3 rounds, and has evaluated after 2."""
+    attempt_round = Runner._attempt_round
+
+    def run(interrupt, **tables):
+        def interrupted_round(runner, session, evaluate):
+            if session.run_state.round == 3:
+                interrupt()
+            return attempt_round(runner, session, evaluate)
+
+        experiment = tiny(**tables).replace(federation={"rounds": 5, "evaluate_every": 2})
+        with (
+            patch.object(Runner, "_attempt_round", interrupted_round),
+            pytest.raises((fedgen.RunStopped, fedgen.RunFailed)) as raised,
+        ):
+            run_in(experiment)
+        assert raised.value.result.rounds == 3
+        return raised.value.result
+
+    return run
+
+
+def is_warned(result):
+    return any("measured after 2 rounds" in warning for warning in result.warnings)
+
+
+GOSSIP = {"federation": {"mode": "gossip"}, "data": {"clients": 4}, "gossip": {"topology": "ring"}}
+GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "latent": 4}
+INTERRUPTIONS = {
+    "server": (press_ctrl_c, {}),
+    "failure": (raising(fedgen.FedgenError), {"data": {"validation": 0.2}}),
+    "processes": (press_ctrl_c, {"runtime": {"backend": "processes", "workers": 2}}),
+    "gossip": (press_ctrl_c, GOSSIP),
+    "personalised": (press_ctrl_c, {"training": {"method": "ditto"}, "data": {"client_test": 0.2}}),
+    "local": (raising(fedgen.FedgenError), {"training": {"method": "local"}}),
+    "spsa": (press_ctrl_c, {"training": {"method": "spsa", "steps": None}}),
+    "flooding": (press_ctrl_c, {"training": {"method": "spsa", "steps": None}, **GOSSIP}),
+    "gan": (press_ctrl_c, {"training": {"method": "fedsyn"}, "model": GAN}),
+}
+
+
 @pytest.mark.extra
-@pytest.mark.parametrize(("rounds", "is_outdated"), [(2, False), (3, True)])
-@pytest.mark.parametrize("error", [StopRequested, fedgen.FedgenError])
-def test_an_interrupted_run_says_if_its_metrics_are_older(error, rounds, is_outdated, tiny, run_in, monkeypatch):
-    run_round = StarLoop.run_round
+@pytest.mark.usefixtures("brief_features")
+@pytest.mark.parametrize("case", INTERRUPTIONS)
+def test_an_interrupted_run_evaluates_its_last_round(case, interrupted, tiny, run_in):
+    interrupt, tables = INTERRUPTIONS[case]
+    result = interrupted(interrupt, **tables)
+    whole = run_in(tiny(**tables).replace(federation={"rounds": 5, "evaluate_every": 3}), "whole")
+    assert result.metrics == fedgen.Result.open(result.folder).metrics == whole.records[2].metrics
+    assert (result.saved_metrics is None) == (whole.saved_metrics is None)
+    assert not is_warned(result)
+    resumed = fedgen.resume(result.folder)
+    assert (resumed.sha256, resumed.metrics, resumed.warnings) == (whole.sha256, whole.metrics, whole.warnings)
+    assert [record.evaluated for record in resumed.records] == [False, True, False, True, True]
 
-    def interrupted_round(loop, session, evaluate):
-        if session.run_state.round == rounds:
-            raise error("interrupted")
-        return run_round(loop, session, evaluate)
 
-    def is_warned(result):
-        return any("measured after 2 rounds" in warning for warning in result.warnings)
-
-    monkeypatch.setattr(StarLoop, "run_round", interrupted_round)
-    with pytest.raises((fedgen.RunStopped, fedgen.RunFailed)) as raised:
-        run_in(tiny(federation={"rounds": 5, "evaluate_every": 2}))
-    result = raised.value.result
-    assert is_warned(result) == is_warned(fedgen.Result.open(result.folder)) == is_outdated
-    monkeypatch.setattr(StarLoop, "run_round", run_round)
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    "interrupt", [press_ctrl_c, raising(StopRequested), raising(TaskFailed)], ids=["slow", "debugger", "lost task"]
+)
+def test_a_run_that_cannot_evaluate_says_that_its_metrics_are_older(interrupt, interrupted, monkeypatch):
+    if interrupt is press_ctrl_c:
+        monkeypatch.setattr(final_evaluation, "STOPPED_EVALUATION_S", 0.0)
+    result = interrupted(interrupt)
+    assert result.metrics == result.records[1].metrics
+    assert is_warned(result)
+    assert is_warned(fedgen.Result.open(result.folder))
     assert not is_warned(fedgen.resume(result.folder))
+
+
+@pytest.mark.extra
+def test_a_second_ctrl_c_during_the_evaluation_leaves_a_result(interrupted, monkeypatch, tmp_path):
+    monkeypatch.setattr(StarLoop, "evaluate_committed", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        interrupted(press_ctrl_c)
+    result = fedgen.Result.open(tmp_path / "run")
+    assert (result.state, result.rounds, is_warned(result)) == ("stopped", 3, True)
+
+
+def test_a_stop_is_postponed_only_up_to_the_limit():
+    interrupt = Interrupt()
+    interrupt.requested = True
+    with interrupt.postpone(3600):
+        assert not interrupt.is_due
+    with interrupt.postpone(0):
+        assert interrupt.is_due
