@@ -126,6 +126,16 @@ def cut_remark(rows: Sequence[Sequence[int]], length: int, where: str, setting: 
     )
 
 
+def read_test_owners(path: Path, columns: Sequence[str], client: str | None, reading: int) -> Array | None:
+    """Return the column `client` of a test file with these other `columns`, or None if it does not name owners."""
+    if client is None:
+        return None
+    try:
+        return np.array(read_columns(path, [*columns, client], reading)[-1])
+    except SettingError:
+        return None
+
+
 def sequences(rows: Sequence[Sequence[int]], length: int) -> tuple[Tensor, Tensor]:
     """Concatenate rows and cut them into inputs and next-token targets int64[s, length], IGNORED at the end.
 
@@ -188,17 +198,9 @@ class Sentences(Source):
             classes=classes,
             client=client,
             clients=clients,
-            test_owner=owner_indices(clients, self._read_test_owners(paths[1])),
+            test_owner=owner_indices(clients, read_test_owners(paths[1], self.columns, self.client, self.reading)),
             remarks=remarks_on_texts(paths, self.columns, self.client, self.reading),
         )
-
-    def _read_test_owners(self, path: Path) -> Array | None:
-        if self.client is None:
-            return None
-        try:
-            return np.array(read_columns(path, [*self.columns, self.client], self.reading)[-1])
-        except SettingError:  # a test file need not name them
-            return None
 
     def _read(self, path: Path) -> list[list[str]]:
         texts, labels = read_columns(path, [self.text, self.label], self.reading)

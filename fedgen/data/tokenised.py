@@ -13,10 +13,11 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.targets import IGNORED
 from fedgen.data.dataset import Source
 from fedgen.data.embeddings import build_component, pin_revision
 from fedgen.data.hub import Revision
-from fedgen.data.targets import ThirdReading
+from fedgen.data.targets import ThirdReading, owner_indices
 from fedgen.data.text_pairs import TokenPairs, encode_pairs
 from fedgen.data.texts import (
     LearnedTokenizer,
@@ -26,6 +27,7 @@ from fedgen.data.texts import (
     cut_remark,
     owners,
     pad_tokens,
+    read_test_owners,
     remarks_on_texts,
     sequences,
 )
@@ -136,6 +138,7 @@ class Corpus(Source):
         )
         (x, y), whose = self._cut(rows, client, len(clients))
         test_x, test_y = sequences(test_rows, self.length)
+        text_owners = owner_indices(clients, read_test_owners(test_path, [self.text], self.client, self.reading))
         return Dataset(
             name=Path(self.train).stem,
             x=x,
@@ -146,8 +149,21 @@ class Corpus(Source):
             kind="tokens",
             client=whose,
             clients=clients,
+            test_owner=None if text_owners is None else self._find_sequence_owners(test_rows, text_owners),
             remarks=remarks_on_texts([path, test_path], [self.text], self.client, self.reading),
         )
+
+    def _find_sequence_owners(self, rows: Sequence[list[int]], text_owners: Tensor) -> Tensor | None:
+        """Return the owner int64[s] of each test sequence, or -1 if it has the texts of several.
+
+        Test texts are joined in the file's order. If that mixes most sequences, the rest would be no fair sample.
+        """
+        token_owners = [[owner] * len(row) for owner, row in zip(text_owners.tolist(), rows, strict=True)]
+        _, target_owners = sequences(token_owners, self.length)
+        has_one_owner = ((target_owners == target_owners[:, :1]) | (target_owners == IGNORED)).all(1)
+        if 2 * has_one_owner.sum() < len(has_one_owner):
+            return None
+        return target_owners[:, 0].where(has_one_owner, -1)
 
     def _cut(
         self, rows: Sequence[list[int]], client: Tensor | None, clients: int

@@ -1,6 +1,7 @@
 """fedgen says when it splits a user's data at random, and keeps the owners that a file names."""
 
 import json
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.basics.notes import Note, Topic, WarningNote, topic_of
+from fedgen.data.tokenised import Corpus
 from fedgen.diagnostics.notes import notes
 from fedgen.diagnostics.split_notes import pooled_note
 from fedgen.federation import Federation
@@ -69,3 +71,13 @@ def test_owners_keep_their_test_samples_or_a_warning_says_that_they_are_pooled(w
         note for note in notes(federation) if isinstance(note, WarningNote) and note.topic == Topic.RANDOM_SPLIT
     ]
     assert not Federation(natural.replace(data={"client_test": 0.2})).client_split.given_tests
+
+
+@pytest.mark.parametrize(("owners", "expected"), [("bbbaaaax", [1, -1, 0, -1]), ("abababab", None)])
+def test_a_test_sequence_of_a_corpus_belongs_to_the_owner_of_all_its_targets(owners, expected, tmp_path):
+    tokenizer = Mock(encode=lambda texts, _: [[1, 2, 3]] + [[2, 3]] * (len(texts) - 1), names=lambda _: tuple("0123"))
+    for name, users in {"train.csv": "aabb", "test.csv": owners}.items():
+        (tmp_path / name).write_text("\n".join(["user,text", *(f"{user},two words" for user in users)]))
+    with patch(f"{Corpus.__module__}.tokenizer_of", return_value=tokenizer):
+        found = Corpus(train="train.csv", test="test.csv", client="user", length=4).load(tmp_path).test_owner
+    assert (None if found is None else found.tolist()) == expected
