@@ -18,7 +18,7 @@ from torch import Tensor
 
 from fedgen.parameters import Layout
 
-PartKind = Literal["update", "state", "statistic", "local"]
+ReplyPartKind = Literal["update", "state", "statistic", "local"]
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class ReplyPart:
     """One tensor of a reply. A value of `unit` in it corresponds to a change of 1 in a parameter."""
 
     name: str
-    kind: PartKind
+    kind: ReplyPartKind
     columns: slice
     unit: float = 1.0
 
@@ -41,7 +41,7 @@ def reply_parts(
     ['update', 'local', 'statistic', 'state']
     """
 
-    def kind_of(name: str) -> PartKind:
+    def kind_of(name: str) -> ReplyPartKind:
         if name in local:
             return "local"
         if name in reply.statistics:

@@ -29,16 +29,12 @@ from fedgen.server.rounds.exchange import Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip, note_isolation, remove_absent_peers, shard_state, summarise_peers
 from fedgen.server.rounds.loop import Control, Loop, Session, Stopwatch
-from fedgen.server.rounds.measures import (
-    Metrics,
-    evaluate_all_peers,
-    note_cohort,
-    note_trust,
-    own_metrics,
-)
+from fedgen.server.rounds.measures import evaluate_all_peers
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.presence import PeerPresence
+from fedgen.server.rounds.rule_events import log_if_cohort_exceeds_f, log_rule_decision
 from fedgen.server.rounds.star import log_resampled_attackers
+from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.spsa.commutative import add_units, compute_units
 from fedgen.spsa.flooding import Flood, Moves
@@ -50,7 +46,7 @@ from fedgen.spsa.replica import SpsaMessages
 from fedgen.spsa.shared import decode
 from fedgen.spsa.shared_flooding import build_round_message, check_quorum, decide_round, find_moves_with_rule
 from fedgen.spsa.star_loop import note_rounding_noise
-from fedgen.tracking.record import RoundRecord, Traffic
+from fedgen.tracking.record import Metrics, RoundRecord, Traffic
 
 PeerEvaluation = tuple[Metrics, Tensors]
 """The metrics over the honest peers, and {metric: float64[N]} of every peer."""
@@ -107,7 +103,7 @@ class Flooding(Gossip):
         # 3. The messages travel, and every peer applies those that are new to it.
         flood = network.spread(flood, is_absent)
         state = _apply_messages(session, state, before=previous_flood, after=flood)
-        training_metrics = own_metrics(session, outcome.reports, weighted=True)
+        training_metrics = average_training_metrics(session, outcome.reports, weighted=True)
         stopwatch.lap("aggregate")
 
         final_flood = flood
@@ -183,7 +179,7 @@ def _measure(session: Session, blocks: list[Tensor]) -> tuple[Broadcast, Outcome
     without_model = {**session.run_state.state, "model": torch.empty(0, device=federation.learner.device)}
     broadcast = federation.method.broadcast(without_model, session.run_state.round)
     if _get_spsa(federation).shared and blocks:
-        note_cohort(session, blocks)  # logs an event if there are more attackers than the rule tolerates
+        log_if_cohort_exceeds_f(session, blocks)  # logs an event if there are more attackers than the rule tolerates
     return broadcast, exchange(session, broadcast, blocks)
 
 
@@ -245,7 +241,9 @@ def _choose_logged_messages(session: Session, valid_messages: SpsaMessages) -> t
         reason = f"{quorum.rows} messages count, aggregation needs {quorum.needed} to tolerate f = {quorum.f}"
         session.journal.event("skipped", round, reason=reason)
         return aggregate, {}
-    rule_metrics = note_trust(session, decision.context.clients, decision.aggregation)  # logs the rule's coefficients
+    rule_metrics = log_rule_decision(
+        session, decision.context.clients, decision.aggregation
+    )  # logs the rule's coefficients
     honest_mean = find_honest_mean(federation, decision)
     if honest_mean is not None:
         rule_metrics |= honest_mean.deviation(decision.aggregation.aggregate)
@@ -289,7 +287,7 @@ def _read_grid(state: Tensors) -> Grid:
 
 def _evaluate(session: Session, counted: Tensor, state: Tensors) -> PeerEvaluation:
     metrics_by_peer = evaluate_all_peers(session, state, counted)
-    return summarise_peers(session, state, metrics_by_peer, counted, kept=()), metrics_by_peer  # SPSA keeps no state
+    return summarise_peers(session, state, metrics_by_peer, counted, pending_states=()), metrics_by_peer
 
 
 def _append_to_update_log(session: Session, state: Tensors) -> None:

@@ -12,21 +12,28 @@ from fedgen.exhibits import Curve, Curves
 from fedgen.federation import Federation
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Tensors
+from fedgen.server.rounds.honest_clients import honest_among
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.measures import honest
 from fedgen.server.store.file_names import CLIENTS
 from fedgen.server.words import members_of, metric_label, upper_first
 
-MOST_POINTS = 200
+MAX_POINTS = 200
 """The maximum number of clients on a curve, evenly spaced."""
 
 
 def log_clients(session: Session, tested: Tensor, is_counted: Tensor, values: Tensors) -> None:
-    """Log {metric: float64[N]} of the clients tested[n]. is_counted[n] marks those that the run's metrics cover."""
+    """Write the table of the clients' metrics, and plot each metric for the report.
+
+    Args:
+        session: The running federation.
+        tested: int64[n], the clients that have a local test set.
+        is_counted: bool[n], those of them that the run's metrics cover, as they are honest and present.
+        values: {metric: float64[N]} of all clients.
+    """
     session.journal.table(CLIENTS, _format_table(session, tested, values))
     if not session.federation.experiment.tracking.report:
         return
-    is_honest = honest(session.federation, tested, session.run_state.round)
+    is_honest = honest_among(session.federation, tested, session.run_state.round)
     groups = {"honest": is_counted, "Byzantine": ~is_honest, "absent": is_honest & ~is_counted}
     plotted = [name for name in values if name != "loss"] or list(values)
     for name in plotted:
@@ -40,8 +47,8 @@ def _format_table(session: Session, tested: Tensor, values: Tensors) -> str:
     federation = session.federation
     round = session.run_state.round
     header = ["round", "client", "byzantine", "samples", "held_back", *values]
-    is_byzantine = ~honest(federation, tested, round)
-    columns = [tested, is_byzantine.long(), federation.counts[tested], session.held_out[tested]]
+    is_byzantine = ~honest_among(federation, tested, round)
+    columns = [tested, is_byzantine.long(), federation.counts[tested], session.local_test_sizes[tested]]
     columns += [by_client[tested] for by_client in values.values()]
     rows = []
     for cells in zip(*(column.tolist() for column in columns), strict=True):
@@ -58,14 +65,14 @@ def _plot_metric(federation: Federation, name: str, values: Tensor, groups: Tens
     is_defined = ~values.isnan()
     if not is_defined.any():
         return None
-    members = members_of(federation.experiment.federation.mode)
+    members = members_of(federation.experiment.federation.mode)  # "clients" or "peers"
     scale = 100 if MetricName(name).is_share else 1
     by_group = {group: values[mask & is_defined] for group, mask in groups.items()}
     curves = tuple(_quantile_curve(group, scale * part) for group, part in by_group.items() if len(part))
     caption = f"Evaluated: {int(is_defined.sum())} of {len(values)}; undefined for the others."
     return Curves(
         f"each-client-{name}",
-        f"{upper_first(in_words(name))} of each {members[:-1]} on its own samples",
+        f"{upper_first(in_words(name))} of each {members.removesuffix('s')} on its own samples",
         curves,
         x_label=f"{members} in order (%)",
         y_label=metric_label(name),
@@ -75,5 +82,5 @@ def _plot_metric(federation: Federation, name: str, values: Tensor, groups: Tens
 
 def _quantile_curve(group: str, values: Tensor) -> Curve:
     ordered = values.sort().values.numpy()
-    places = np.unique(np.linspace(0, len(ordered) - 1, min(len(ordered), MOST_POINTS)).round().astype(int))
-    return Curve(group, 100 * (places + 0.5) / len(ordered), ordered[places])
+    ranks = np.unique(np.linspace(0, len(ordered) - 1, min(len(ordered), MAX_POINTS)).round().astype(int))
+    return Curve(group, 100 * (ranks + 0.5) / len(ordered), ordered[ranks])

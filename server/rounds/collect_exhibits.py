@@ -1,4 +1,4 @@
-"""Asks method, rule, attack and metrics for their exhibits and logs them with the round; see `fedgen.exhibits`."""
+"""Collects *exhibits*, the tables and plots that the method, rule, attack and metrics add to the report."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         ("rule", _describe_part(session, "rule"), partial(federation.rule.exhibits, rule_memory)),
         ("attack", _describe_part(session, "attack"), partial(federation.attack.exhibits, attack_memory)),
     ]
-    for by, part, ask in parts:
+    for kind, part, ask in parts:
         for exhibit in _ask_exhibits(part, ask, context):
             if isinstance(exhibit, ReportItem):
-                session.journal.exhibit({"round": context.round, "by": by, **exhibit.to_json()})
+                session.journal.exhibit({"round": context.round, "by": kind, **exhibit.to_json()})
             else:
                 session.journal.event("exhibits_failed", context.round, reason=exhibit)
                 note(exhibit)
@@ -81,11 +81,11 @@ def _ask_exhibits(part: str, ask: Ask, context: ReportContext) -> Iterator[Repor
     if not isinstance(exhibits, list | tuple):
         yield f"{part}: exhibits must return a list of fedgen.exhibits ({kinds}); it returned {type(exhibits).__name__}"
         return
-    for place, exhibit in enumerate(exhibits):
+    for position, exhibit in enumerate(exhibits):
         if isinstance(exhibit, ReportItem) and isinstance(exhibit, tuple(KINDS.values())):
             yield exhibit
         else:
-            yield f"{part}: exhibit {place} is left out, it must be one of {kinds}; got {type(exhibit).__name__}"
+            yield f"{part}: exhibit {position} is left out, it must be one of {kinds}; got {type(exhibit).__name__}"
 
 
 def _describe_part(session: Session, part: str) -> str:

@@ -207,7 +207,7 @@ def find_earlier_failures(session: Session, blocks: list[Tensor]) -> dict[int, B
     """Return the blocks that failed before this run was resumed, by their number. They count as failed again."""
     failures = {}
     for number in range(len(blocks)):
-        reason = session.given_up.get((session.run_state.round, number))
+        reason = session.failed_blocks.get((session.run_state.round, number))
         if reason is not None:
             failures[number] = BlockFailure(reason)
     return failures
@@ -279,7 +279,7 @@ def note_failures(
         and not _may_be_chance(session, len(failed))
     ):
         client, reason = next(iter(failed.items()))
-        plural_noun = session.members  # "clients" or "peers"
+        plural_noun = session.participant_noun  # "clients" or "peers"
         raise FedgenError(
             f"{round_name(round)}: all {len(failed)} {plural_noun} failed; {plural_noun.removesuffix('s')} {client}: "
             f"{reason}{session.custom_code_hint(reason)}"

@@ -1,4 +1,13 @@
-"""Admits and aggregates rows that the server derives from the received ones, as often as the method asks."""
+"""Admits and aggregates rows that the server derives from the received ones, as often as the method asks.
+
+A *row* is a flat vector from one client. Usually the rule combines the rows as they arrive. A method may instead
+compute other rows from them, and pass these to `Inbox.derive`: the server of `servergen` receives discriminators, and
+lets the rule combine the generator's gradients against them. Derived rows take the same steps as received ones:
+
+1. The privacy mechanism acts on each row, for example by clipping it.
+2. Invalid rows are rejected. The *quorum* says whether enough remain for the rule to tolerate f Byzantine ones.
+3. The rule combines them, and the privacy mechanism adds its noise to the aggregate.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +47,9 @@ class RowDerivation:
         refuse: Logs that a client's derived row is rejected, with the reason.
         noisy: Whether the run has client-level noise.
         rejected: The number of received rows that were rejected.
-        last, quorum, honest: The result, the quorum and the mean of the honest rows in the rule's latest call.
+        last: The result of the rule's latest call, whose memory the next call continues.
+        quorum: The quorum of that call.
+        honest: The mean of the honest rows in that call, with which the log compares the aggregate.
         calls: The number of aggregates so far, each of which is charged for privacy.
         refused: Client -> the reason for which it was first rejected.
     """
@@ -62,7 +73,7 @@ class RowDerivation:
 
     def __call__(self, derived: Derived) -> Aggregation:
         """Aggregate the derived rows. Raises TooFewRows if fewer are admitted than the rule needs."""
-        mark_used(*RULE, *CENTRAL_NOISE)
+        mark_used(*RULE, *CENTRAL_NOISE)  # so that these settings are not reported as unused
         if derived.groups is not None:
             return self._aggregate_group(derived, on_host(derived.groups) == derived.group)
         context = replace(
@@ -73,13 +84,14 @@ class RowDerivation:
             root=derived.root,
         )
         mechanism_context = replace(self.mechanism_context, layout=derived.layout, derived=True, aggregates=self.calls)
-        if self.privacy_mechanism.fixed_divisor is not None and not len(self.weights):
-            return self._apply_release(Aggregation(torch.zeros_like(derived.reference)), mechanism_context)
+        always_adds_noise = self.privacy_mechanism.fixed_divisor is not None  # which hides that no client took part
+        if always_adds_noise and not len(self.weights):
+            return self._add_noise(Aggregation(torch.zeros_like(derived.reference)), mechanism_context)
         rows = LocalRows(apply_to_sent(self.privacy_mechanism, derived.rows, mechanism_context), self.slice_width)
         decision = decide(self.rule, rows, self.weights, context, self.limits, self.rejected)
         assert decision.admission is not None
         reasons = decision.admission.reasons_by_client(self.context.clients)
-        self._refuse(reasons)
+        self._log_new_rejections(reasons)
         self.quorum = decision.quorum
         self.honest = self.find_honest_mean(decision)
         if not decision.quorum.met:
@@ -89,15 +101,22 @@ class RowDerivation:
                 f"{decision.quorum.needed}" + (f" ({reason})" if reason else "")
             )
         mechanism_context = replace(mechanism_context, clients=decision.context.clients, weights=decision.weights)
-        aggregation = self._apply_release(decision.aggregation, mechanism_context)
+        aggregation = self._add_noise(decision.aggregation, mechanism_context)
         self.last = with_all_rows(aggregation, decision.admission.mask) if reasons else aggregation
         return self.last
 
     def run_once(self, work: Callable[[Collect], Result], collect: Collect) -> Result:
-        """Run work that calls this object in one copy of the server, and let the others catch up with its calls."""
-        result, self.last, self.quorum, self.calls = run_once(
-            lambda own: (work(own), self.last, self.quorum, self.calls), collect
-        )
+        """Implement `Inbox.once` for work that aggregates derived rows.
+
+        With the collective transport, every worker runs a copy of the server. Only one does the work, so the others
+        receive the fields that it has changed here, together with its result.
+        """
+
+        def work_and_report(collect_here: Collect) -> tuple[Result, Aggregation | None, Quorum | None, int]:
+            result = work(collect_here)
+            return result, self.last, self.quorum, self.calls
+
+        result, self.last, self.quorum, self.calls = run_once(work_and_report, collect)
         return result
 
     def _aggregate_group(self, derived: Derived, members: Tensor) -> Aggregation:
@@ -118,18 +137,20 @@ class RowDerivation:
         self.last = Aggregation(aggregation.aggregate, memory={**memory, **new_memory})
         return aggregation
 
-    def _apply_release(self, aggregation: Aggregation, mechanism_context: MechanismContext) -> Aggregation:
+    def _add_noise(self, aggregation: Aggregation, mechanism_context: MechanismContext) -> Aggregation:
         self.calls += 1
         return replace(aggregation, aggregate=self.privacy_mechanism.combined(aggregation.aggregate, mechanism_context))
 
-    def _refuse(self, reasons: dict[int, str]) -> None:
+    def _log_new_rejections(self, reasons: dict[int, str]) -> None:
         for client, reason in reasons.items():
             if client not in self.refused:
                 self.refused[client] = reason
                 self.refuse(client, reason)
 
 
-def context_of(session: Session, broadcast: Broadcast, clients: Tensor, weights: Tensor) -> MechanismContext:
+def _build_mechanism_context(
+    session: Session, broadcast: Broadcast, clients: Tensor, weights: Tensor
+) -> MechanismContext:
     """Describe the rows that these clients sent for the privacy mechanism."""
     round = session.run_state.round
     return session.federation.mechanism_context(
@@ -142,18 +163,18 @@ def with_privacy_mechanism(
 ) -> Callable[[], Aggregation]:
     """Wrap `combine` so that the privacy mechanism is applied to its aggregate."""
 
-    def combine_and_release() -> Aggregation:
+    def combine_with_noise() -> Aggregation:
         mark_used(*CENTRAL_NOISE, *(RULE if broadcast.uses_aggregator else ()))
         aggregation = combine()
-        mechanism_context = context_of(session, broadcast, clients, weights)
+        mechanism_context = _build_mechanism_context(session, broadcast, clients, weights)
         parts = private_parts(broadcast, session.federation.run_info, session.federation.method.layout)
         released = session.federation.privacy_mechanism.combined(aggregation.aggregate, mechanism_context)
         return replace(aggregation, aggregate=from_private_form(released, parts))
 
-    return combine_and_release
+    return combine_with_noise
 
 
-def derivation_of(
+def build_derivation(
     session: Session, broadcast: Broadcast, context: Context, weights: Tensor, rejected: int = 0
 ) -> RowDerivation:
     """Build the `RowDerivation` for the rows of context.clients[n]."""
@@ -166,7 +187,7 @@ def derivation_of(
         slice_width=federation.slice_width,
         refuse=partial(note_rejected, session),
         privacy_mechanism=federation.privacy_mechanism,
-        mechanism_context=context_of(session, broadcast, context.clients, weights),
+        mechanism_context=_build_mechanism_context(session, broadcast, context.clients, weights),
         find_honest_mean=partial(find_honest_mean, federation),
         noisy=federation.run_info.noisy_updates,
         rejected=rejected,
@@ -183,9 +204,17 @@ def empty_inbox(session: Session, broadcast: Broadcast) -> Inbox:
     derivation = None
     if broadcast.reduce == "derive":
         context = federation.context(broadcast.reference, broadcast.reply_layout, clients, session.run_state.round)
-        derivation = derivation_of(session, broadcast, context, weights)
+        derivation = build_derivation(session, broadcast, context, weights)
     rows = LocalRows(zeros.new_zeros(0, len(zeros)), federation.slice_width)
-    return Inbox(clients, weights, rows, combine, 0, derivation, None, federation.privacy_mechanism.fixed_divisor)
+    return Inbox(
+        clients=clients,
+        weights=weights,
+        updates=rows,
+        combine=combine,
+        f=0,
+        derive=derivation,
+        expected=federation.privacy_mechanism.fixed_divisor,
+    )
 
 
 def note_rejected(session: Session, client: int, reason: str) -> None:

@@ -1,9 +1,14 @@
-"""Client selection for a server's round, and the arrival times of the updates in simulated time."""
+"""Client selection for a server's round, and the arrival times of the updates in simulated time.
+
+`star.py` creates a `Round` to learn which clients train. A *flight* is one client's work, from the moment at which the
+server sends it the model. Its *fate* is how that ends. The run's *schedule*, `RunState.schedule`, is a dictionary of
+tensors that carries the simulated clock and the state of the selection from one round to the next.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from math import ceil, inf, prod
+from math import ceil, inf
 
 import numpy as np
 import torch
@@ -14,51 +19,28 @@ from fedgen.contracts import Broadcast
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
 from fedgen.federation.scheduling import resampled_by
-from fedgen.parameters import Array, Layout, Tensors
+from fedgen.parameters import Array, Tensors
 from fedgen.scheduling.selection import Candidates
 from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.exchange import Outcome
 from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.message_bytes import broadcast_bytes, message_sizes, row_bytes, static_bytes
 from fedgen.server.words import round_name
 from fedgen.settings.conflicts import why_no_losses
 from fedgen.tracking.record import RoundRecord
 
-NOW, UPLOAD, MEMORY = "now", "upload_bytes", "selection."
-"""Names in the run's schedule: the clock, the mean size of the last variable messages, and the selection's memory."""
+NOW = "now"
+"""The name in the schedule of the simulated time."""
+UPLOAD_BYTES = "upload_bytes"
+"""The name of the last round's mean message size, if the sizes vary."""
+SELECTION_MEMORY = "selection."
+"""The prefix of the tensors that the selection strategy remembers."""
 
 ARRIVES, LOST, LATE = range(3)
 """The outcomes of a client's work: its update arrives, it drops out, or it misses the deadline."""
 
 FORWARD_PASS = 1 / 3
 """The duration of evaluating a batch, as a fraction of a training step."""
-
-
-def row_bytes(broadcast: Broadcast, model: Layout) -> int:
-    """Return the number of bytes that a client sends without compression. `shared` limits only the model's part."""
-    sizes = {name: prod(shape) for name, shape in broadcast.reply_layout.shapes.items() if name not in broadcast.local}
-    model_values = sum(size for name, size in sizes.items() if name in model.shapes)
-    withheld = 0 if broadcast.shared is None else max(0, model_values - broadcast.shared)
-    bits_per_value = broadcast.bits or 8 * broadcast.reply_layout.dtype.itemsize
-    total_bits = (sum(sizes.values()) - withheld) * bits_per_value
-    return (total_bits + 7) // 8
-
-
-def message_sizes(outcome: Outcome, broadcast: Broadcast, model: Layout) -> dict[int, int]:
-    """Return client -> the bytes that it sent, or {} if each sent `row_bytes`."""
-    sizes, row = outcome.sizes, row_bytes(broadcast, model)
-    return sizes | {client: sizes.get(client, row) + len(data) for client, data in outcome.extras.items()}
-
-
-def static_bytes(broadcast: Broadcast, round: int) -> int:
-    """Return the number of bytes of the static tensors that every client receives before this round."""
-    return sum(broadcast.tensors[name].nbytes for name in broadcast.static_tensors) if round == 0 else 0
-
-
-def broadcast_bytes(broadcast: Broadcast) -> int:
-    """Return the number of bytes that a client receives in each of its rounds."""
-    numbers = broadcast.start.numel() if broadcast.shared is None else broadcast.shared
-    changing = (tensor.nbytes for name, tensor in broadcast.tensors.items() if name not in broadcast.static_tensors)
-    return numbers * broadcast.start.itemsize + sum(changing)
 
 
 def clock_of(session: Session) -> float:
@@ -86,7 +68,8 @@ class Round:
     """
 
     def __init__(self, session: Session, broadcast: Broadcast) -> None:
-        self.session, self.broadcast = session, broadcast
+        self.session = session
+        self.broadcast = broadcast
         self.blocks = self._cohort()
         self.receivers = sum(map(len, self.blocks))
 
@@ -125,9 +108,12 @@ class ScheduledRound(Round):
     """
 
     def __init__(self, session: Session, broadcast: Broadcast) -> None:
-        self.session, self.broadcast = session, broadcast
-        self.federation = federation = session.federation
-        self.devices, self.round = federation.devices, session.run_state.round
+        self.session = session
+        self.broadcast = broadcast
+        federation = session.federation
+        self.federation = federation
+        self.devices = federation.devices
+        self.round = session.run_state.round
         self.now = clock_of(session)
         download = static_bytes(broadcast, self.round) + federation.download_bytes(self.round)
         self.now += download * float(self.devices.down_s.max())  # as a setup exchange does, this waits for every client
@@ -142,34 +128,35 @@ class ScheduledRound(Round):
         self._poll_s = 0.0
         self._arrived = Flights(NO_CLIENTS.numpy(), np.empty(0), np.empty(0))
         self._waits_until = self.now
-        self.blocks = self._gather_everyone() if broadcast.everyone else self.gather()
+        self.blocks = self._ask_everyone() if broadcast.everyone else self.choose_blocks()
 
     def _upload_bytes(self) -> float:
         """Return the expected size of an update. It is exact unless custom code varies the length."""
-        if UPLOAD in self.session.run_state.schedule:
-            return float(self.session.run_state.schedule[UPLOAD])
+        if UPLOAD_BYTES in self.session.run_state.schedule:
+            return float(self.session.run_state.schedule[UPLOAD_BYTES])
         channel = self.federation.channel(self.broadcast.reply_layout, self.broadcast.local, self.broadcast.phase)
         return row_bytes(self.broadcast, self.federation.method.layout) if channel is None else channel.typical_bytes()
 
-    def _gather_everyone(self) -> list[Tensor]:
+    def _ask_everyone(self) -> list[Tensor]:
         """An exchange with all clients takes one step, and waits for the slowest."""
         devices = self.devices
         seconds = (
             2 * devices.latency_s + self.down_bytes * devices.down_s + devices.step_s + self.up_bytes * devices.up_s
         )
-        self.receivers, self._waits_until = len(seconds), self.now + float(seconds.max())
+        self.receivers = len(seconds)
+        self._waits_until = self.now + float(seconds.max())
         return self._cohort()
 
-    def gather(self) -> list[Tensor]:
+    def choose_blocks(self) -> list[Tensor]:
         """Send the model to clients, and return the blocks of those whose updates count."""
         experiment = self.federation.experiment
         cohort_size = experiment.cohort_size
-        if resampled_by(experiment, self.devices):
-            present = self.present()
+        if resampled_by(experiment, self.devices):  # a setting replaces uniform sampling
+            is_present = self.find_present()
             needed = max(self.federation.quorum(rows=0).needed, experiment.federation.min_clients)
-            self.now = self.devices.when_online(self.now, present, needed)
+            self.now = self.devices.when_online(self.now, is_present, needed)
             over_selected = cohort_size * (1 + experiment.federation.over_selection)
-            flights = self.dispatch(present, ceil(over_selected - 1e-9))  # a rounding error must not add a client
+            flights = self.dispatch(is_present, ceil(over_selected - 1e-9))  # a rounding error must not add a client
         else:
             blocks = self._cohort()
             flights = self._start_flights(torch.cat([NO_CLIENTS, *blocks]).numpy())
@@ -177,17 +164,21 @@ class ScheduledRound(Round):
             if (flights.fates == ARRIVES).all():
                 self._arrived = flights
                 return blocks
+        return self._accept_first_arrivals(flights, cohort_size)
+
+    def _accept_first_arrivals(self, flights: Flights, cohort_size: int) -> list[Tensor]:
+        """Return the blocks of the first clients whose updates arrive, and count the others as lost or late."""
         by_end = flights.ends.argsort(kind="stable")
-        taken = by_end[flights.fates[by_end] == ARRIVES][:cohort_size]
-        self._arrived = Flights(flights.clients[taken], flights.ends[taken], flights.fates[taken])
-        if len(taken) < cohort_size:  # the server also waits for those that will never answer
+        accepted = by_end[flights.fates[by_end] == ARRIVES][:cohort_size]
+        self._arrived = Flights(flights.clients[accepted], flights.ends[accepted], flights.fates[accepted])
+        if len(accepted) < cohort_size:  # the server also waits for those that will never answer
             self._waits_until = float(flights.ends[flights.fates != ARRIVES].max(initial=self.now))
         end = self._arrived.ends.max(initial=self._waits_until)
         self.lost = int(np.count_nonzero((flights.fates == LOST) & (flights.ends <= end)))
-        self.late = len(flights.clients) - len(taken) - self.lost
+        self.late = len(flights.clients) - len(accepted) - self.lost
         return self.federation.participants.blocks(np.sort(self._arrived.clients))
 
-    def present(self) -> Array:
+    def find_present(self) -> Array:
         """Return the clients bool[N] that have joined and are not away for some rounds."""
         return ~self.federation.participants.find_absent(self.round)
 
@@ -196,7 +187,8 @@ class ScheduledRound(Round):
         if self.devices.windows is not None:
             idle = idle & (self.devices.online_s(self.now) > 0)
         clients = np.flatnonzero(idle)
-        self._polled, self._poll_s = {}, 0.0
+        self._polled = {}
+        self._poll_s = 0.0
         if len(clients):
             clients = self._select(clients, min(count, len(clients)))
         return self._start_flights(clients)
@@ -221,7 +213,8 @@ class ScheduledRound(Round):
         """Send the model to these clients, and simulate when and how their work ends."""
         seconds = self._round_trip_s(clients)
         self.receivers += len(self._polled.keys() | clients.tolist())
-        if answered := [client for client, in_time in self._polled.items() if in_time]:
+        answered = [client for client, in_time in self._polled.items() if in_time]
+        if answered:
             # They have the model already, but the server first waits for all answers.
             saved_s = np.isin(clients, answered) * self.down_bytes * self.devices.down_s[clients]
             seconds = seconds - saved_s + self._poll_s
@@ -237,40 +230,43 @@ class ScheduledRound(Round):
 
     def _round_trip_s(self, clients: Array) -> Array:
         devices = self.devices
-        links = (
+        transfer_s = (
             2 * devices.latency_s[clients]
             + self.down_bytes * devices.down_s[clients]
             + self.up_bytes * devices.up_s[clients]
         )
-        seconds: Array = links + devices.training_s[clients]
+        seconds: Array = transfer_s + devices.training_s[clients]
         return seconds
 
-    def _candidates(self, clients: Tensor, polls: bool = True) -> Candidates:
-        """Describe these clients for the selection strategy. With `polls`, asking for losses takes simulated time."""
-        federation, schedule = self.federation, self.session.run_state.schedule
-
-        def losses(asked: Tensor) -> list[Tensor]:
-            if why := why_no_losses(federation.experiment, federation):
-                raise FedgenError(why)
-            asked = torch.as_tensor(asked)
-            in_time = self._poll(asked.numpy()) if polls else np.ones(len(asked), bool)
-            blocks = [
-                (self.round, block) for block in asked.split(int(federation.experiment.training.block)) if len(block)
-            ]
-            results = self.session.run_evaluation(training_losses, blocks, self.session.run_state.state)
-            by_client = [client_losses for result in results for client_losses in result]
-            return [
-                values if arrives else torch.full_like(values, -inf)
-                for values, arrives in zip(by_client, in_time, strict=True)
-            ]
+    def _candidates(self, clients: Tensor, polls_take_time: bool = True) -> Candidates:
+        """Describe these clients for the selection strategy, which may ask for their round trips and their losses."""
 
         def seconds(asked: Tensor) -> Tensor:
             return torch.from_numpy(self._round_trip_s(np.asarray(asked)))
 
-        memory = {name.removeprefix(MEMORY): value for name, value in schedule.items() if name.startswith(MEMORY)}
-        return Candidates(
-            clients, federation.client_split.counts, self.round, federation.streams, memory, seconds, losses
-        )
+        def losses(asked: Tensor) -> list[Tensor]:
+            return self._ask_for_losses(torch.as_tensor(asked), polls_take_time)
+
+        memory = {}
+        for name, value in self.session.run_state.schedule.items():
+            if name.startswith(SELECTION_MEMORY):
+                memory[name.removeprefix(SELECTION_MEMORY)] = value
+        counts = self.federation.client_split.counts
+        return Candidates(clients, counts, self.round, self.federation.streams, memory, seconds, losses)
+
+    def _ask_for_losses(self, clients: Tensor, takes_time: bool) -> list[Tensor]:
+        """Return each client's training losses under the global model, or -inf if its answer is too late."""
+        experiment = self.federation.experiment
+        refusal = why_no_losses(experiment, self.federation)
+        if refusal:
+            raise FedgenError(refusal)
+        in_time = self._poll(clients.numpy()) if takes_time else np.ones(len(clients), bool)
+        requests = [(self.round, block) for block in clients.split(int(experiment.training.block)) if len(block)]
+        results = self.session.run_evaluation(training_losses, requests, self.session.run_state.state)
+        losses = [client_losses for result in results for client_losses in result]
+        for position in np.flatnonzero(~in_time):
+            losses[position] = torch.full_like(losses[position], -inf)
+        return losses
 
     def _poll(self, clients: Array) -> Array:
         """Account for clients[n] that download the model and evaluate it, and return bool[n] whose answers count.
@@ -280,8 +276,8 @@ class ScheduledRound(Round):
         devices = self.devices
         batch_size = self.federation.experiment.training.batch_size
         batches = -(-self.federation.counts.numpy()[clients] // batch_size)  # rounded up
-        links = 2 * devices.latency_s[clients] + self.down_bytes * devices.down_s[clients]
-        answer_s = links + FORWARD_PASS * batches * devices.step_s[clients]
+        transfer_s = 2 * devices.latency_s[clients] + self.down_bytes * devices.down_s[clients]
+        answer_s = transfer_s + FORWARD_PASS * batches * devices.step_s[clients]
         work_s = self._round_trip_s(clients) - self.down_bytes * devices.down_s[clients]
         in_time: Array = self._poll_s + answer_s + work_s <= self.deadline_s
         self._poll_s += float(answer_s[in_time].max(initial=0))
@@ -289,19 +285,22 @@ class ScheduledRound(Round):
         return in_time
 
     def schedule(self, outcome: Outcome) -> Tensors:
-        arrived, schedule = self._arrived, {}
+        """Advance the clock to the end of the round, and let the selection strategy remember its clients."""
+        arrived = self._arrived
+        schedule = {}
         ends = arrived.ends
-        if sizes := message_sizes(outcome, self.broadcast, self.federation.method.layout):
+        sizes = message_sizes(outcome, self.broadcast, self.federation.method.layout)
+        if sizes:
             # The arrivals were simulated with the expected size of an update. Correct them by the actual sizes.
             actual_bytes = np.array([sizes.get(client, self.up_bytes) for client in arrived.clients.tolist()])
             delay_s = (actual_bytes - self.up_bytes) * self.devices.up_s[arrived.clients]
             ends = np.minimum(ends + delay_s, self.now + self.deadline_s)
-            schedule[UPLOAD] = scalar(sum(sizes.values()) / len(sizes))
+            schedule[UPLOAD_BYTES] = scalar(sum(sizes.values()) / len(sizes))
         self.now = max(self.now, self._waits_until, *ends.tolist())
         if self.federation.experiment.federation.selection.name != "uniform" and not self.broadcast.everyone:
-            admitted = self._candidates(outcome.inbox.clients.sort().values, polls=False)
+            admitted = self._candidates(outcome.inbox.clients.sort().values, polls_take_time=False)
             memory = self.federation.selection.remember(admitted)
-            schedule |= {MEMORY + name: value for name, value in memory.items()}
+            schedule |= {SELECTION_MEMORY + name: value for name, value in memory.items()}
         return {**self.session.run_state.schedule, **schedule, NOW: scalar(self.now)}
 
     def extend_record(self, record: RoundRecord) -> RoundRecord:

@@ -46,7 +46,7 @@ from fedgen.server.rounds.collect_results import ExchangeResults, collect_result
 from fedgen.server.rounds.derived import (
     RowDerivation,
     TooFewRows,
-    derivation_of,
+    build_derivation,
     empty_inbox,
     note_rejected,
     with_privacy_mechanism,
@@ -138,7 +138,7 @@ class Outcome:
         return self.quorum
 
     @property
-    def kept(self) -> list[PendingState]:
+    def pending_states(self) -> list[PendingState]:
         """The new state of the admitted clients, which is kept if the round is committed."""
         return [PendingState.of(report, self.inbox.clients) for report in self.reports if report.client_state]
 
@@ -333,7 +333,7 @@ def _build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> 
     if broadcast.reduce == "derive":
         # Derived rows are admitted again, which decides on their own f.
         context_with_configured_f = replace(context, f=decision.quorum.configured_f)
-        derivation = derivation_of(session, broadcast, context_with_configured_f, weights, decision.quorum.rejected)
+        derivation = build_derivation(session, broadcast, context_with_configured_f, weights, decision.quorum.rejected)
         once = partial(derivation.run_once, collect=rows.collect)
 
     def aggregate() -> Aggregation:

@@ -18,12 +18,11 @@ from fedgen.contracts import Broadcast, Inbox
 from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.rounds.loop import Session, Stopwatch
-from fedgen.server.rounds.measures import Metrics
 from fedgen.server.rounds.rejections import with_rejections
 from fedgen.server.rounds.spending import ledger_after, overspent
 from fedgen.server.rounds.undefined import screen_metrics
 from fedgen.server.store.checkpoint import RunState
-from fedgen.tracking.record import Ending, Outcomes, RoundRecord
+from fedgen.tracking.record import Ending, Metrics, Outcomes, RoundRecord
 
 
 @dataclass(frozen=True)

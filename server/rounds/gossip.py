@@ -4,7 +4,7 @@ The state of all N peers is stacked, so `state["model"]` is [N, d]. Who receives
 weights, in CSR form, with a row per receiver and a column per message.
 
 A peer is *away* if it is offline in a round. It is *absent* if it takes no part for any reason: it is away, drops out
-or misses the deadline. `kept` is the client state that the round has computed and not yet committed.
+or misses the deadline.
 """
 
 from __future__ import annotations
@@ -29,37 +29,28 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.deliveries import deliver_messages
 from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
+from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.rounds.late_messages import LateMessages
 from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Loop, Session, Stopwatch
-from fedgen.server.rounds.measures import (
-    Metrics,
-    assess_peers,
-    consensus_distance,
-    evaluate_all_peers,
-    honest_means,
-    honest_participants,
-    mean_of,
-    mean_row,
-    mean_variances,
-    note_inboxes,
-    own_metrics,
-    summary,
-)
+from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers, run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
+from fedgen.server.rounds.peer_statistics import consensus_distance, honest_means, mean_of, mean_row, mean_variances
 from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
 from fedgen.server.rounds.peers import inbox_of_all
 from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.presence import PeerPresence, counted_participants
 from fedgen.server.rounds.rejoin import Pulls, pull_models
+from fedgen.server.rounds.rule_events import log_if_inboxes_exceed_f
 from fedgen.server.rounds.star import log_resampled_attackers
+from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.words import format_count
 from fedgen.settings.choice import within
 from fedgen.topology.graph import Matrix
 from fedgen.topology.network import count_awaited_messages
-from fedgen.tracking.record import RoundRecord, Traffic
+from fedgen.tracking.record import Metrics, RoundRecord, Traffic
 
 HAS_MERGED = "has_merged"
 """The name in `RunState.schedule` of the flag that a peer has merged a message."""
@@ -101,7 +92,7 @@ class Gossip(Loop):
         messages, received = _add_late_messages(
             session, trained.sent, deliveries.received, is_absent, broadcast.start.device
         )
-        note_inboxes(session, received, messages.senders)
+        log_if_inboxes_exceed_f(session, received, messages.senders)
 
         # 4. Every peer merges its inbox and runs `server_update`.
         merged = merge_inboxes(
@@ -111,7 +102,7 @@ class Gossip(Loop):
             own_models=trained.own,
             messages=messages,
             received=received,
-            own_seen=None if trained.failed else trained.own_seen,  # failed peers merge too, but lack statistics
+            own_statistics=None if trained.failed else trained.own_statistics,  # failed peers merge without any
             public=trained.public_models(session),
         )
         links = deliveries.links
@@ -293,17 +284,18 @@ def finish_gossip_round(
     counted = presence.counted_peers(session.federation, round)
     # Checkpoints up to version 0.4 lack this flag.
     has_merged = message_counts.merged > 0 or bool(session.run_state.schedule.get(HAS_MERGED, round > 0))
-    client_metrics = own_metrics(session, trained.reports, weighted=False)
+    client_metrics = average_training_metrics(session, trained.reports, weighted=False)
     # The rule's diagnostics, such as the factors of variance correction.
     means = honest_means(session.peer_storage, counted, merged.diagnostics)
     # With compression, the next round has to know which receivers have missed a message.
-    link_state = message_counts.links.state(session, is_away)
+    link_state = message_counts.links.next_state(session, is_away)
     variances: Metrics = {}  # filled by `measure`, if the round is evaluated
 
     def measure(state: Tensors) -> tuple[Metrics, Tensors]:
         variances.update(mean_variances(session.peer_storage, counted, state["model"]))
-        by_peer = evaluate_all_peers(session, state, counted, trained.kept) | assess_peers(session, state, trained.kept)
-        return summarise_peers(session, state, by_peer, counted, trained.kept), by_peer
+        by_peer = evaluate_all_peers(session, state, counted, trained.pending_states)
+        by_peer |= run_method_evaluator_on_peers(session, state, trained.pending_states)
+        return summarise_peers(session, state, by_peer, counted, trained.pending_states), by_peer
 
     def commit(run_state: RunState) -> None:
         trained.commit(run_state)
@@ -349,10 +341,12 @@ def note_isolation(session: Session, record: RoundRecord) -> None:
 
 
 def summarise_peers(
-    session: Session, state: Tensors, by_peer: Tensors, counted: Tensor, kept: Sequence[PendingState]
+    session: Session, state: Tensors, by_peer: Tensors, counted: Tensor, pending_states: Sequence[PendingState]
 ) -> Metrics:
     """Return the metrics over the peers counted[k], given {metric: float64[N]} of every peer."""
-    metrics = summary(session, by_peer, counted) | evaluate_clients(session, state, kept, counted=counted)
+    metrics = average_over_peers(session, by_peer, counted) | evaluate_clients(
+        session, state, pending_states, counted=counted
+    )
     return metrics | {"consensus_distance": consensus_distance(session.peer_storage, state["model"], counted)}
 
 
@@ -373,8 +367,10 @@ def run_setup_exchange(
 
     def measure(state: Tensors) -> tuple[Metrics, Tensors]:
         honest = honest_participants(federation, run_state.round)
-        metrics = summary(session, evaluate_all_peers(session, state, honest, outcome.kept), honest)
-        return metrics | evaluate_clients(session, state, outcome.kept), {}
+        metrics = average_over_peers(
+            session, evaluate_all_peers(session, state, honest, outcome.pending_states), honest
+        )
+        return metrics | evaluate_clients(session, state, outcome.pending_states), {}
 
     result = RoundResult(
         state=state,
@@ -383,7 +379,7 @@ def run_setup_exchange(
         asked=torch.cat(blocks),
         reports=outcome.reports,
         counts=outcome.counts,
-        metrics=own_metrics(session, outcome.reports, weighted=True),
+        metrics=average_training_metrics(session, outcome.reports, weighted=True),
         commit=outcome.commit,
     )
     # Every reply crosses every edge once.

@@ -1,4 +1,9 @@
-"""The sizes of gossip messages, edge by edge."""
+"""The sizes of gossip messages, edge by edge.
+
+With compression, the neighbours of a peer hold a *public* copy of its model, and a message is a compressed difference
+from that copy. An edge is *out of sync* if its receiver has missed a message, so that its copy is wrong. The next
+message on such an edge is the whole, uncompressed model. Among N peers, an edge has the id receiver * N + sender.
+"""
 
 from __future__ import annotations
 
@@ -11,49 +16,58 @@ from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_training import PeersAfterTraining
 
-BEHIND = "behind"
-"""The edges whose receiver lacks the sender's public model, as receiver * N + sender."""
+OUT_OF_SYNC = "behind"
+"""The name in `RunState.schedule` of the ids of the edges that are out of sync."""
 
 
 @dataclass(frozen=True)
 class Links:
-    """The messages of a round from senders[e] to receivers[e], with their sizes[e] in bytes and arrive bool[e].
+    """The e messages of a round.
 
-    A compressed message is a difference from the sender's public model. A receiver that has missed a message no longer
-    has that model, and gets it uncompressed with the next one. `behind` lists these edges.
+    Attributes:
+        receivers, senders: [e], the peers at the two ends.
+        sizes: [e], the bytes of each message.
+        arrive: bool[e], whether it reaches its receiver.
+        out_of_sync: The ids of the edges that were out of sync before this round.
     """
 
     receivers: Array
     senders: Array
     sizes: Array
     arrive: Array
-    behind: Array
+    out_of_sync: Array
 
     @classmethod
     def of(
         cls, session: Session, trained_peers: PeersAfterTraining, receivers: Array, senders: Array, arrive: Array
     ) -> Links:
-        federation, models = session.federation, trained_peers.sent.models
+        """Find the sizes of the messages that these senders[e] send after their training."""
+        federation = session.federation
+        models = trained_peers.sent.models
         full_sizes = np.full(len(senders), models.shape[1] * models.itemsize, np.int64)
         if not federation.experiment.compresses:
             return cls(receivers, senders, full_sizes, arrive, np.empty(0, np.int64))
-        if BEHIND in session.run_state.schedule:
-            behind = session.run_state.schedule[BEHIND].numpy()
-        else:  # initial models follow from the seed, but an asynchronous peer may merge before it first sends
-            behind = _edges_of(session, np.full(len(models), federation.experiment.gossip.clock == "events"))
+        if OUT_OF_SYNC in session.run_state.schedule:
+            out_of_sync = session.run_state.schedule[OUT_OF_SYNC].numpy()
+        else:
+            # In the first round, neighbours know each other's models from the seed. That does not hold for an
+            # asynchronous peer, which may merge before it first sends.
+            is_asynchronous = federation.experiment.gossip.clock == "events"
+            out_of_sync = _edges_of(session, np.full(len(models), is_asynchronous))
         compressed_sizes = np.zeros(len(models), np.int64)
         compressed_sizes[list(trained_peers.sizes)] = list(trained_peers.sizes.values())
-        is_uncompressed = np.isin(_edge_ids(receivers, senders, len(models)), behind)
-        return cls(receivers, senders, np.where(is_uncompressed, full_sizes, compressed_sizes[senders]), arrive, behind)
+        is_uncompressed = np.isin(_edge_ids(receivers, senders, len(models)), out_of_sync)
+        sizes = np.where(is_uncompressed, full_sizes, compressed_sizes[senders])
+        return cls(receivers, senders, sizes, arrive, out_of_sync)
 
-    def state(self, session: Session, is_away: Array) -> Tensors:
-        """Return what the next round needs. The edges of absent peers, is_away bool[N], fall behind too."""
+    def next_state(self, session: Session, is_away: Array) -> Tensors:
+        """Return the edges that are out of sync after this round, including those of the peers in is_away bool[N]."""
         if not session.federation.experiment.compresses:
             return {}
         edges = _edge_ids(self.receivers, self.senders, len(is_away))
-        still_behind = np.setdiff1d(self.behind, edges[self.arrive])
-        missed = [still_behind, edges[~self.arrive], _edges_of(session, is_away)]
-        return {BEHIND: torch.from_numpy(np.unique(np.concatenate(missed)))}
+        still_out_of_sync = np.setdiff1d(self.out_of_sync, edges[self.arrive])
+        missed = [still_out_of_sync, edges[~self.arrive], _edges_of(session, is_away)]
+        return {OUT_OF_SYNC: torch.from_numpy(np.unique(np.concatenate(missed)))}
 
 
 def _edges_of(session: Session, peers: Array) -> Array:

@@ -1,4 +1,8 @@
-"""The loop of clients that train alone. It evaluates their own models, as there is no global one."""
+"""The loop of clients that train alone. It evaluates their own models, as there is no global one.
+
+Each client's model is scored on the server's held-out sets, by the same task as the model of a gossip peer. A *tally*
+is a sum behind a metric that the report shows, such as a confusion matrix.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +18,21 @@ from fedgen.federation import Federation
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import Placed
 from fedgen.server.rounds.client_tests import evaluate_clients
+from fedgen.server.rounds.honest_clients import without_absent
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.measures import Metrics, summary, without_absent
+from fedgen.server.rounds.measures import average_over_peers
 from fedgen.server.rounds.pending_state import PendingState, state_after
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.rounds.undefined import SOME_BATCHES, note_undefined
 from fedgen.server.store.checkpoint import RunState
+from fedgen.tracking.record import Metrics
 
 
 class LocalLoop(StarLoop):
     """Server-based rounds whose held-out metrics are statistics over the clients' models, as in gossip."""
 
-    def evaluate_state(self, session: Session, state: Tensors, kept: Sequence[PendingState]) -> Metrics:
-        """Evaluate the clients' models on the workers. `kept` is this round's client state, not yet committed."""
+    def evaluate_state(self, session: Session, state: Tensors, pending_states: Sequence[PendingState]) -> Metrics:
+        """Evaluate the clients' models on the workers, with the client state that this round has yet to commit."""
         federation = session.federation
         scored_clients = without_absent(federation, federation.cross_evaluated, session.run_state.round)
         all_blocks = federation.cohort(round=0, everyone=True)  # the same in every round
@@ -34,7 +40,7 @@ class LocalLoop(StarLoop):
         blocks = [clients for clients in blocks if len(clients)]
 
         def with_client_state(clients: torch.Tensor) -> BlockClients:
-            return BlockClients(clients, client_state=state_after(session, clients, kept))
+            return BlockClients(clients, client_state=state_after(session, clients, pending_states))
 
         # On a cluster, each block is evaluated on the node that has its client state.
         nodes = [session.node_of(clients) for clients in blocks] if session.pool.remote else []
@@ -43,7 +49,7 @@ class LocalLoop(StarLoop):
         shared_inputs = Measuring(round=next_round, state=session.shared_state(state))
         results = session.run_evaluation(evaluate_own_models, block_inputs, shared_inputs)  # one task for each block
         by_client = _merge_results(session, blocks, results)
-        return summary(session, by_client, scored_clients) | evaluate_clients(session, state, kept)
+        return average_over_peers(session, by_client, scored_clients) | evaluate_clients(session, state, pending_states)
 
     def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
         """Write nothing: the clients' models are in the checkpoint."""
@@ -79,7 +85,7 @@ def evaluate_own_models(federation: Federation, measuring: Measuring, block_clie
         tallied=everyone,
         state=models,
         client_state=block.client_state,
-        round=measuring.round - 1,
+        round=measuring.round - 1,  # the round that has just ended
     )
     test_result = evaluate_peers(federation, models, test_request)
     metrics = dict(test_result.metrics)

@@ -1,4 +1,9 @@
-"""The interface of a `Loop`, which runs the rounds of a federation, and the `Session` on which it works."""
+"""The interface of a `Loop`, which runs the rounds of a federation, and the `Session` on which it works.
+
+The runner creates one session, and calls `Loop.run_round` with it for every round. `star.py` and `gossip.py` have the
+main loops. A *block* is some clients that a worker trains together. A *table* is a tensor with a row for each of the N
+gossip peers; on a cluster it is `Sharded`, which means that its rows stay on the nodes.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +54,14 @@ class Session:
         pool: The workers that run tasks.
         run_state: The models and all other state that a checkpoint stores.
         journal: The writer of the run's events.
-        given_up: (round, block) -> the reason why an earlier process of this run could not compute the block.
-        spare: Buffers for large tensors, which the rounds reuse.
+        failed_blocks: (round, block) -> the reason why an earlier process of this run could not compute the block.
+        buffers: Buffers for large tensors, which the rounds reuse.
         stopping: The state of early stopping.
-        tallies: {metric: tally} of the last evaluation, for the exhibits of metrics.
+        tallies: Metric -> the sums behind it in the last evaluation, such as a confusion matrix, for the report.
         noted_undefined: The warnings about undefined metrics that have been logged.
-        tries: The number of attempts of the current exchange, each with new noise.
+        attempts: The number of attempts of the current exchange, each with new noise.
         affordable_round: The round whose first attempt is known to stay within the privacy budget.
-        ahead: (client, model version) -> an update that an asynchronous server has computed before it is due.
+        precomputed_updates: (client, model version) -> an update that an asynchronous server has computed early.
         make_transport: Builds the transport of the pool.
         reading: The sum of the workers' reports on reading samples.
         was_attack_disarmed: Whether this process has warned that the attack could not act.
@@ -66,14 +71,14 @@ class Session:
     pool: Pool
     run_state: RunState
     journal: Journal
-    given_up: dict[tuple[int, int], str] = field(default_factory=dict)
-    spare: Spare = field(default_factory=Spare)
+    failed_blocks: dict[tuple[int, int], str] = field(default_factory=dict)
+    buffers: Spare = field(default_factory=Spare)
     stopping: Stopping = field(default_factory=Stopping)
     tallies: Tensors = field(default_factory=dict)
     noted_undefined: set[str] = field(default_factory=set)
-    tries: int = 1
+    attempts: int = 1
     affordable_round: int | None = None
-    ahead: dict[tuple[int, int], StaleUpdate] = field(default_factory=dict)
+    precomputed_updates: dict[tuple[int, int], StaleUpdate] = field(default_factory=dict)
     make_transport: Callable[[Pool], Transport] = Transport
     reading: ReadingReport = field(default_factory=ReadingReport)
     was_attack_disarmed: bool = False
@@ -87,7 +92,7 @@ class Session:
         return record.ending is not None or record.round + 1 == self.federation.experiment.federation.rounds
 
     @lazy_property
-    def held_out(self) -> Tensor:
+    def local_test_sizes(self) -> Tensor:
         """Return the size int64[N] of each client's local test set."""
         return torch.tensor([len(numbers) for numbers in self.federation.client_tests], dtype=torch.int64)
 
@@ -96,7 +101,7 @@ class Session:
         """The storage of the gossip peers' models."""
         if self.pool.remote:
             return NodePeerStorage(self.federation, self.transport)
-        return LocalPeerStorage(self.federation, self.spare)
+        return LocalPeerStorage(self.federation, self.buffers)
 
     def build_block_inputs(self, clients: Tensor) -> BlockClients:
         """Return a block's client state, and its own models if it consists of SPSA's gossip peers."""
@@ -105,10 +110,10 @@ class Session:
         return BlockClients(clients, self.run_state.clients.handles(clients), models)
 
     def shared_state(self, state: Tensors) -> Tensors:
-        """Return the part of a state that all items of a call share: all but the sharded tables."""
+        """Return the part of a state that is sent to every worker: all but the sharded tables."""
         return {name: value for name, value in state.items() if not isinstance(value, Sharded)}
 
-    def own_state(self, state: Tensors, peers: Tensor) -> Tensors | None:
+    def select_peer_state(self, state: Tensors, peers: Tensor) -> Tensors | None:
         """Return these peers' rows of the sharded tables, or None if there are no such tables."""
         rows = {name: select_rows(table, peers) for name, table in state.items() if isinstance(table, Sharded)}
         return rows or None
@@ -120,15 +125,17 @@ class Session:
         return most_common(self.run_state.clients.nodes(clients))
 
     @property
-    def members(self) -> str:
+    def participant_noun(self) -> str:
         """The word for the participants: "clients" or "peers"."""
         return members_of(self.federation.experiment.federation.mode)
 
     def custom_code_hint(self, reason: str) -> str:
         """Return a suffix that names the custom components, unless the reason names the lines that failed."""
-        if (trace := trace_in(reason)) and trace.user:
+        trace = trace_in(reason)
+        if trace and trace.user:
             return ""
-        model, training = self.federation.experiment.model, self.federation.experiment.training
+        model = self.federation.experiment.model
+        training = self.federation.experiment.training
         components = (
             ("training.fit", str(name_of(training.fit))),
             ("training.evaluate", str(name_of(training.evaluate))),
@@ -177,7 +184,13 @@ class Stopwatch:
 
 @dataclass(frozen=True)
 class Control:
-    """The runner's callbacks for a loop: run all remaining rounds, commit a round that the loop ran, log a note."""
+    """The runner's callbacks for `Loop.run`.
+
+    Attributes:
+        run_rounds: Runs all remaining rounds.
+        commit: Commits a round that the loop has run by itself.
+        note: Logs a note for the user.
+    """
 
     run_rounds: Callable[[], None]
     commit: Callable[[RoundRecord], None]

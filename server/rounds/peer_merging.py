@@ -69,7 +69,7 @@ def merge_inboxes(
     own_models: Tensor,
     messages: Messages,
     received: Matrix,
-    own_seen: Tensors | None = None,
+    own_statistics: Tensors | None = None,
     public: Tensor | None = None,
 ) -> PeersAfterMerge:
     """Let peers merge the messages that they have received.
@@ -81,9 +81,9 @@ def merge_inboxes(
         own_models: [N, d], the peers' own models after training.
         messages: The m messages.
         received: [N, m] as CSR, the mixing weight that each peer gives to each message.
-        own_seen: What the rule has measured of `own_models`, such as their variances, if that is known already.
+        own_statistics: What the rule has measured of `own_models`, such as their variances, if it is known.
         public: [N, d], with compression the copies of the models that the neighbours hold. Peers then merge into
-            these copies, to which `own_seen` does not apply.
+            these copies, to which `own_statistics` does not apply.
     """
     federation = session.federation
     run_state = session.run_state
@@ -97,7 +97,7 @@ def merge_inboxes(
         own=own_models,
         other_state=other_state,
         messages=messages,
-        own_seen=own_seen if public is None else None,
+        own_seen=own_statistics if public is None else None,
         public=public,
         mixing=federation.network.mixing_in(run_state.round),
     )

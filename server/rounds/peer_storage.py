@@ -97,17 +97,17 @@ class PeerStorage(ABC):
 
 
 class LocalPeerStorage(PeerStorage):
-    """Stores tables as ordinary tensors. `spare` allocates them, in shared memory if there are worker processes."""
+    """Stores tables as ordinary tensors. `buffers` allocates them, in shared memory if there are worker processes."""
 
-    def __init__(self, components: Components, spare: Spare | None = None) -> None:
+    def __init__(self, components: Components, buffers: Spare | None = None) -> None:
         super().__init__(components)
-        self._spare = spare or Spare()
+        self._buffers = buffers or Spare()
 
     def convert(self, table: Tensor) -> Tensor:
         return table
 
     def create_table(self, like: Tensor, column_count: int | None = None) -> Tensor:
-        return self._spare.empty_like(like, column_count)
+        return self._buffers.empty_like(like, column_count)
 
     def node_of(self, peers: Tensor) -> str:
         return ""

@@ -2,7 +2,7 @@
 
 A message is a peer's model. For a rule with `sends_change`, the peer's last local update follows it in the same row.
 Receivers need statistics of a message, such as its norm and the variances of its layers. These are computed only once,
-by its sender (`fedgen.clients.peers.observe`), and are kept in the fields named `seen`.
+by its sender (`fedgen.clients.peers.observe`), and travel in the field `Messages.seen`.
 
 A *table* has one row for each of the N peers (see `peer_storage.py`). `peer_workers.py` runs the blocks.
 """
@@ -41,7 +41,7 @@ class AlteredMessages:
 
     peers: Tensor
     rows: Tensor
-    seen: Tensors
+    statistics: Tensors
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class PeersAfterTraining:
 
     Attributes:
         own: [N, d], their models, in the layout of a message.
-        own_seen: {name: [N, ...]}, the statistics of these.
+        own_statistics: {name: [N, ...]}, the statistics of these.
         sent: One message per peer. Without an attack or compression, its models are `own` itself.
         silent: The peers that send no readable message.
         failed: The number of peers whose training failed.
@@ -60,7 +60,7 @@ class PeersAfterTraining:
     """
 
     own: Tensor
-    own_seen: Tensors
+    own_statistics: Tensors
     sent: Messages
     silent: list[int]
     failed: int
@@ -79,7 +79,7 @@ class PeersAfterTraining:
         return torch.from_numpy(np.setdiff1d(self.peers.numpy(), self.silent))
 
     @property
-    def kept(self) -> list[PendingState]:
+    def pending_states(self) -> list[PendingState]:
         """The client state of these peers."""
         return [PendingState.of(report, report.clients) for report in self.reports if report.client_state]
 
@@ -95,7 +95,7 @@ class PeersAfterTraining:
         """With compression (CHOCO-SGD), return the copies [N, d] of the models that neighbours hold, if any yet."""
         if not session.federation.experiment.compresses:
             return None
-        return state_after(session, torch.arange(len(self.own)), self.kept, {PUBLIC}).get(PUBLIC)
+        return state_after(session, torch.arange(len(self.own)), self.pending_states, {PUBLIC}).get(PUBLIC)
 
     def count_outcomes(self, refused: Collection[int]) -> dict[str, int]:
         """Count the admitted, rejected and failed peers. `refused` are the senders that a receiver has rejected."""
@@ -150,7 +150,7 @@ def train_and_send(
 
     trained = PeersAfterTraining(
         own=own_models,
-        own_seen=results.own_seen.tensors,
+        own_statistics=results.own_statistics.tensors,
         sent=results.build_messages(storage),
         silent=sorted(_find_unreadable_senders(reports) | set(idle_peers.tolist())),
         failed=failed_count,
@@ -176,12 +176,12 @@ class _ResultCollector:
 
     Attributes:
         outcomes: The report or the failure of each block.
-        own_seen: The statistics of the peers' own models.
+        own_statistics: The statistics of the peers' own models.
     """
 
     def __init__(self, own_models: Tensor) -> None:
         self.outcomes: list[BlockReport | BlockFailure] = []
-        self.own_seen = TableBuilder(len(own_models))
+        self.own_statistics = TableBuilder(len(own_models))
         self._own_models = own_models
         self._weights = np.ones(len(own_models))
         self._altered_messages: list[AlteredMessages] = []
@@ -196,7 +196,7 @@ class _ResultCollector:
         if not is_written_by_worker:
             place(self._own_models, report.clients, models.own)
         self._weights[report.clients.numpy()] = report.weights.numpy()
-        self.own_seen.write(report.clients, models.seen)
+        self.own_statistics.write(report.clients, models.seen)
         if models.sent is not None:
             assert models.sent_seen is not None
             self._altered_messages.append(AlteredMessages(report.clients, models.sent, models.sent_seen))
@@ -205,24 +205,24 @@ class _ResultCollector:
         """Return the messages of all peers: their models, unless compression or an attack in a block altered them."""
         peer_count = len(self._own_models)
         models = self._own_models
-        seen = self.own_seen
+        statistics = self.own_statistics
         if self._altered_messages:
             models = copy_table(storage, self._own_models)
-            seen = TableBuilder(peer_count, initial=self.own_seen.tensors)
+            statistics = TableBuilder(peer_count, initial=self.own_statistics.tensors)
             for altered in self._altered_messages:
                 place(models, altered.peers, altered.rows)
-                seen.write(altered.peers, altered.seen)
+                statistics.write(altered.peers, altered.statistics)
         senders = np.arange(peer_count)
-        return Messages(models=prune_pages(models), senders=senders, weights=self._weights, seen=seen.tensors)
+        return Messages(models=prune_pages(models), senders=senders, weights=self._weights, seen=statistics.tensors)
 
 
 def _replace_messages(storage: PeerStorage, messages: Messages, peers: Tensor, attacked: AttackedMessages) -> Messages:
     """Return the messages in which those of peers[n] are the attacked ones, with their statistics measured again."""
     models = copy_table(storage, messages.models)
     place(models, peers, attacked.models)
-    seen = TableBuilder(len(models))
-    seen.write(peers, storage.summarise(_observe_rows, peers, attacked.models))
-    return replace(messages, models=prune_pages(models), weights=attacked.weights, seen=seen.tensors)
+    statistics = TableBuilder(len(models))
+    statistics.write(peers, storage.summarise(_observe_rows, peers, attacked.models))
+    return replace(messages, models=prune_pages(models), weights=attacked.weights, seen=statistics.tensors)
 
 
 def _observe_rows(components: Components, peers: Tensor, models: Tensor) -> Tensors:

@@ -104,7 +104,7 @@ def _build_plan_input(session: Session, start: Tensor, peers: Tensor, block_size
     """Return the inputs of all peers of a plan, and the sizes of the blocks into which the worker cuts them."""
     peer_inputs = session.build_block_inputs(peers)
     # On a cluster, each plan gets the models of its own peers. Otherwise this is None, as the broadcast has all models.
-    start_models = session.own_state({MODEL: start}, peers)
+    start_models = session.select_peer_state({MODEL: start}, peers)
     return replace(peer_inputs, state=start_models), block_sizes
 
 

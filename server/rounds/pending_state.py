@@ -22,7 +22,13 @@ from fedgen.server.store.checkpoint import RunState
 
 @dataclass(frozen=True)
 class PendingState:
-    """State that a round will commit: that of clients[k] is in the rows[k] of state {name: [n, ...]}."""
+    """The new client state of one block of n clients, of which k were admitted.
+
+    Attributes:
+        clients: [k], the admitted clients.
+        rows: [k], their rows in `state`.
+        state: {name: [n, ...]}, the state of the whole block.
+    """
 
     clients: Tensor
     rows: Tensor
@@ -36,7 +42,7 @@ class PendingState:
 
 
 def commit_clients(run_state: RunState, reports: list[BlockReport], admitted: Tensor | None = None) -> None:
-    """Keep the client state of these reports, of admitted clients only if given, and take it out of the reports."""
+    """Move the client state from these reports into the run state: that of the `admitted` clients, or else of all."""
     for number, report in enumerate(reports):
         state = report.client_state
         if not state:
@@ -46,27 +52,31 @@ def commit_clients(run_state: RunState, reports: list[BlockReport], admitted: Te
             admitted_rows = is_admitted.nonzero().flatten()
             state = {name: select_rows(value, admitted_rows) for name, value in state.items()}
         run_state.clients.commit(report.clients[is_admitted], state)
-        reports[number] = replace(report, client_state={})  # frees it: two copies of one block, not of all
+        reports[number] = replace(report, client_state={})  # frees the block's copy before the next one is made
 
 
 def state_after(
-    session: Session, clients: Tensor, block_states: Sequence[PendingState], names: Collection[str] | None = None
+    session: Session, clients: Tensor, pending_states: Sequence[PendingState], names: Collection[str] | None = None
 ) -> Tensors:
     """Return the state {name: [k, ...]} that clients[k] will have after the commit; zeros if they have none."""
     stored = session.run_state.clients.handles(clients, names)
+    # Start from a copy of the committed state. For a tensor on a cluster, `prune_pages` copies only the references.
     state = {
         name: prune_pages(value) if isinstance(value, Sharded) else value.clone() for name, value in stored.items()
     }
-    for block in block_states:
-        _, target_rows, in_block = np.intersect1d(clients.numpy(), block.clients.numpy(), return_indices=True)
-        for name, value in block.state.items():
+    for pending in pending_states:
+        _, target_rows, positions_in_block = np.intersect1d(
+            clients.numpy(), pending.clients.numpy(), return_indices=True
+        )
+        for name, value in pending.state.items():
             if names is not None and name not in names:
                 continue
             if name not in state:
                 state[name] = _zero_rows(len(clients), like=value)
             elif isinstance(value, Sharded):
                 state[name] = as_sharded(state[name])
-            place(state[name], torch.from_numpy(target_rows), on_host(select_rows(value, block.rows[in_block])))
+            new_rows = on_host(select_rows(value, pending.rows[positions_in_block]))
+            place(state[name], torch.from_numpy(target_rows), new_rows)
     return state
 
 

@@ -17,8 +17,8 @@ from fedgen.clients.remote import fetch_remote
 from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.dispatch import clock_of
+from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.measures import honest_participants
 from fedgen.server.store.checkpoint import RunState
 
 LAST_ACTIVE, HAS_TRAINED = "last_active", "has_trained"

@@ -169,7 +169,9 @@ class RoundReport:
     used: frozenset[str] = field(default_factory=used_settings, compare=False)
 
 
-def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tuple[int, int], str], log: bytes) -> None:
+def begin(
+    rank: Rank, loop: Loop, round: int, ledger: Ledger, failed_blocks: dict[tuple[int, int], str], log: bytes
+) -> None:
     """Create a session without a state.
 
     Args:
@@ -177,7 +179,7 @@ def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tup
         loop: The round loop of the experiment.
         round: The next round.
         ledger: The privacy that the run has spent so far.
-        given_up: (round, block) -> the reason why an earlier process of this run could not compute the block.
+        failed_blocks: (round, block) -> the reason why an earlier process of this run could not compute the block.
         log: The update log so far, for a method that writes one.
     """
     journal: Any = RankJournal(bytearray(log))
@@ -190,7 +192,7 @@ def begin(rank: Rank, loop: Loop, round: int, ledger: Ledger, given_up: dict[tup
         pool=pool,
         run_state=run_state,
         journal=journal,
-        given_up=given_up,
+        failed_blocks=failed_blocks,
         make_transport=make_transport,
     )
     rank.resident = RankState(loop=loop, session=session, journal=journal, clients=clients)
@@ -254,14 +256,14 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
 
 
 def run_round(
-    rank: Rank, evaluate: bool, tries: int, stopping: Stopping, allow_nondeterminism: bool
+    rank: Rank, evaluate: bool, attempts: int, stopping: Stopping, allow_nondeterminism: bool
 ) -> RoundReport | None:
     """Run the next round, which only rank 0 reports.
 
     Args:
         rank: This worker.
         evaluate: Whether to evaluate the new state.
-        tries: The number of attempts of this round, each with new privacy noise.
+        attempts: The number of attempts of this round, each with new privacy noise.
         stopping: The state of early stopping.
         allow_nondeterminism: Whether GPU kernels that are not deterministic are allowed.
     """
@@ -270,7 +272,7 @@ def run_round(
     run_state = session.run_state
     if allow_nondeterminism:
         torch.use_deterministic_algorithms(True, warn_only=True)
-    session.tries = tries
+    session.attempts = attempts
     session.stopping = stopping
     rank_state.journal.calls = []
     rank_state.clients.changed = {}

@@ -26,20 +26,20 @@ def with_rejections(federation: Federation, record: RoundRecord, events: Iterabl
     honest = {event["client"] for event in rejections if _is_honest(federation, event)}
     if not honest:
         return record
-    if rejected_messages := sum(
-        event.get("receivers", 0) for event in rejections
-    ):  # in virtual time, they are merged later
+    rejected_messages = sum(event.get("receivers", 0) for event in rejections)  # only gossip names receivers
+    if rejected_messages:
+        # Count messages instead of senders, as asynchronous peers merge what was sent in earlier rounds.
         are_all_rejected = rejected_messages >= (record.messages or 0)
     else:
-        are_all_rejected = (
-            len({event["client"] for event in rejections}) >= record.clients.admitted + record.clients.rejected
-        )
+        rejected_clients = {event["client"] for event in rejections}
+        are_all_rejected = len(rejected_clients) >= record.clients.admitted + record.clients.rejected
     return replace(record, honest_rejected=len(honest), all_rejected=are_all_rejected or None)
 
 
 def describe_rejections(federation: Federation, folder: Path, records: Sequence[RoundRecord]) -> str:
     """Return the number of rejected honest updates and the first reason, or "" if there is none."""
-    if not (count := sum(record.honest_rejected or 0 for record in records)):
+    count = sum(record.honest_rejected or 0 for record in records)
+    if not count:
         return ""
     members = members_of(federation.experiment.federation.mode)
     whose = "" if federation.run_info.cross_silo else f" of honest {members}"  # nobody knows which sites are honest
@@ -49,7 +49,7 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
     for event in read_lines(folder / EVENTS):
         if event.get("event") == "rejected" and _is_honest(federation, event):
             name = str(event.get("name") or event["client"])
-            sender = f"{members[:-1]} {name}" if name.isdigit() else name
+            sender = f"{members.removesuffix('s')} {name}" if name.isdigit() else name
             return WarningNote(
                 f"{summary} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])}); {remedy}",
                 Topic.REJECTED,
@@ -62,8 +62,8 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
     if not federation.experiment.byzantine.clients or not any(record.clients.rejected for record in records):
         return ""
     events = (event for event in read_lines(folder / EVENTS) if event.get("event") == "rejected")
-    too_long = [event for event in events if "aggregation.norm_limit" in event["reason"]]
-    limited = {(event["round"], event["client"]) for event in too_long if not _is_honest(federation, event)}
+    over_limit = [event for event in events if "aggregation.norm_limit" in event["reason"]]
+    limited = {(event["round"], event["client"]) for event in over_limit if not _is_honest(federation, event)}
     if not limited:
         return ""
     updates = format_count(len(limited), "update")

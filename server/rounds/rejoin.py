@@ -1,4 +1,8 @@
-"""Gossip peers that come back after an absence pull the model of a neighbour, or the median of several."""
+"""Gossip peers that come back after an absence pull the model of a neighbour, or the median of several.
+
+The median of 2 f + 1 answers withstands f false ones. As f may depend on a peer's degree, the returning peers are
+grouped by their number of answers, and each group is computed at once. There are N peers, and a model has d values.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ class Pulls:
     sizes: Array
 
 
-NO_PULLS = Pulls(*np.empty((3, 0), np.int64))
+NO_PULLS = Pulls(receivers=np.empty(0, np.int64), senders=np.empty(0, np.int64), sizes=np.empty(0, np.int64))
 
 
 def pull_models(
@@ -43,7 +47,8 @@ def pull_models(
     requests = _choose_neighbours(storage.components, round, is_returning, can_answer)
     if not requests:
         return state, NO_PULLS
-    old_models = models = state[MODEL]
+    old_models = state[MODEL]
+    models = old_models
     answering = torch.from_numpy(np.flatnonzero(can_answer))
     receivers: list[int] = []
     senders: list[int] = []
@@ -89,7 +94,7 @@ def _pad_neighbours(neighbours_by_peer: list[Array], width: int) -> tuple[Tensor
 
 
 def _count_tolerated(federation: Components, degree: int, available: int) -> int:
-    """Return how many false answers a peer withstands. Without `aggregation.f`, a quarter of its degree, if it can."""
+    """Return the f of a peer: `aggregation.f`, or else a quarter of its degree, but less than its available answers."""
     if not federation.run_info.robust or not available:
         return 0
     quarter = max(1, (degree - 1) // 4)

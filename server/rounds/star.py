@@ -21,17 +21,20 @@ from fedgen.server.rounds.buffer import BufferedRound
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import TooFewRows
-from fedgen.server.rounds.dispatch import Round, ScheduledRound, broadcast_bytes, message_sizes, row_bytes, static_bytes
+from fedgen.server.rounds.dispatch import Round, ScheduledRound
 from fedgen.server.rounds.exchange import Outcome, exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Loop, Session, Stopwatch
-from fedgen.server.rounds.measures import Metrics, assess, evaluate_server, note_cohort, note_trust, own_metrics
+from fedgen.server.rounds.measures import evaluate_server, run_method_evaluator
+from fedgen.server.rounds.message_bytes import broadcast_bytes, message_sizes, row_bytes, static_bytes
 from fedgen.server.rounds.pending_state import PendingState
+from fedgen.server.rounds.rule_events import log_if_cohort_exceeds_f, log_rule_decision
+from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.rounds.unlearning import unlearn_if_wanted
 from fedgen.server.rounds.update_log import admit_newcomers, append_to_log
 from fedgen.server.store.checkpoint import RunState
 from fedgen.settings.choice import within
-from fedgen.tracking.record import RoundRecord, Traffic
+from fedgen.tracking.record import Metrics, RoundRecord, Traffic
 
 
 class StarLoop(Loop):
@@ -81,15 +84,15 @@ class StarLoop(Loop):
         state, is_skipped = self._aggregate(session, outcome)
         logged_bytes = 0 if is_skipped else self.log_update(session, state)
         traffic = _count_traffic(session, broadcast, plan.receivers, outcome, logged_bytes)
-        rule_summary = note_trust(session, outcome.inbox.clients, outcome.aggregation) | outcome.deviation
+        rule_summary = log_rule_decision(session, outcome.inbox.clients, outcome.aggregation) | outcome.deviation
         stopwatch.lap("aggregate")
 
         # 5. The new state is evaluated and committed.
         client_metrics = self.training_metrics(session, outcome.reports) | outcome.inbox.metrics
-        client_states = [] if is_skipped else outcome.kept
+        pending_states = [] if is_skipped else outcome.pending_states
 
         def measure(state: Tensors) -> tuple[Metrics, Tensors]:
-            return self.evaluate_state(session, state, client_states), {}
+            return self.evaluate_state(session, state, pending_states), {}
 
         def commit(run_state: RunState) -> None:
             if not is_skipped:
@@ -112,7 +115,7 @@ class StarLoop(Loop):
             measure,
             stopwatch,
             is_due=evaluate,
-            conclude=partial(self.conclude, session, client_states),
+            conclude=partial(self.conclude, session, pending_states),
             skipped=is_skipped,
             bytes=traffic,
             aggregation=rule_summary,
@@ -154,13 +157,17 @@ class StarLoop(Loop):
         return append_to_log(session, state)
 
     def training_metrics(self, session: Session, reports: Sequence[BlockReport]) -> Metrics:
-        return own_metrics(session, reports, weighted=True)
+        return average_training_metrics(session, reports, weighted=True)
 
-    def evaluate_state(self, session: Session, state: Tensors, kept: Sequence[PendingState]) -> Metrics:
+    def evaluate_state(self, session: Session, state: Tensors, pending_states: Sequence[PendingState]) -> Metrics:
         """Evaluate a state that is not committed yet, with the client state of its round."""
-        return evaluate_server(session, state) | assess(session, state, kept) | evaluate_clients(session, state, kept)
+        return (
+            evaluate_server(session, state)
+            | run_method_evaluator(session, state, pending_states)
+            | evaluate_clients(session, state, pending_states)
+        )
 
-    def conclude(self, session: Session, kept: Sequence[PendingState], result: RoundResult) -> RoundResult:
+    def conclude(self, session: Session, pending_states: Sequence[PendingState], result: RoundResult) -> RoundResult:
         """Complete the last round of a run, in which the server may unlearn backdoors."""
         return replace(result, state=unlearn_if_wanted(session, result.state))
 
@@ -177,7 +184,7 @@ def _plan_round(session: Session, broadcast: Broadcast) -> Round:
         plan = Round(session, broadcast)
     log_resampled_attackers(session, plan.blocks)
     if broadcast.uses_aggregator and plan.blocks:
-        note_cohort(session, plan.blocks)
+        log_if_cohort_exceeds_f(session, plan.blocks)
     return plan
 
 

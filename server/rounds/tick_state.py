@@ -93,8 +93,8 @@ class TickState:
         edges = self.deliveries[waiting][:, [RECEIVER, SENDER]]
         is_newest = np.ones(len(waiting), dtype=bool)
         is_newest[:-1] = (edges[1:] != edges[:-1]).any(axis=1)
-        kept = np.concatenate([waiting[is_newest], np.flatnonzero(~has_arrived)])
-        return replace(self, deliveries=self.deliveries[kept], mixing_weights=self.mixing_weights[kept])
+        remaining = np.concatenate([waiting[is_newest], np.flatnonzero(~has_arrived)])
+        return replace(self, deliveries=self.deliveries[remaining], mixing_weights=self.mixing_weights[remaining])
 
     def find_full_inboxes(self, tick: int, needed: Array) -> tuple[Array, Array]:
         """Return the receivers for which needed[N] deliveries are waiting, and the indices of these."""

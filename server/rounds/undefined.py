@@ -13,9 +13,9 @@ from fedgen.tracking.record import Metrics
 
 SOME_BATCHES = "undefined for some batches, which its mean leaves out; for one value per set, use training.evaluate"
 SOME_MODELS = "undefined for some participants, which its mean leaves out; to count them, return no NaN"
-WHOLE = "undefined, and is left out; check that these samples have all classes, or whatever else it needs"
+WHOLE_SET = "undefined, and is left out; check that these samples have all classes, or whatever else it needs"
 INFINITE = "infinite in some rounds; return NaN for the samples that it should leave out"
-"""Where a metric is undefined, and the remedy."""
+"""These complete the warning "the <metric> is ..."."""
 
 
 def may_be_undefined(federation: Federation, name: str) -> bool:
@@ -40,16 +40,16 @@ def screen_metrics(session: Session, metrics: Metrics) -> Metrics:
         return metrics
     defined = without_undefined(session.federation, metrics)
     left_out = [name for name in metrics if name not in defined and MetricName.of(name).statistic == "mean"]
-    note_undefined(session, left_out, WHOLE)
+    note_undefined(session, left_out, WHOLE_SET)
     infinite = [name for name in _find_not_finite(defined) if MetricName.of(name).statistic == "mean"]
     note_undefined(session, infinite, INFINITE)
     return defined
 
 
-def note_undefined(session: Session, names: Iterable[str], where: str) -> None:
-    """Warn once of each of these metrics. `where` ends the sentence, and is a constant such as `SOME_BATCHES`."""
+def note_undefined(session: Session, names: Iterable[str], explanation: str) -> None:
+    """Warn once of each of these metrics. `explanation` ends the sentence, and is a constant such as `SOME_BATCHES`."""
     for name in names:
-        warning = WarningNote(f"the {in_words(name)} is {where}")
+        warning = WarningNote(f"the {in_words(name)} is {explanation}")
         if warning not in session.noted_undefined:
             session.noted_undefined.add(warning)
             session.journal.event("note", None, reason=warning)
@@ -61,10 +61,10 @@ def note_not_finite(session: Session, metrics: Metrics) -> None:
         log_divergence(session, names, ", ".join(map(in_words, names)))
 
 
-def log_divergence(session: Session, names: list[str], what: str, **who: list[int]) -> None:
-    """Log that these metrics are not finite. `what` begins the message, and `who` adds fields such as `clients`."""
-    reason = f"{what}: training diverged, or a loss or metric is not defined for the model's outputs"
-    session.journal.event("not_finite", session.run_state.round, metrics=names, **who, reason=reason)
+def log_divergence(session: Session, names: list[str], subject: str, **details: list[int]) -> None:
+    """Log that these metrics are not finite. `subject` begins the message, and `details` are fields of the event."""
+    reason = f"{subject}: training diverged, or a loss or metric is not defined for the model's outputs"
+    session.journal.event("not_finite", session.run_state.round, metrics=names, **details, reason=reason)
 
 
 def _has_diverged(federation: Federation, metrics: Metrics) -> bool:

@@ -4,6 +4,10 @@ A tick is a round of the run. `tick_state.py` holds what is in flight between tw
 
 Messages queue on their links (`link_queues.py`). A peer trains while its messages are transferred, but sends the next
 ones only after that. A queue therefore holds at most one batch of messages from each peer.
+
+A *delivery* is one message on its way to one receiver. Peers fetch models in two cases: a peer that returns after an
+absence *refreshes* its model from its neighbours (`rejoin.py`), and with `gossip.protocol`, a peer that has trained may
+*pull* its neighbours' last messages as well as *push* its own.
 """
 
 from __future__ import annotations
@@ -30,12 +34,12 @@ from fedgen.server.rounds.gossip import (
 from fedgen.server.rounds.link_queues import LinkQueues
 from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Session, Stopwatch
-from fedgen.server.rounds.measures import note_inboxes
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import merge_inboxes
 from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
 from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.rejoin import Pulls, pull_models
+from fedgen.server.rounds.rule_events import log_if_inboxes_exceed_f
 from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.rounds.tick_state import (
     MESSAGE,
@@ -63,7 +67,7 @@ class VirtualTime(Gossip):
         broadcast = federation.method.broadcast(run_state.state, tick)
         if broadcast.reduce != "aggregate":
             return run_setup_exchange(session, broadcast, federation.cohort(tick, everyone=True), evaluate, stopwatch)
-        state = _load_tick_state(session, broadcast)
+        tick_state = _load_tick_state(session, broadcast)
         queues = LinkQueues.from_tensors(run_state.loop_state, federation.network.peers)
         queues.advance(federation.experiment.virtual_time.tick_s or 1.0)
 
@@ -71,47 +75,47 @@ class VirtualTime(Gossip):
         simulated_clock = PeerClock(session)
         is_away = simulated_clock.begin_tick()
         presence = PeerPresence.of(session)
-        is_pulling = presence.is_stale & ~is_away & (queues.refresh_tick < tick)
+        is_refreshing = presence.is_stale & ~is_away & (queues.refresh_tick < tick)
         can_answer = presence.find_members(is_away)
-        peer_state, pulls = pull_models(session.peer_storage, run_state.state, tick, is_pulling, can_answer)
-        _enqueue_pulls(federation, tick, queues, pulls)
-        absent = is_away | (queues.refresh_tick > tick)
-        is_returning = presence.is_stale & ~absent
-        if (is_pulling | is_returning).any():
+        peer_state, refreshes = pull_models(session.peer_storage, run_state.state, tick, is_refreshing, can_answer)
+        _enqueue_refreshes(federation, tick, queues, refreshes)
+        is_absent = is_away | (queues.refresh_tick > tick)
+        is_returning = presence.is_stale & ~is_absent
+        if (is_refreshing | is_returning).any():
             broadcast = broadcast_after_pulls(session, peer_state, is_returning)
-        state = state.reset_changes(np.flatnonzero(is_returning))
+        tick_state = tick_state.reset_changes(np.flatnonzero(is_returning))
         log_resampled_attackers(session, federation.cohort(tick, everyone=True))
 
         # 2. Peers whose training ends in this tick train and send.
-        ready = np.flatnonzero((state.due <= tick) & ~absent)
+        ready = np.flatnonzero((tick_state.due <= tick) & ~is_absent)
         finishing = simulated_clock.remove_dropouts(ready)
         blocks = _split_into_blocks(federation, finishing)
-        trained = train_and_send(session, broadcast, blocks, state.changed, raise_if_all_fail=False)
-        state = state.mark_silent(finishing, trained.silent)
-        state, links = _send_messages(session, state, queues, trained, ready, absent)
+        trained = train_and_send(session, broadcast, blocks, tick_state.changed, raise_if_all_fail=False)
+        tick_state = tick_state.mark_silent(finishing, trained.silent)
+        tick_state, links = _send_messages(session, tick_state, queues, trained, ready, is_absent)
         stopwatch.lap("train")
 
         # 3. Messages arrive. Peers with a full inbox merge it and run `server_update`.
-        refreshed_bytes = int(queues.refresh_bytes[(queues.refresh_tick == tick) & ~absent].sum())
+        refreshed_bytes = int(queues.refresh_bytes[(queues.refresh_tick == tick) & ~is_absent].sum())
         traffic = Traffic(
-            up=int(links.sizes.sum() + pulls.sizes.sum()),
-            down=state.count_arriving_bytes(tick, absent) + refreshed_bytes,
+            up=int(links.sizes.sum() + refreshes.sizes.sum()),
+            down=tick_state.count_arriving_bytes(tick, is_absent) + refreshed_bytes,
         )
-        state = state.deliver(tick, absent)
-        needed = _count_needed_messages(federation, tick, is_sending=~absent & ~state.is_silent)
-        receivers, indices = state.find_full_inboxes(tick, needed)
-        deliveries = state.deliveries[indices]
-        weights = state.mixing_weights[indices]
-        received = _weigh_deliveries(federation, deliveries, weights, len(state.messages.senders), tick)
-        note_inboxes(session, received, state.messages.senders)
+        tick_state = tick_state.deliver(tick, is_absent)
+        needed = _count_needed_messages(federation, tick, is_sending=~is_absent & ~tick_state.is_silent)
+        receivers, indices = tick_state.find_full_inboxes(tick, needed)
+        deliveries = tick_state.deliveries[indices]
+        weights = tick_state.mixing_weights[indices]
+        received = _weigh_deliveries(federation, deliveries, weights, len(tick_state.messages.senders), tick)
+        log_if_inboxes_exceed_f(session, received, tick_state.messages.senders)
         public = trained.public_models(session) if len(receivers) else None
         blocks = _split_into_blocks(federation, receivers)
-        merged = merge_inboxes(session, broadcast, blocks, trained.own, state.messages, received, public=public)
+        merged = merge_inboxes(session, broadcast, blocks, trained.own, tick_state.messages, received, public=public)
         stopwatch.lap("aggregate")
 
         # 4. The new state is evaluated and committed.
         counts = MessageCounts(merged=len(deliveries), traffic=traffic, links=links)
-        loop_state = state.remove_deliveries(indices).reset_changes(receivers).to_tensors() | queues.to_tensors()
+        loop_state = tick_state.remove_deliveries(indices).reset_changes(receivers).to_tensors() | queues.to_tensors()
         record = finish_gossip_round(
             session,
             broadcast,
@@ -119,8 +123,8 @@ class VirtualTime(Gossip):
             merged,
             message_counts=counts,
             in_flight=loop_state,
-            is_away=absent,
-            presence=presence.after(tick, absent, trained.senders, is_returning),
+            is_away=is_absent,
+            presence=presence.after(tick, is_absent, trained.senders, is_returning),
             evaluate=evaluate,
             stopwatch=stopwatch,
         )
@@ -136,10 +140,10 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
     peers, model_size = broadcast.start.shape
     layout = federation.sent_layout(broadcast.reply_layout)
     no_models = broadcast.start.new_empty(0, layout.size, dtype=layout.dtype)
-    trainings = np.zeros(peers, np.int64)
+    training_counts = np.zeros(peers, np.int64)
     return TickState(
-        due=_draw_durations(federation, np.arange(peers), trainings),
-        trained=trainings,
+        due=_draw_durations(federation, np.arange(peers), training_counts),
+        trained=training_counts,
         latest=np.full(peers, NO_MESSAGE),
         is_silent=np.zeros(peers, bool),
         deliveries=np.empty((0, 6), np.int64),
@@ -149,15 +153,15 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
     )
 
 
-def _draw_durations(federation: Federation, peers: Array, trainings: Array) -> Array:
+def _draw_durations(federation: Federation, peers: Array, training_counts: Array) -> Array:
     """Return the ticks int64[k] of the next training of peers[k], given how often each has trained."""
     settings = federation.experiment.virtual_time
     shortest, longest = settings.training_ticks
     durations = np.empty(len(peers), np.int64)
-    for count in np.unique(trainings):
-        has_count = trainings == count
-        words = federation.streams.words("duration", int(count), torch.from_numpy(peers[has_count]), 1)
-        durations[has_count] = shortest + words[:, 0].astype(np.int64) % (longest - shortest + 1)
+    for count in np.unique(training_counts):
+        has_count = training_counts == count
+        random_integers = federation.streams.words("duration", int(count), torch.from_numpy(peers[has_count]), 1)
+        durations[has_count] = shortest + random_integers[:, 0].astype(np.int64) % (longest - shortest + 1)
     if federation.devices.has_speeds:
         durations = _convert_to_ticks(federation, federation.devices.training_s[peers]).clip(min=1)
     is_straggler = federation.participants.stragglers.numpy()[peers]
@@ -173,16 +177,16 @@ def _convert_to_ticks(federation: Federation, seconds: Array) -> Array:
 def _draw_delays(federation: Federation, tick: int, edge_numbers: Array, leg: int) -> Array:
     """Return the ticks int64[e] that one leg of a message's way takes on each edge."""
     shortest, longest = federation.experiment.virtual_time.delay
-    words = federation.streams.words(f"delay.{leg}", tick, torch.from_numpy(edge_numbers), 1)
-    return shortest + words[:, 0].astype(np.int64) % (longest - shortest + 1)
+    random_integers = federation.streams.words(f"delay.{leg}", tick, torch.from_numpy(edge_numbers), 1)
+    return shortest + random_integers[:, 0].astype(np.int64) % (longest - shortest + 1)
 
 
-def _enqueue_pulls(federation: Federation, tick: int, queues: LinkQueues, pulls: Pulls) -> None:
+def _enqueue_refreshes(federation: Federation, tick: int, queues: LinkQueues, refreshes: Pulls) -> None:
     """Put the models that returning peers pull on the links, and note when each peer has all of its own."""
-    arrival_s, _ = queues.enqueue(federation.devices, pulls.receivers, pulls.senders, pulls.sizes)
-    np.maximum.at(queues.refresh_tick, pulls.receivers, tick + _convert_to_ticks(federation, arrival_s))
-    queues.refresh_bytes[pulls.receivers] = 0
-    np.add.at(queues.refresh_bytes, pulls.receivers, pulls.sizes)
+    arrival_s, _ = queues.enqueue(federation.devices, refreshes.receivers, refreshes.senders, refreshes.sizes)
+    np.maximum.at(queues.refresh_tick, refreshes.receivers, tick + _convert_to_ticks(federation, arrival_s))
+    queues.refresh_bytes[refreshes.receivers] = 0
+    np.add.at(queues.refresh_bytes, refreshes.receivers, refreshes.sizes)
 
 
 def _send_messages(
@@ -193,16 +197,18 @@ def _send_messages(
     network = federation.network
     tick = session.run_state.round
     protocol = federation.experiment.gossip.protocol
-    active = np.setdiff1d(ready, trained.silent)
-    new_messages = trained.sent.select(active)
-    latest = np.where(absent, NO_MESSAGE, state.latest)  # an absent peer answers no request, and its message goes stale
-    newest = latest.copy()
-    newest[active] = len(state.messages.senders) + np.arange(len(active))
+    sending_peers = np.setdiff1d(ready, trained.silent)
+    new_messages = trained.sent.select(sending_peers)
+    previous_message = np.where(absent, NO_MESSAGE, state.latest)  # an absent peer answers no request
+    newest_message = previous_message.copy()
+    newest_message[sending_peers] = len(state.messages.senders) + np.arange(len(sending_peers))
 
     # A push takes an active peer's new message to a neighbour. A pull fetches the neighbour's last message.
     edges = network.weights(tick).tocoo()  # rows are receivers, and columns senders
-    pushes = np.flatnonzero(np.isin(edges.col, active) & (protocol != "pull"))
-    pulls = np.flatnonzero(np.isin(edges.row, active) & (latest[edges.col] != NO_MESSAGE) & (protocol != "push"))
+    pushes = np.flatnonzero(np.isin(edges.col, sending_peers) & (protocol != "pull"))
+    pulls = np.flatnonzero(
+        np.isin(edges.row, sending_peers) & (previous_message[edges.col] != NO_MESSAGE) & (protocol != "push")
+    )
     used_edges = np.concatenate([pushes, pulls])
     receivers = edges.row[used_edges].astype(np.int64)
     senders = edges.col[used_edges].astype(np.int64)
@@ -210,23 +216,24 @@ def _send_messages(
     is_pull = np.arange(len(used_edges)) >= len(pushes)
     arrival_s, busy_s = queues.enqueue(federation.devices, receivers, senders, links.sizes)
     arrival = tick + _convert_to_ticks(federation, arrival_s) + _draw_total_delays(federation, tick, links, is_pull)
-    message_indices = np.where(is_pull, latest[senders], newest[senders])
+    message_indices = np.where(is_pull, previous_message[senders], newest_message[senders])
     deliveries = np.column_stack(
         [arrival, receivers, senders, np.full_like(arrival, tick), message_indices, links.sizes]
     )
 
     # The ready peers begin their next training, whose result waits for the transfers that they have just started.
-    trainings = state.trained.copy()
-    trainings[ready] += 1
+    training_counts = state.trained.copy()
+    training_counts[ready] += 1
     due = state.due.copy()
-    due[ready] = tick + _draw_durations(federation, ready, trainings[ready])
+    due[ready] = tick + _draw_durations(federation, ready, training_counts[ready])
     np.maximum.at(due, np.where(is_pull, receivers, senders), tick + _convert_to_ticks(federation, busy_s))
     message_size = trained.own.shape[1]
-    changed = columns(trained.own, message_size - state.changed.shape[1], message_size)
+    update_size = state.changed.shape[1]  # for some rules, a message ends with the peer's local update
+    changed = columns(trained.own, message_size - update_size, message_size)
     new_state = TickState(
         due=due,
-        trained=trainings,
-        latest=np.full_like(newest, NO_MESSAGE) if protocol == "push" else newest,
+        trained=training_counts,
+        latest=np.full_like(newest_message, NO_MESSAGE) if protocol == "push" else newest_message,
         is_silent=state.is_silent,
         deliveries=np.concatenate([state.deliveries, deliveries[links.arrive]]),
         mixing_weights=np.concatenate([state.mixing_weights, edges.data[used_edges][links.arrive]]),

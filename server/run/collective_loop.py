@@ -115,7 +115,7 @@ class ResidentLoop(Loop):
         if run_state.state is not self._mirrored or not (run_state.is_remote or self._group.is_intact):
             self._load(session)
         only_warns = torch.is_deterministic_algorithms_warn_only_enabled()
-        arguments = evaluate, session.tries, session.stopping, only_warns
+        arguments = evaluate, session.attempts, session.stopping, only_warns
         try:
             report: RoundReport = self._group.call(
                 rank_commands.run_round, *arguments, on_progress=self._backlog.estimate
@@ -144,7 +144,7 @@ class ResidentLoop(Loop):
         self._mirrored = None
         group.form()
         log = session.journal.updates()
-        group.call(rank_commands.begin, self._inner, run_state.round, run_state.ledger, session.given_up, log)
+        group.call(rank_commands.begin, self._inner, run_state.round, run_state.ledger, session.failed_blocks, log)
         if run_state.round == -session.federation.method.setup_rounds:
             group.call(rank_commands.load_state, None)
             return

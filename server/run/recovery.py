@@ -26,7 +26,7 @@ from fedgen.server.store.journal import Journal, read_lines, read_rounds, trunca
 class Recovery:
     """Saves and restores a run, and holds the state that must be rewound together with a checkpoint.
 
-    `began` is a value of `monotonic()`. `given_up` maps (round, block) to the reason why it failed after the
+    `began` is a value of `monotonic()`. `failed_blocks` maps (round, block) to the reason why it failed after the
     checkpoint, and must fail again.
     """
 
@@ -43,7 +43,7 @@ class Recovery:
             self.loop = ResidentLoop(self.loop)
         self.stopping = stopping_of(federation)
         self.best = BestModel(folder, federation, self.loop)
-        self.given_up: dict[tuple[int, int], str] = {}
+        self.failed_blocks: dict[tuple[int, int], str] = {}
         self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every)
         self.usage = Usage()
         self.interrupt = interrupt
@@ -79,7 +79,7 @@ class Recovery:
         for event in read_lines(self.folder / file_names.EVENTS):
             is_failure = event.get("event") == "block_failed"
             if is_failure and event["round"] >= run_state.round and event["round"] in recorded_rounds:
-                self.given_up[event["round"], event["block"]] = event["reason"]
+                self.failed_blocks[event["round"], event["block"]] = event["reason"]
         cut_logs({file_names.METRICS: 0, file_names.EVENTS: 0} if loaded is None else loaded[1].offsets)
         earlier = read_rounds(self.folder)
         self.stopping = stopping_of(self.federation)

@@ -12,7 +12,7 @@ from fedgen.files.atomic import check_new
 from fedgen.files.local_path import local_path
 from fedgen.machine.process import process_kept
 from fedgen.parameters import Tensors
-from fedgen.server.rounds.measures import honest_participants
+from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.run.initial_weights import OTHER_WEIGHTS
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.run.without_gpu import also_without_gpu

@@ -290,8 +290,8 @@ class Runner:
                 pool=pool,
                 run_state=run_state,
                 journal=journal,
-                given_up=self.recovery.given_up,
-                spare=Spare(common=backend.name == "processes"),  # reusable buffers, which local workers share
+                failed_blocks=self.recovery.failed_blocks,
+                buffers=Spare(common=backend.name == "processes"),  # reusable buffers, which local workers share
                 stopping=self.recovery.stopping,
             )
             self._log_initial_metrics(session)
@@ -366,7 +366,7 @@ class Runner:
             with self._usage.outside_rounds("recovery"):
                 self.recovery.roll_back(run_state, session.journal)
             session.stopping = self.recovery.stopping
-            session.ahead = {}  # updates that were computed in advance belong to the lost rounds
+            session.precomputed_updates = {}  # updates that were computed in advance belong to the lost rounds
             action = f"the run goes back to its last checkpoint, before {_name_next_round(run_state)}"
         else:
             action = f"{round_name(run_state.round)} is re-run"
@@ -376,25 +376,25 @@ class Runner:
         """Record that the next round will draw noise. Return False if the privacy budget does not allow that round."""
         run_state = session.run_state
         has_noise = draws_noise(self.federation, run_state.round)
-        session.tries = 1  # how often this round's noise is drawn, including by earlier processes that were killed
+        session.attempts = 1  # how often this round's noise is drawn, including by earlier processes that were killed
         if has_noise:
-            session.tries += tries_before(self.folder, run_state.round)
-        if session.tries > 1:
+            session.attempts += tries_before(self.folder, run_state.round)
+        if session.attempts > 1:
             self._log_event(
                 session.journal,
                 "note",
                 f"{round_name(run_state.round)} was sent before the run ended, and is sent with new noise: both count, "
                 "and epsilon is larger than planned",
             )
-        is_affordable = session.tries == 1 and session.affordable_round == run_state.round
+        is_affordable = session.attempts == 1 and session.affordable_round == run_state.round
         if not is_affordable and (
-            reason := overspent(self.federation, run_state.ledger, run_state.round, session.tries)
+            reason := overspent(self.federation, run_state.ledger, run_state.round, session.attempts)
         ):
             self._log_event(session.journal, BUDGET_SPENT, reason)
             self.recovery.save(run_state, session.journal)
             return False
         if has_noise:
-            write_privacy(self.folder, self.federation, run_state.ledger, (run_state.round, session.tries))
+            write_privacy(self.folder, self.federation, run_state.ledger, (run_state.round, session.attempts))
         return True
 
     def _run_round(self, session: Session) -> None:
@@ -474,7 +474,7 @@ class Runner:
         must_save = must_save or self.loop.saves_every_round(session) or not self._count_rounds_left(run_state)
         if must_save or self.recovery.schedule.due(run_state.round, run_state.size_bytes):
             if run_state.clients.has_pages:
-                session.spare.clear()  # frees the reusable buffers, as the checkpoint fetches the client state
+                session.buffers.clear()  # frees the reusable buffers, as the checkpoint fetches the client state
             self.recovery.save(run_state, session.journal)
 
     # The final model of a cross-silo run.

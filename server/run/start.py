@@ -383,7 +383,7 @@ def _note_adjustment(
     if not settings:
         return None
     runner.startup_events.add("note", describe_adjustment(settings))
-    runner.recovery.given_up.clear()  # forgets the blocks that have failed, as blocks may have other clients now
+    runner.recovery.failed_blocks.clear()  # forgets the blocks that have failed, as blocks may have other clients now
     return {"round": round, "settings": settings}
 
 

@@ -10,7 +10,7 @@ import torch
 from fedgen.diagnostics.bound_notes import low_f_note
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.server.rounds.measures import honest_participants
+from fedgen.server.rounds.honest_clients import honest_participants
 
 FLIP = {"attack": {"name": "sign_flip", "scale": 20.0}, "clients": 2}
 

@@ -19,7 +19,7 @@ from fedgen.privacy.ledger import Ledger, epsilon_of
 from fedgen.privacy.noise import NoisySums
 from fedgen.server.rounds import star
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.measures import own_metrics
+from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint
 from fedgen.tracking.result import Result
@@ -116,10 +116,10 @@ def test_a_round_that_fails_after_its_noise_counts_twice(
     def failing(session: Session, *given: Any, **named: Any) -> Any:
         if session.run_state.round == 1:
             raise OSError("no metrics today")
-        return own_metrics(session, *given, **named)
+        return average_training_metrics(session, *given, **named)
 
     with monkeypatch.context() as patched:
-        patched.setattr(star, "own_metrics", failing)
+        patched.setattr(star, "average_training_metrics", failing)
         with pytest.raises((RunFailed, OSError)):
             run_in(tiny(privacy=CENTRAL, federation={"rounds": 3, "cohort": 12}), "failing")
     (paid,) = ledger_of(resume(tmp_path / "failing")).paid.values()

@@ -17,7 +17,7 @@ from fedgen.federation import Federation
 from fedgen.federation.resolve import most_rounds
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.pools.process_pool import ProcessPool
-from fedgen.server.rounds.dispatch import row_bytes
+from fedgen.server.rounds.message_bytes import row_bytes
 from fedgen.server.run.loops import check_federation
 from fedgen.server.store.checkpoint import RunState, load_newest
 from fedgen.server.store.journal import read_lines

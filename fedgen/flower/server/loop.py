@@ -33,7 +33,6 @@ from fedgen.machine.generator import seed_global_generators
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Control, Session, Stopwatch
-from fedgen.server.rounds.measures import Metrics
 from fedgen.server.rounds.peers import inbox_of_all
 from fedgen.server.rounds.star import StarLoop, log_resampled_attackers
 from fedgen.server.rounds.undefined import note_not_finite
@@ -41,7 +40,7 @@ from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.tensor_file import save_tensors
 from fedgen.server.words import format_count, round_name
 from fedgen.settings.conflicts import check_situation
-from fedgen.tracking.record import Traffic
+from fedgen.tracking.record import Metrics, Traffic
 
 REPLIES = "sha256 of the replies"
 """The entry of the state that covers the replies if the final arrays are unknown."""

@@ -29,7 +29,7 @@ from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.measures import note_cohort, note_trust
+from fedgen.server.rounds.rule_events import log_if_cohort_exceeds_f, log_rule_decision
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.sections import AggregationSection
 
@@ -268,9 +268,11 @@ class Screening:
             self.session.journal.event("bound_lowered", state.round, reason=quorum.lowered, f=quorum.f)
         if is_at_stake and not self._reading.was_used:
             self._reading.was_used = not _follows_shift(decision, -first.row if updates[0].is_delta else first.row)
-        note_cohort(self.session, [clients])
+        log_if_cohort_exceeds_f(self.session, [clients])
         apart = {} if honest is None else honest.deviation(decision.aggregation.aggregate)
-        screened.aggregation.append(apart | note_trust(self.session, decision.context.clients, decision.aggregation))
+        screened.aggregation.append(
+            apart | log_rule_decision(self.session, decision.context.clients, decision.aggregation)
+        )
         state.rule_memory = decision.aggregation.memory
         for update in updates:
             update.write(decision.aggregation.aggregate)

@@ -20,9 +20,9 @@ from fedgen.server.rounds.collect_results import note_failures
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Session, Stopwatch
-from fedgen.server.rounds.measures import own_metrics
 from fedgen.server.rounds.peers import inbox_of_all
 from fedgen.server.rounds.pending_state import PendingState, commit_clients
+from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.sites.client.peer import BODY
 from fedgen.sites.client.request import Answer
@@ -90,7 +90,7 @@ class EncryptedGossip(Gossip):
             trained,
             reports,
             {"admitted": federation.experiment.data.clients - failed, "rejected": 0, "failed": failed},
-            own_metrics(session, reports, weighted=False, trusted=False),
+            average_training_metrics(session, reports, weighted=False, trusted=False),
             lambda run_state: commit_clients(run_state, merged),
         )
         relayed_bytes = sum(model.body.numel() * len(model.keys) for model in models.values())

@@ -10,12 +10,15 @@ import torch
 from fedgen.clients.cohort import BlockReport
 from fedgen.evaluation.metric_names import ALL_CLIENTS, MetricName
 from fedgen.parameters import Tensors
-from fedgen.server.rounds.client_tests import evaluate_blocks, evaluate_clients, summarise_clients
+from fedgen.server.rounds.client_summary import summarise_clients
+from fedgen.server.rounds.client_tests import evaluate_blocks, evaluate_clients
 from fedgen.server.rounds.finish import RoundResult
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.measures import Metrics, assess, evaluate_server, own_metrics
+from fedgen.server.rounds.measures import evaluate_server, run_method_evaluator
 from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.training_metrics import average_training_metrics
+from fedgen.tracking.record import Metrics
 
 
 class SiteStar(StarLoop):
@@ -26,27 +29,33 @@ class SiteStar(StarLoop):
         return session.federation.experiment.privacy.sums == "secure"
 
     def training_metrics(self, session: Session, reports: Sequence[BlockReport]) -> Metrics:
-        return own_metrics(session, reports, weighted=True, trusted=False)
+        return average_training_metrics(session, reports, weighted=True, trusted=False)
 
-    def evaluate_state(self, session: Session, state: Tensors, kept: Sequence[PendingState]) -> Metrics:
+    def evaluate_state(self, session: Session, state: Tensors, pending_states: Sequence[PendingState]) -> Metrics:
         """Evaluate the state. Secure aggregation asks the sites only after the last round, and reveals only means."""
         federation = session.federation
         metrics = evaluate_server(session, state) | (
-            {} if federation.evaluator_client_state else assess(session, state, kept)
+            {} if federation.evaluator_client_state else run_method_evaluator(session, state, pending_states)
         )
         if federation.experiment.privacy.sums != "secure":
-            return metrics | evaluate_clients(session, state, kept, may_be_undefined=True)
+            return metrics | evaluate_clients(session, state, pending_states, may_be_undefined=True)
         return metrics
 
-    def conclude(self, session: Session, kept: Sequence[PendingState], result: RoundResult) -> RoundResult:
+    def conclude(self, session: Session, pending_states: Sequence[PendingState], result: RoundResult) -> RoundResult:
         """Under secure aggregation, add the means over the sites' local test sets."""
         federation = session.federation
-        if federation.experiment.privacy.sums != "secure" or federation.run_info.private or not session.held_out.any():
+        if (
+            federation.experiment.privacy.sums != "secure"
+            or federation.run_info.private
+            or not session.local_test_sizes.any()
+        ):
             return result
-        values = evaluate_blocks(session, result.state, kept, [torch.arange(federation.run_info.clients)])
+        values = evaluate_blocks(session, result.state, pending_states, [torch.arange(federation.run_info.clients)])
         means = {
             name: value
-            for name, value in summarise_clients(federation, values, session.held_out, may_be_undefined=True).items()
+            for name, value in summarise_clients(
+                federation, values, session.local_test_sizes, may_be_undefined=True
+            ).items()
             if name == ALL_CLIENTS or MetricName.of(name).statistic in ("client", "client_judged")
         }
         return replace(result, metrics=means | result.metrics)

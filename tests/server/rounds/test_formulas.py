@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedgen.federation import Federation
-from fedgen.server.rounds.client_tests import _describe_spread
+from fedgen.server.rounds.client_summary import _describe_spread
 from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.virtual_time import _draw_total_delays
 

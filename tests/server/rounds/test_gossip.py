@@ -26,7 +26,7 @@ from fedgen.methods.wrapper import MethodWrapper
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
 from fedgen.scheduling.churn import Churn
-from fedgen.server.rounds.measures import consensus_distance
+from fedgen.server.rounds.peer_statistics import consensus_distance
 from fedgen.server.rounds.peer_storage import LocalPeerStorage
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
