@@ -23,7 +23,7 @@ from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.evaluation.scalars import Scalar, leaves_out_batches
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.federation.samples import Evaluation
+from fedgen.federation.evaluation_sets import Evaluation
 from fedgen.machine.device import on_host, rows_at
 from fedgen.parameters import Tensors, canonical
 from fedgen.training.kept_buffers import from_client_state

@@ -113,7 +113,8 @@ _RENAMED = {
     "registry": {"declared": "declared_class", "imported": "import_object", "searched": "search_folders"},
     "rows": {"slab_gram": "chunk_gram", "slab_squares": "chunk_squares"},
     "training.learner": {
-        **{name: f"fedgen.federation.learning.{name}" for name in ("engine_of", "learner_of")},
+        "engine_of": "fedgen.federation.engine_choice.engine_of",
+        "learner_of": "fedgen.federation.learner.learner_of",
         "tried_model": "fedgen.federation.learning.build_model",
     },
 }

@@ -14,7 +14,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.custom_training import fit_of
 from fedgen.federation.head import trace_head
-from fedgen.federation.learning import maker_of
+from fedgen.federation.module_factory import build_module_factory
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.changing import unsaved_buffers
 from fedgen.models.custom_task import TaskModel
@@ -141,7 +141,9 @@ def _legacy_head_note(federation: Federation) -> str:
         return ""
     try:
         with isolated_rng():
-            used_last = trace_head(experiment, federation.dataset, maker_of(experiment, federation.dataset)())
+            used_last = trace_head(
+                experiment, federation.dataset, build_module_factory(experiment, federation.dataset)()
+            )
     except SettingError:
         return ""
     legacy_head = federation.learner.model.last_layer

@@ -14,7 +14,7 @@ from fedgen.contracts.attack import GlobalModel
 from fedgen.custom.origin import is_custom
 from fedgen.custom.seeding import seed_hooks
 from fedgen.federation.components import Components
-from fedgen.federation.samples import Evaluation
+from fedgen.federation.evaluation_sets import Evaluation
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.recurrent import keep_differentiable
 

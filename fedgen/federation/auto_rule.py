@@ -1,4 +1,9 @@
-"""Expands `aggregation.rule = "auto"`, in each of its versions, into the settings that it stands for."""
+"""Expands `aggregation.rule = "auto"`, in each of its versions, into the settings that it stands for.
+
+The rule is always `voices`, which ignores distant updates. Where they help, two wrappers are added: `history` on the
+server, which also uses each client's earlier updates, and `worker_momentum` on the clients, which averages out sampling
+noise. Later versions tune their parameters. Earlier ones stay, so that stored runs keep their results.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ from fedgen.settings.choice import Choice, format_value
 from fedgen.settings.experiment import Experiment
 
 
-def apply_defence(experiment: Experiment) -> Experiment:
+def expand_auto_rule(experiment: Experiment) -> Experiment:
     """Expand `aggregation.rule = "auto"` into a rule, wrappers and f, by default a quarter of the cohort."""
     section = experiment.aggregation
     if section.rule.name != "auto":
@@ -43,8 +48,8 @@ def describe_auto(asked: Experiment, resolved: Experiment) -> str:
         return ""
     section = resolved.aggregation
     rule = " in ".join(map(_with_parameters, (section.rule, *section.wrappers)))
-    added = resolved.training.wrappers[len(asked.training.wrappers) :]
-    momentum = "".join(f", and clients have {_with_parameters(wrapper)}" for wrapper in added)
+    added_wrappers = resolved.training.wrappers[len(asked.training.wrappers) :]
+    momentum = "".join(f", and clients have {_with_parameters(wrapper)}" for wrapper in added_wrappers)
     return f"version {asked.aggregation.rule.params['version']}: {rule} with f = {section.f}{momentum}"
 
 

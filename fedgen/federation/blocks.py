@@ -1,6 +1,8 @@
 """Automatic block sizes and slice widths, chosen identically on every machine.
 
-A *block* is the clients that a worker trains together: in *lockstep*, or one by one with an engine in `ALONE`.
+A *block* is the clients that a worker trains together. Most engines train them in *lockstep*, as one batched
+computation; the engines in `ALONE` train them one by one. More blocks keep more workers busy, but each has an overhead.
+
 A *row* is one client's flattened model, and a *slice* is the columns of all rows that a rule reads at a time.
 """
 
@@ -15,16 +17,20 @@ from fedgen.models.model import Model
 from fedgen.rows import SLICE
 from fedgen.settings.experiment import Experiment
 
-BLOCKS_LEAST, BLOCKS = 4, 16
-"""The minimum number of blocks of a large cohort, and the number if extra blocks are cheap."""
+MIN_BLOCKS = 4
+"""The smallest number of blocks of a large cohort."""
+PREFERRED_BLOCKS = 16
+"""The number of blocks if their overhead is small."""
 
-COST = 0.02
+MAX_OVERHEAD_SHARE = 0.02
 """The fraction of the training time that extra blocks may cost."""
 
-OPERATIONS_OF_BLOCK, OPERATIONS_OF_WEIGHT, OPERATIONS_OF_STEP = 3e7, 100.0, 2e7
+OVERHEAD_PER_BLOCK = 3e7
+OVERHEAD_PER_WEIGHT = 100.0
+OVERHEAD_PER_STEP = 2e7
 """The overhead per block, per weight of a block and per client step, in equivalent floating-point operations."""
 
-LOCKSTEP_LEAST = 32
+MIN_LOCKSTEP_SIZE = 32
 """The block size from which lockstep training is nearly as efficient per client as in larger blocks."""
 
 
@@ -43,47 +49,62 @@ class ClientCost:
         engine: str,
         example_data: Dataset,
         samples: float,
-        counted: float | None = None,
+        operations_per_sample: float | None = None,
     ) -> ClientCost:
-        """Estimate the cost for a client with the mean number of `samples`. A trial may have `counted` operations."""
+        """Estimate the cost of a client with so many samples. The operations are counted here unless given."""
         row_bytes = 4 * model.layout.size  # float32
         if engine not in ALONE or experiment.training.block != "auto":
             return cls(row_bytes)
         training = experiment.training
         steps = training.steps or (training.epochs or 1) * max(1.0, samples / training.batch_size)
         batch = min(training.batch_size, samples)
-        per_sample = operations(model, example_data.x, example_data.y) if counted is None else counted
-        return cls(row_bytes, steps * (OPERATIONS_OF_STEP + batch * per_sample))
+        if operations_per_sample is None:
+            operations_per_sample = operations(model, example_data.x, example_data.y)
+        return cls(row_bytes, steps * (OVERHEAD_PER_STEP + batch * operations_per_sample))
 
 
-def block_size(experiment: Experiment, work: ClientCost) -> int:
-    """Choose the clients per block: a sixteenth of the cohort if that is cheap, else up to a quarter.
-
-    Blocks grow if sending rows costs more than training, and shrink to fit in memory, or in gossip in a core's cache.
-    On a GPU the limits follow from `training.gpu_budget_mb`, never from the actual card.
-    """
+def block_size(experiment: Experiment, cost: ClientCost) -> int:
+    """Choose the clients per block: a sixteenth of the cohort, but enough to be efficient, and few enough to fit."""
     cohort = experiment.cohort_size
-    # The smallest size at which the overhead of the extra blocks stays within `COST`.
-    overhead_per_block = OPERATIONS_OF_BLOCK + OPERATIONS_OF_WEIGHT * work.row_bytes / 4
-    affordable_blocks = 1 + int(COST * cohort * work.operations / overhead_per_block)
-    efficient_size = _divide_up(cohort, affordable_blocks)
-
-    # The largest size.
-    max_bytes = BLOCK_BYTES_MOST if experiment.training.device == "cpu" else experiment.training.gpu_budget_mb << 20
-    min_bytes = max_bytes * BLOCK_BYTES_LEAST // BLOCK_BYTES_MOST
-    if experiment.federation.mode == "gossip":
-        blocks_to_fit_cache = _divide_up(cohort * work.row_bytes, 2 * min_bytes)
-        max_size = _divide_up(cohort, blocks_to_fit_cache)
-    else:
-        min_rows = min_bytes // work.row_bytes
-        rows_in_memory = max(1, max_bytes // work.row_bytes)
-        max_size = min(max(_divide_up(cohort, BLOCKS_LEAST), min_rows), rows_in_memory)
-        if not work.operations:  # the clients train in lockstep
-            efficient_size = max(LOCKSTEP_LEAST, 2 * min_rows)
-
-    size = min(max(1, cohort // BLOCKS, efficient_size), max_size)
+    size = max(1, cohort // PREFERRED_BLOCKS, _smallest_efficient_size(experiment, cost))
+    size = min(size, _largest_size(experiment, cost))
     block_count = _divide_up(cohort, size)
     return _divide_up(cohort, block_count)  # blocks of equal size
+
+
+def _smallest_efficient_size(experiment: Experiment, cost: ClientCost) -> int:
+    """Return the block size below which the overhead of the blocks would slow the training down."""
+    trains_in_lockstep = not cost.operations
+    if trains_in_lockstep and experiment.federation.mode != "gossip":
+        rows_of_small_block = _small_block_bytes(experiment) // cost.row_bytes
+        return max(MIN_LOCKSTEP_SIZE, 2 * rows_of_small_block)
+    cohort = experiment.cohort_size
+    overhead = OVERHEAD_PER_BLOCK + OVERHEAD_PER_WEIGHT * cost.row_bytes / 4  # a weight has 4 bytes
+    affordable_blocks = 1 + int(MAX_OVERHEAD_SHARE * cohort * cost.operations / overhead)
+    return _divide_up(cohort, affordable_blocks)
+
+
+def _largest_size(experiment: Experiment, cost: ClientCost) -> int:
+    """Return the largest block that fits into memory, or in gossip into a core's cache."""
+    cohort = experiment.cohort_size
+    small_block_bytes = _small_block_bytes(experiment)
+    if experiment.federation.mode == "gossip":
+        blocks_to_fit_cache = _divide_up(cohort * cost.row_bytes, 2 * small_block_bytes)
+        return _divide_up(cohort, blocks_to_fit_cache)
+    size_for_min_blocks = max(_divide_up(cohort, MIN_BLOCKS), small_block_bytes // cost.row_bytes)
+    rows_in_memory = max(1, _max_block_bytes(experiment) // cost.row_bytes)
+    return min(size_for_min_blocks, rows_in_memory)
+
+
+def _max_block_bytes(experiment: Experiment) -> int:
+    """Return the memory for the rows of a block. On a GPU it follows from a setting, never from the actual card."""
+    training = experiment.training
+    return BLOCK_BYTES_MOST if training.device == "cpu" else training.gpu_budget_mb << 20
+
+
+def _small_block_bytes(experiment: Experiment) -> int:
+    """Return the size of rows below which a block is not worth dividing. It is a fixed fraction of the maximum."""
+    return _max_block_bytes(experiment) * BLOCK_BYTES_LEAST // BLOCK_BYTES_MOST
 
 
 def _divide_up(dividend: int, divisor: int) -> int:
@@ -91,9 +112,9 @@ def _divide_up(dividend: int, divisor: int) -> int:
 
 
 def slice_width(experiment: Experiment) -> int:
-    """Choose the columns per slice. A GPU synchronises once per slice, so it fills its budget (float32 + float64)."""
+    """Choose the columns per slice. A GPU synchronises once per slice, so it fills its budget."""
     if experiment.training.device == "cpu":
         return SLICE
-    column_bytes = 12 * experiment.cohort_size
+    column_bytes = (4 + 8) * experiment.cohort_size  # each value as float32 and as float64
     columns_in_budget = (experiment.training.gpu_budget_mb << 20) // column_bytes
     return max(1, columns_in_budget // SLICE) * SLICE

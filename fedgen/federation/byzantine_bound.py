@@ -1,4 +1,9 @@
-"""Derives an unset `aggregation.f` from the declared attackers, within what the rule can tolerate."""
+"""Derives an unset `aggregation.f` from the declared attackers, within what the rule can tolerate.
+
+f is the number of Byzantine updates that the rule is told to withstand. With a server, it is the number of attackers in
+a cohort. In gossip, it is the largest number in any honest peer's *inbox*, the messages that the peer merges in a
+round. In both cases, f is then lowered until there are enough updates for the rule.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from fedgen.topology.network import GossipNetwork, count_awaited_messages
 EXAMINED_ROUNDS = 10
 """The number of attacked rounds that decide f, if the graph or the attackers change."""
 
-SHORT_INBOXES = 0.25
+MAX_SHARE_OF_SMALL_INBOXES = 0.25
 """The largest share of a changing graph's inboxes that may be too small for f, as some are even empty."""
 
 
@@ -33,7 +38,8 @@ def with_byzantine_bound(
     if rule.linear or not derives_f(experiment.model_dump()):
         f = 0
     elif experiment.merges_models:
-        f = _largest_bound(experiment, rule, *_examine_inboxes(experiment, participants, get_network()))
+        attackers, inbox_size = _examine_inboxes(experiment, participants, get_network())
+        f = _largest_bound(experiment, rule, attackers, inbox_size)
     else:
         cohort = experiment.cohort_size
         f = _largest_bound(experiment, rule, attackers_per_round(experiment, cohort), cohort)
@@ -53,8 +59,9 @@ def byzantine_exposure(participants: Participants, received: Matrix, senders: Te
     byzantine = participants.byzantine_among(senders, round).numpy()
     receivers, messages = list_edges(received)
     counts = np.bincount(receivers, weights=byzantine[messages], minlength=peers).astype(np.int64)
-    of_honest: Array = counts[~participants.is_compromised(torch.arange(peers), max(round, 0)).numpy()]
-    return of_honest
+    is_honest = ~participants.is_compromised(torch.arange(peers), max(round, 0)).numpy()
+    honest_counts: Array = counts[is_honest]
+    return honest_counts
 
 
 def _largest_bound(experiment: Experiment, rule: Rule, attackers: int, updates: int) -> int:
@@ -63,7 +70,8 @@ def _largest_bound(experiment: Experiment, rule: Rule, attackers: int, updates: 
     if is_star and "root_samples" not in experiment.aggregation.rule.params:
         # Without trusted samples on the server, a rule needs an honest majority.
         attackers = min(attackers, (updates - 1) // 2)
-    may_stay_silent = not is_star and not experiment.merges_models  # flooding must go on without the f attackers
+    # SPSA's peers flood their messages, and a round must succeed even if the f attackers send none.
+    may_stay_silent = not is_star and not experiment.merges_models
     for f in range(attackers, 0, -1):
         if rule.minimum(f) <= (updates - f if may_stay_silent else updates):
             return f
@@ -73,7 +81,8 @@ def _largest_bound(experiment: Experiment, rule: Rule, attackers: int, updates: 
 def _examine_inboxes(experiment: Experiment, participants: Participants, network: GossipNetwork) -> tuple[int, int]:
     """Return the largest number of Byzantine neighbours of an honest peer, and the size of a small inbox."""
     schedule = experiment.byzantine
-    attackers, sizes = 0, []
+    attackers = 0
+    sizes = []
     are_rounds_alike = network.static and not schedule.redraw
     for index in range(1 if are_rounds_alike else EXAMINED_ROUNDS):
         round = schedule.start + index * schedule.every
@@ -83,5 +92,5 @@ def _examine_inboxes(experiment: Experiment, participants: Participants, network
         exposure = byzantine_exposure(participants, graph.in_weights, torch.arange(graph.peers), round)
         attackers = max(attackers, int(exposure.max()))
         sizes.append(count_awaited_messages(experiment, graph.degrees))
-    share_too_small = 0 if network.static else SHORT_INBOXES
+    share_too_small = 0 if network.static else MAX_SHARE_OF_SMALL_INBOXES
     return attackers, int(np.quantile(sizes, share_too_small, method="lower"))

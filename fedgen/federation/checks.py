@@ -1,4 +1,7 @@
-"""Checks that the model and the components of an experiment fit the targets and the samples."""
+"""Checks that the model and the components of an experiment fit the targets and the samples.
+
+Each component declares the *target types* that it supports, such as "classes", or "numbers" for a regression.
+"""
 
 from __future__ import annotations
 
@@ -17,47 +20,59 @@ from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
 
 
-def target_types(kind: str, name: str, part: Callable[..., object]) -> tuple[TargetKind, ...]:
-    if kind in ("loss", "metric"):
-        return declared_traits(part).target_types
-    if not isinstance(part, type):  # a function, for which an adapter declares them
-        part = registry.declared_class(kind, name)
-    assert isinstance(part, type)
-    component_class = conformity.of_kind(kind, name, part)
+def target_types(component_kind: str, name: str, component: Callable[..., object]) -> tuple[TargetKind, ...]:
+    """Return the target types that a component supports. `component_kind` is its kind, such as "loss"."""
+    if component_kind in ("loss", "metric"):
+        return declared_traits(component).target_types
+    if not isinstance(component, type):  # a function, for which an adapter declares them
+        component = registry.declared_class(component_kind, name)
+    assert isinstance(component, type)
+    component_class = conformity.of_kind(component_kind, name, component)
     assert issubclass(component_class, Partition | Method | Attack)
     return component_class.target_types
 
 
-def check_target_types(setting: str, kind: str, name: str, part: Callable[..., object], targets: Targets) -> None:
-    kinds = target_types(kind, name, part)
-    if targets.kind in kinds:
+def check_target_types(
+    setting: str, component_kind: str, name: str, component: Callable[..., object], targets: Targets
+) -> None:
+    supported_types = target_types(component_kind, name, component)
+    if targets.kind in supported_types:
         return
     # An experiment needs another partition, loss or metric where one does not fit.
-    members = registry.members(kind).items() if kind in ("partition", "loss", "metric") else ()
-    fitting = [each for each, member in members if targets.kind in target_types(kind, each, member)]
+    members = registry.members(component_kind).items() if component_kind in ("partition", "loss", "metric") else ()
+    fitting = [
+        other_name for other_name, member in members if targets.kind in target_types(component_kind, other_name, member)
+    ]
     remedy = f"choose from {', '.join(fitting)}, or your own" if fitting else "choose another, or leave it out"
     raise SettingError(
-        f"{setting} {name!r} is made for {' or '.join(kinds)}, and the targets of the data are {targets.kind}; {remedy}"
+        f"{setting} {name!r} is made for {' or '.join(supported_types)}, and the targets of the data are "
+        f"{targets.kind}; {remedy}"
     )
 
 
 def supported_kinds(experiment: Experiment) -> list[tuple[TargetKind, ...]]:
     """Return the kinds of targets that the loss supports, and those of each metric."""
     named = [("loss", experiment.model.loss_name), *(("metric", name) for name in experiment.model.metric_names)]
-    return [declared_traits(registry.find(kind, name)).target_types for kind, name in named]
+    return [declared_traits(registry.find(component_kind, name)).target_types for component_kind, name in named]
 
 
 def has_own_data(experiment: Experiment) -> bool:
+    """Return whether the method's clients load their data themselves, as those of a Flower app do."""
     return bool(registry.declared_class("method", experiment.training.method.name).traits.own_data)
 
 
 def partitions_by_rank(experiment: Experiment, targets: Targets) -> bool:
-    """Return whether a built-in partition of classes gets the ranks of the user's integer targets, without gaps."""
+    """Return whether the user's integer targets are renumbered for the partition, as from 3, 7, 9 to 0, 1, 2.
+
+    Built-in partitions by class need that. It also lets them divide a regression with one integer target.
+    """
     name = experiment.data.partition.name
     if targets.given is None or targets.kind not in ("classes", "numbers") or ":" in name:
         return False
-    kinds = target_types("partition", name, registry.find("partition", name))
-    return "classes" in kinds and (targets.kind == "classes" or ("numbers" not in kinds and targets.outputs == 1))
+    supported_types = target_types("partition", name, registry.find("partition", name))
+    if "classes" not in supported_types:
+        return False
+    return targets.kind == "classes" or ("numbers" not in supported_types and targets.outputs == 1)
 
 
 def check_targets(experiment: Experiment, targets: Targets) -> None:
@@ -72,13 +87,13 @@ def check_targets(experiment: Experiment, targets: Targets) -> None:
         chosen.append(("model.loss", "loss", experiment.model.loss_name))
         chosen += [("model.metrics", "metric", metric) for metric in experiment.model.metric_names]
     errors = ErrorCollector()
-    for setting, kind, name in chosen:
+    for setting, component_kind, name in chosen:
         with errors.collecting():
-            check_target_types(setting, kind, name, registry.find(kind, name), targets)
+            check_target_types(setting, component_kind, name, registry.find(component_kind, name), targets)
     errors.check()
 
 
-UNLEARNED_ROWS, UNLEARNED_SHARE = 10, 0.1
+MIN_UNSEEN_ROWS, MIN_UNSEEN_SHARE = 10, 0.1
 """The number and fraction of test rows above which an unseen category is no accident of the split."""
 
 
@@ -96,7 +111,7 @@ def check_test_categories(experiment: Experiment, dataset: Dataset) -> None:
         is_constant = train_x.amin(0) == train_x.amax(0)
         unseen_counts = (test_x > train_x[0]).sum(0) * is_constant
         rows = int(unseen_counts.max())
-        if rows >= max(UNLEARNED_ROWS, UNLEARNED_SHARE * len(test_x)):
+        if rows >= max(MIN_UNSEEN_ROWS, MIN_UNSEEN_SHARE * len(test_x)):
             category = column.categories[int(unseen_counts.argmax())]
             raise SettingError(
                 f"data.dataset: column {column.name!r} is {repr(category) if category else 'empty'} in {rows:,} of "
@@ -131,7 +146,8 @@ def check_batches(experiment: Experiment, model: Model, counts: Sequence[int], r
 
 def _check_full_batches(experiment: Experiment, counts: Sequence[int]) -> None:
     """Refuse `training.drop_last` if it leaves a client, or the server with its root samples, without a batch."""
-    size, fewest = experiment.training.batch_size, min(counts)
+    size = experiment.training.batch_size
+    fewest = min(counts)
     if fewest < size:
         number = counts.index(fewest)
         holder = f"client {number}" if number < experiment.data.clients else "the server"

@@ -1,13 +1,18 @@
-"""Assigns the samples to clients, to their local test sets and to the server's validation set."""
+"""Assigns the samples to clients, to their local test sets and to the server's validation set.
+
+A sample is identified by its *number*, which is its index in the data set. `divide_dataset` takes three steps:
+
+1. The server holds out some samples, for validation and as the trusted *root* samples that some rules need.
+2. The partition divides the others into one *shard* per client (`partitioning.py`).
+3. Each client holds out a part of its shard as its local test set.
+
+Some data sets say who each sample belongs to. These *owners* can then be the clients. In a cross-silo run, each client
+is a *site* with its own process, which has only its own samples.
+"""
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
-from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
@@ -16,14 +21,16 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.targets import TargetKind
-from fedgen.custom.tracebacks import format_exception
 from fedgen.data.feature_skew import FeatureSkew, apply_feature_skew
-from fedgen.data.partition import Ownership, Partition, Shard, sample_means
-from fedgen.data.targets import given_values
+from fedgen.data.partition import Ownership, Shard
 from fedgen.errors import SettingError
-from fedgen.federation.checks import check_target_types, has_own_data, partitions_by_rank, target_types
-from fedgen.files.folders import data_folder
+from fedgen.federation.checks import has_own_data
+from fedgen.federation.partitioning import (
+    check_partition,
+    find_owners,
+    shards_of,
+)
+from fedgen.parameters import Array
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 
@@ -69,9 +76,17 @@ class ClientSplit:
         cls, held_out: Tensor, counts: Tensor, tested: Tensor, class_counts: Tensor | None, owners: tuple[str, ...] = ()
     ) -> ClientSplit:
         """Build the split of a cross-silo server. `tested` int64[N] are the sizes of the sites' test sets."""
-        nothing = held_out[:0]
+        no_samples = held_out[:0]
         tests = [torch.arange(count) for count in tested.tolist()]
-        return cls([nothing] * len(counts), tests, nothing, held_out, counts, class_counts, owners)
+        return cls(
+            shards=[no_samples] * len(counts),
+            client_tests=tests,
+            training=no_samples,
+            held_out=held_out,
+            counts=counts,
+            class_counts=class_counts,
+            owners=owners,
+        )
 
     @classmethod
     def of_client(
@@ -89,10 +104,18 @@ class ClientSplit:
                 f"client {client} has {len(samples)} training samples, and {int(counts[client])} were agreed on; give "
                 "it the data that it reported, or agree on the new number"
             )
-        nothing = samples[:0]
-        shards = [samples if each == client else nothing for each in range(len(counts))]
-        held_out = [tests if each == client else nothing for each in range(len(counts))]
-        return cls(shards, held_out, samples, nothing, counts, class_counts, serves=False)
+        no_samples = samples[:0]
+        shards = [samples if each == client else no_samples for each in range(len(counts))]
+        client_tests = [tests if each == client else no_samples for each in range(len(counts))]
+        return cls(
+            shards,
+            client_tests,
+            training=samples,
+            held_out=no_samples,
+            counts=counts,
+            class_counts=class_counts,
+            serves=False,
+        )
 
 
 def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, ClientSplit]:
@@ -103,9 +126,11 @@ def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) 
         if not has_own_data(experiment):
             raise
     # The clients never read their shards, so a partition that fails is no obstacle.
-    training, held_out = _hold_out(experiment, dataset, None, Streams(experiment.split_seed))
-    shards, tests = hold_out_local(0.0, [training[:1]] * experiment.data.clients, Streams(0))
-    return dataset, ClientSplit(shards, tests, training, held_out, torch.ones(len(shards), dtype=torch.int64), None)
+    training, held_out = _hold_out_for_server(experiment, dataset, None, Streams(experiment.split_seed))
+    shards = [training[:1]] * experiment.data.clients
+    tests = [training[:0]] * experiment.data.clients
+    counts = torch.ones(len(shards), dtype=torch.int64)
+    return dataset, ClientSplit(shards, tests, training, held_out, counts, class_counts=None)
 
 
 def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, ClientSplit]:
@@ -114,7 +139,7 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     streams = Streams(experiment.split_seed)
     ownership = find_owners(experiment, dataset)
     owners = ownership.names if ownership is not None and len(ownership.names) == section.clients else ()
-    training, held_out = _hold_out(experiment, dataset.labelled, ownership, streams)
+    training, held_out = _hold_out_for_server(experiment, dataset.labelled, ownership, streams)
     whole_shards = shards_of(experiment, dataset, training, streams)
     dataset = apply_feature_skew(dataset, whole_shards, skew, streams)
     shards, tests = hold_out_local(section.client_test, whole_shards, streams)
@@ -142,18 +167,6 @@ def _find_test_owners(experiment: Experiment, dataset: Dataset) -> Tensor | None
     return dataset.test_owner if predicts and not (experiment.data.client_test or is_private) else None
 
 
-def check_partition(experiment: Experiment, dataset: Dataset) -> None:
-    name = experiment.data.partition.name
-    partition = registry.find("partition", name)
-    if dataset.labelled.kind == "custom" and "custom" not in target_types("partition", name, partition):
-        raise SettingError(
-            f"data.partition {name!r} needs the labels of the samples; name a function from a sample to its label as "
-            'data.label, or set data.partition = "iid"'
-        )
-    if not partitions_by_rank(experiment, dataset.targets):
-        check_target_types("data.partition", "partition", name, partition, dataset.labelled.targets)
-
-
 def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
     classes = len(dataset.classes)
     owner = torch.repeat_interleave(torch.arange(len(shards)), torch.tensor([len(shard) for shard in shards]))
@@ -162,8 +175,8 @@ def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
     return torch.bincount(flat_indices, minlength=len(shards) * classes).view(len(shards), classes)
 
 
-def _hold_out(
-    experiment: Experiment, dataset: Dataset, owned: Ownership | None, streams: Streams
+def _hold_out_for_server(
+    experiment: Experiment, dataset: Dataset, ownership: Ownership | None, streams: Streams
 ) -> tuple[Tensor, Tensor]:
     """Return the sorted indices of the training samples and of the validation samples.
 
@@ -171,20 +184,16 @@ def _hold_out(
     """
     data = experiment.data
     samples = len(dataset.y)
-    if dataset.validation:
+    if dataset.validation:  # the data set ends with so many validation samples
         return torch.arange(samples - dataset.validation), torch.arange(samples - dataset.validation, samples)
     shuffled = shuffled_numbers("validation", torch.arange(samples), streams)
     is_protected = np.zeros(samples, np.bool_)
-    reading = min(part.params.get("reading", 2) for part in (data.dataset, data.partition))
-    if ReadingRules(reading).splits_by_group:
-        groupings = [dataset.y.numpy()] if dataset.kind == "classes" else []
-        if owned is not None:
-            groupings.append(owned.owner)
-        for group_of_sample in groupings:
-            # Protect the last sample of each group in the shuffled order. A negative number means no group.
-            from_end = group_of_sample[shuffled.numpy()][::-1]
-            group_ids, positions_from_end = np.unique(from_end, return_index=True)
-            is_protected[samples - 1 - positions_from_end[group_ids >= 0]] = True
+    reading_version = min(choice.params.get("reading", 2) for choice in (data.dataset, data.partition))
+    if ReadingRules(reading_version).splits_by_group:  # false only to repeat the runs of early versions
+        if dataset.kind == "classes":
+            is_protected[_find_last_of_each_group(dataset.y.numpy()[shuffled.numpy()])] = True
+        if ownership is not None:
+            is_protected[_find_last_of_each_group(ownership.owner[shuffled.numpy()])] = True
     candidates = shuffled[torch.from_numpy(~is_protected)]
     held_out = candidates[: int(data.validation * samples + 0.5)].sort().values
     is_training = torch.ones(samples, dtype=torch.bool)
@@ -192,95 +201,11 @@ def _hold_out(
     return is_training.nonzero().flatten(), held_out
 
 
-def find_owners(experiment: Experiment, dataset: Dataset) -> Ownership | None:
-    """Return the owners of the training samples, if the partition knows them (see `Partition.owned`)."""
-    return _partition(experiment).owned(dataset, data_folder(experiment.runtime.data_dir))
-
-
-def _partition(experiment: Experiment) -> Partition:
-    chosen = experiment.data.partition
-    partition: Partition = registry.build("partition", chosen.name, chosen.params)
-    return partition
-
-
-def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, streams: Streams) -> list[Tensor]:
-    """Split the sample numbers `training` into one non-empty shard per client, without overlap."""
-    clients = experiment.data.clients
-    name = experiment.data.partition.name
-    if clients > len(training):
-        list_advice = "; with training.compute_loss, clients that are plain lists must come in a dictionary"
-        raise SettingError(
-            f"data.clients = {clients} is more than the {len(training)} training samples of {dataset.name!r}; "
-            f"lower data.clients or data.validation{list_advice if dataset.kind == 'custom' else ''}"
-        )
-    partition = _partition(experiment)
-    generator = np.random.default_rng(streams.seed_for("partition"))
-    arguments = inspect.signature(partition.split).parameters
-    if "x" in arguments and dataset.kind == "custom":
-        raise SettingError(f"data.partition {name!r} reads the inputs, which only training.compute_loss understands")
-    offered = _split_arguments(dataset, training, data_folder(experiment.runtime.data_dir), arguments)
-    try:
-        split: Any = partition.split(
-            _partition_labels(experiment, dataset)[training].numpy(), clients, generator, **offered
-        )
-        shards = [np.asarray(shard) for shard in split]
-    except SettingError as error:
-        if not dataset.lost_owners:
-            raise
-        raise SettingError(f"{'. '.join(dataset.lost_owners)}. Without them: {error}") from error
-    except Exception as error:
-        if ":" not in name:
-            raise
-        raise SettingError(f"data.partition {name!r} failed ({format_exception(error)})") from error
-    if problem := _shards_problem(shards, clients, len(training)):
-        raise SettingError(f"data.partition {name!r}: {problem}")
-    return [training[torch.from_numpy(shard.astype(np.int64))] for shard in shards]
-
-
-def _partition_labels(experiment: Experiment, dataset: Dataset) -> Tensor:
-    if partitions_by_rank(experiment, dataset.targets):
-        ranks: Tensor = dataset.y.flatten().unique(return_inverse=True)[1]
-        return ranks
-    return dataset.y if dataset.given_labels is None else given_values(dataset.given_labels, dataset.y)
-
-
-def _split_arguments(dataset: Dataset, training: Tensor, folder: Path, arguments: Container[str]) -> dict[str, object]:
-    """Return those optional arguments that a partition's `split` names. The others are not computed."""
-    numbers = training.numpy()
-    offers: dict[str, Callable[[], object]] = {
-        "x": lambda: dataset.x[training].numpy(),
-        "numbers": lambda: numbers,
-        "total": lambda: len(dataset.y),
-        "places": lambda: dataset.places,
-        "domain": lambda: None if dataset.domain is None else dataset.domain[training].numpy(),
-        "client": lambda: None if dataset.client is None else dataset.client[training].numpy(),
-        "columns": lambda: {name: column[numbers] for name, column in dataset.columns.items()},
-        "folder": lambda: folder,
-    }
-    return {name: offer() for name, offer in offers.items() if name in arguments}
-
-
-def _shards_problem(shards: list[Shard], clients: int, samples: int) -> str:
-    if len(shards) != clients:
-        return f"gave {len(shards)} shards for data.clients = {clients}; give one per client"
-    owner = np.full(samples, -1)
-    for client, shard in enumerate(shards):
-        if shard.size == 0:
-            return f"leaves client {client} without samples"
-        if shard.ndim != 1 or not np.issubdtype(shard.dtype, np.integer):
-            return f"the shard of client {client} must be a list of integers; got {shard.dtype}{list(shard.shape)}"
-        if shard.min() < 0 or shard.max() >= samples:
-            return (
-                f"the shard of client {client} has numbers from {shard.min()} to {shard.max()}; they count the "
-                f"{samples} samples that are divided, 0 to {samples - 1}"
-            )
-        if len(np.unique(shard)) < len(shard):
-            return f"the shard of client {client} holds a sample twice"
-        earlier_owners = owner[shard]
-        if earlier_owners.max() >= 0:
-            return f"clients {earlier_owners.max()} and {client} both hold sample {shard[earlier_owners.argmax()]}"
-        owner[shard] = client
-    return ""
+def _find_last_of_each_group(group_of_sample: Array) -> Array:
+    """Return the position of the last sample of each group. A negative number means no group."""
+    groups, positions_from_end = np.unique(group_of_sample[::-1], return_index=True)
+    positions: Array = len(group_of_sample) - 1 - positions_from_end[groups >= 0]
+    return positions
 
 
 def hold_out_local(share: float, shards: list[Tensor], streams: Streams) -> tuple[list[Tensor], list[Tensor]]:
@@ -301,76 +226,28 @@ def hold_out_local(share: float, shards: list[Tensor], streams: Streams) -> tupl
     return training, held_out
 
 
-def root_of(experiment: Experiment, wanted: int, held_out: Tensor, streams: Streams) -> tuple[Tensor | None, Tensor]:
-    """Split the held-out numbers into the server's `wanted` root samples (None for 0) and the rest."""
-    if not wanted:
+def split_off_root(
+    experiment: Experiment, count: int, held_out: Tensor, streams: Streams
+) -> tuple[Tensor | None, Tensor]:
+    """Split the held-out numbers into the server's `count` root samples (None for 0) and the rest."""
+    if not count:
         return None, held_out
-    if wanted > len(held_out) and experiment.cross_silo:
+    if count > len(held_out) and experiment.cross_silo:
         raise SettingError(
-            f"aggregation.rule = {experiment.aggregation.rule.name!r} learns from root_samples = {wanted} samples at "
+            f"aggregation.rule = {experiment.aggregation.rule.name!r} learns from root_samples = {count} samples at "
             f"the server, and validation in the file of --sites gives it {len(held_out)}; name more there"
         )
-    if wanted > len(held_out):
+    if count > len(held_out):
         raise SettingError(
-            f"aggregation.rule = {experiment.aggregation.rule.name!r} learns from root_samples = {wanted} samples at "
+            f"aggregation.rule = {experiment.aggregation.rule.name!r} learns from root_samples = {count} samples at "
             f"the server, and data.validation = {experiment.data.validation} holds out {len(held_out)}; raise "
             "data.validation or lower root_samples"
         )
     shuffled = shuffled_numbers("root", held_out, streams)
-    return shuffled[:wanted].sort().values, shuffled[wanted:].sort().values
+    return shuffled[:count].sort().values, shuffled[count:].sort().values
 
 
 def shuffled_numbers(purpose: str, numbers: Tensor, streams: Streams) -> Tensor:
     """Return the sample numbers in a random order that depends on the purpose."""
     keys = streams.words(purpose, 0, numbers, 1)[:, 0]
     return numbers[torch.from_numpy(keys.argsort(kind="stable"))]
-
-
-BINS = 12
-"""The number of equal-width bins for regression targets."""
-
-
-@dataclass(frozen=True)
-class Holdings:
-    """Label counts int64[N, columns] (none without labels) and totals [N] by client, and the feature skew's amounts."""
-
-    kind: TargetKind
-    columns: tuple[str, ...]
-    counts: Tensor
-    samples: Tensor
-    measure: str = ""
-    amounts: tuple[float, ...] = ()
-    owners: tuple[str, ...] = ()
-
-    @classmethod
-    def of(
-        cls, dataset: Dataset, shards: Sequence[Tensor], skew: FeatureSkew | None = None, owners: tuple[str, ...] = ()
-    ) -> Holdings:
-        kind, y, names = dataset.labelled.kind, dataset.y, dataset.classes
-        if kind == "numbers":
-            y, names = _bin_targets(torch.cat(list(shards)), y)
-        samples = torch.tensor([len(shard) for shard in shards])
-        measure = "" if skew is None else skew.measure
-        amounts = () if skew is None else tuple(skew.amounts(len(shards)).tolist())
-        if kind in ("tokens", "masks", "custom"):
-            names = ()
-            counts = torch.zeros(len(shards), 0, dtype=torch.int64)
-        elif kind == "labels":
-            counts = torch.stack([y[shard].sum(0).long() for shard in shards])
-        else:
-            by_client = (y[shard] for shard in shards)
-            counts = torch.stack([torch.bincount(labels[labels >= 0], minlength=len(names)) for labels in by_client])
-        return cls(kind, names, counts, samples, measure, amounts, owners)
-
-
-def _bin_targets(sample_numbers: Tensor, y: Tensor) -> tuple[Tensor, tuple[str, ...]]:
-    """Return the bin of each target (of its mean, for vectors) and the names of the bins."""
-    values = sample_means(y.numpy())
-    clients_values = values[sample_numbers.numpy()]
-    try:
-        edges = np.histogram_bin_edges(clients_values, BINS)
-    except ValueError:  # targets so close to one another that float32 has no numbers between them
-        margin = BINS * float(np.spacing(np.abs(clients_values).max()))
-        edges = np.linspace(float(clients_values.min()) - margin, float(clients_values.max()) + margin, BINS + 1)
-    names = tuple(f"{low:.3g} to {high:.3g}" for low, high in pairwise(edges))
-    return torch.from_numpy(np.digitize(values, edges[1:-1])), names

@@ -1,4 +1,8 @@
-"""Divides the validation set among the clients, whose personalised models are scored on their own parts."""
+"""Divides the validation set among the clients, whose personalised models are scored on their own parts.
+
+A client's part should resemble its training data. So the samples are put into *groups*, such as classes, and a client
+with a third of a group's training samples also gets a third of its validation samples.
+"""
 
 from __future__ import annotations
 
@@ -10,20 +14,25 @@ from fedgen.data.partition import Ownership
 
 
 def validation_by_client(
-    dataset: Dataset, shards: list[Tensor], validation: Tensor, owned: Ownership | None
+    dataset: Dataset, shards: list[Tensor], validation: Tensor, ownership: Ownership | None
 ) -> list[Tensor]:
-    """Return each client's numbers among the `validation` samples, given its training samples `shards`.
+    """Return the indices of each client's validation samples.
 
-    A sample stays with the client that gave it. Pooled samples are divided as the training samples of the same class
-    and domain are, and belong to no client if there is no such training sample.
+    Args:
+        dataset: The data set. If it says which client each validation sample belongs to, that decides.
+        shards: The indices of each client's training samples.
+        validation: The indices of all validation samples.
+        ownership: The owner of each training sample, if the partition knows them.
     """
     if dataset.validation_client is not None:
         first_validation_index = len(dataset.y) - dataset.validation
         client = dataset.validation_client[validation - first_validation_index]
     else:
-        group = _groups(dataset, None if dataset.validation else owned)
-        trained_by = torch.arange(len(shards)).repeat_interleave(torch.tensor([*map(len, shards)]))
-        client = _in_proportion(group[validation], group[torch.cat(shards)], trained_by)
+        has_given_validation_set = dataset.validation > 0  # whose samples have no owners
+        group = _group_samples(dataset, None if has_given_validation_set else ownership)
+        shard_sizes = torch.tensor([len(shard) for shard in shards])
+        trained_by = torch.arange(len(shards)).repeat_interleave(shard_sizes)
+        client = _assign_in_proportion(group[validation], group[torch.cat(shards)], trained_by)
     has_client = client >= 0
     client = client[has_client]
     ordered_by_client = validation[has_client][client.argsort(stable=True)]
@@ -31,30 +40,34 @@ def validation_by_client(
     return list(ordered_by_client.split(sizes))
 
 
-def _groups(dataset: Dataset, owned: Ownership | None) -> Tensor:
+def _group_samples(dataset: Dataset, ownership: Ownership | None) -> Tensor:
     """Return int64[s], equal for the samples of one owner, or else of one class and domain."""
-    if owned is not None:
-        return torch.from_numpy(owned.owner).long()
+    if ownership is not None:
+        return torch.from_numpy(ownership.owner).long()
     group = dataset.y if dataset.labelled.kind == "classes" else torch.zeros(len(dataset.y), dtype=torch.int64)
     return group if dataset.domain is None else group * len(dataset.domains) + dataset.domain
 
 
-def _in_proportion(group: Tensor, known_group: Tensor, known_client: Tensor) -> Tensor:
-    """Give the samples of each group the clients of evenly spaced known samples of that group, or -1 without any.
+def _assign_in_proportion(group: Tensor, training_group: Tensor, training_client: Tensor) -> Tensor:
+    """Return a client for each validation sample, given its group; -1 if that group has no training sample.
 
-    >>> _in_proportion(torch.tensor([7, 8, 7, 9]), torch.tensor([7, 7, 8, 7, 7]), torch.tensor([0, 0, 0, 1, 1]))
+    The validation samples of a group take the clients of evenly spaced training samples of that group. Here, clients 0
+    and 1 each have half of group 7, client 0 has all of group 8, and nobody has group 9:
+
+    >>> training_group, training_client = torch.tensor([7, 7, 8, 7, 7]), torch.tensor([0, 0, 0, 1, 1])
+    >>> _assign_in_proportion(torch.tensor([7, 8, 7, 9]), training_group, training_client)
     tensor([ 0,  0,  1, -1])
     """
-    known_group, known_order = known_group.sort(stable=True)
+    training_group, training_order = training_group.sort(stable=True)
     group, order = group.sort(stable=True)
-    known_start, known_count = _find_ranges(known_group, group)
+    training_start, training_count = _find_ranges(training_group, group)
     start, count = _find_ranges(group, group)
     rank = torch.arange(len(group)) - start
-    # A sample takes the known one at the fraction (rank + 1/2) / count of its group.
-    position = known_start + (2 * rank + 1) * known_count // (2 * count)
-    client = known_client[known_order][position.clamp(max=len(known_group) - 1)]
-    client = client.where(known_count > 0, -1)
-    return client[order.argsort()]
+    # A sample takes the training sample at the fraction (rank + 1/2) / count of its group.
+    position = training_start + (2 * rank + 1) * training_count // (2 * count)
+    client = training_client[training_order][position.clamp(max=len(training_group) - 1)]
+    client = client.where(training_count > 0, -1)
+    return client[order.argsort()]  # undoes the sorting
 
 
 def _find_ranges(ordered: Tensor, values: Tensor) -> tuple[Tensor, Tensor]:

@@ -28,7 +28,6 @@ from fedgen import registry
 from fedgen.aggregation.admission import Limits, Quorum, quorum
 from fedgen.aggregation.delta_sum import with_delta
 from fedgen.aggregation.function import FunctionRule
-from fedgen.aggregation.rule_traits import is_robust, uses_client_weights
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.used_settings import forget_used
 from fedgen.compression.base import Compressor
@@ -37,35 +36,26 @@ from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, RunInfo
 from fedgen.contracts.attack import LocalTraining
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import attach_old_learner
-from fedgen.contracts.table import TableInfo, TableSchema
-from fedgen.contracts.token_format import TokenFormat
 from fedgen.custom.origin import has_custom_hook
 from fedgen.custom.seeding import seed_hooks, seeded
-from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.hub import is_planning
-from fedgen.data.texts import Embedded
-from fedgen.data.token_format import infer_token_format
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation.blocks import ClientCost
 from fedgen.federation.byzantine_bound import with_byzantine_bound
 from fedgen.federation.custom_parts import custom_parts
 from fedgen.federation.custom_training import with_functions
+from fedgen.federation.engine_choice import engine_of
 from fedgen.federation.function_setup import function_setup
 from fedgen.federation.gpu_trial import building_device, probe_for_gpu
 from fedgen.federation.head import with_head
-from fedgen.federation.learning import build_model, engine_of, is_pretrained, learner_of, with_augmenter
+from fedgen.federation.learner import learner_of, with_augmenter
+from fedgen.federation.learning import build_model, is_pretrained
 from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
+from fedgen.federation.privacy_setup import build_privacy_mechanism, with_dp_sgd, with_noise
 from fedgen.federation.probing import ProbeResult
-from fedgen.federation.resolve import (
-    build_privacy_mechanism,
-    resolve_auto,
-    with_aggregated,
-    with_dp_sgd,
-    with_learning_rate,
-    with_noise,
-)
-from fedgen.files.folders import data_folder
+from fedgen.federation.resolve import resolve_auto, with_aggregated, with_learning_rate
+from fedgen.federation.run_info import build_run_info
 from fedgen.machine.device import HOST, lacks_bfloat16
 from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.models.custom_task import WHOLE_SET
@@ -137,7 +127,7 @@ class Components:
             self.declared = registry.declared_class("method", unresolved.training.effective_method.name)
             self._build_learner(unresolved, example_data, counts, probe, on_host)
             self.participants = Participants(self.experiment, counts, self.streams)
-            self.run_info = _build_run_info(unresolved, example_data, counts, class_counts, self.streams)
+            self.run_info = build_run_info(unresolved, example_data, counts, class_counts, self.streams)
             self.compressor: Compressor = self._build("compression", unresolved.training.compression)
             if unresolved.compresses and not self.compressor.error_feedback and not self.run_info.gossip:
                 self.run_info = replace(self.run_info, lossy_updates=True)
@@ -184,8 +174,8 @@ class Components:
             client_cost,
             self.engine,
             gradients=self.declared.traits.gradients,
-            samples=samples_per_client,
-            tested=len(example_data.test_y),
+            samples_per_client=samples_per_client,
+            test_samples=len(example_data.test_y),
             standardised=example_data.is_standardised,
         )
 
@@ -444,40 +434,6 @@ class Components:
         return module_tensors or tensors
 
 
-def _build_run_info(
-    experiment: Experiment, example_data: Dataset, counts: Tensor, class_counts: Tensor | None, streams: Streams
-) -> RunInfo:
-    privacy = experiment.privacy
-    weighs_samples = experiment.weighs_samples and uses_client_weights(experiment.aggregation)
-    weights = counts if weighs_samples else torch.ones_like(counts)
-    has_client_level_epsilon = privacy.epsilon is not None and not privacy.per_sample
-    min_clients_per_sum = 0
-    if privacy.sums == "secure":
-        min_clients_per_sum = experiment.min_clients_of(experiment.data.clients)
-    return RunInfo(
-        clients=experiment.data.clients,
-        input_shape=example_data.input_shape,
-        targets=example_data.targets,
-        streams=streams,
-        weights=weights.double(),
-        rounds=experiment.federation.rounds,
-        class_counts=class_counts,
-        scaling=example_data.scaling,
-        given_y=example_data.given_y,
-        repeatable_noise=privacy.noise == "repeatable",
-        private=privacy.epsilon is not None,
-        cross_silo=experiment.cross_silo,
-        min_clients_per_sum=min_clients_per_sum,
-        table=_build_table_info(experiment, example_data),
-        token_format=_defer_token_format(experiment, example_data),
-        embedded=isinstance(example_data.intake, Embedded | EncodedInputReader),
-        robust=is_robust(experiment.aggregation),
-        legacy_pooling=experiment.aggregation.legacy_pooling,
-        gossip=experiment.federation.mode == "gossip",
-        noisy_updates=privacy.release.name != "none" or has_client_level_epsilon,
-    )
-
-
 def _note_emulated_bfloat16(learner: Learner) -> None:
     uses_bfloat16 = learner.trainer.precision == "bf16" or learner.model.frozen_dtype == torch.bfloat16
     if uses_bfloat16 and lacks_bfloat16(learner.device):
@@ -485,27 +441,6 @@ def _note_emulated_bfloat16(learner: Learner) -> None:
             "this GPU has no native bfloat16, so it saves memory here, but is likely slower than float32; with SPSA, "
             'set model.frozen_dtype = "float16" instead'
         )
-
-
-def _build_table_info(experiment: Experiment, dataset: Dataset) -> TableInfo | None:
-    schema = dataset.schema
-    if schema is None:
-        return None
-
-    def suggest_schema() -> TableSchema:
-        x = dataset.x if dataset.scaling is None else dataset.scaling.restored(dataset.x)
-        return registry.tables().suggest_schema(schema, x.numpy())
-
-    may_suggest = not schema.declared and not experiment.cross_silo
-    return TableInfo(schema, suggest_schema if may_suggest else None, dataset.draft)
-
-
-def _defer_token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], TokenFormat] | None:
-    """Return a function that infers the format of token sequences, or None if the samples are no such sequences."""
-    if dataset.x.is_floating_point() or len(dataset.input_shape) != 1:
-        return None
-    padding = experiment.data.dataset.params.get("padding")
-    return partial(infer_token_format, dataset, padding, data_folder(experiment.runtime.data_dir))
 
 
 def _store_resolved_parameters(experiment: Experiment, method: Method, names: tuple[str, ...]) -> Experiment:

@@ -2,6 +2,9 @@
 
 Peers mix copies that lag behind their models. The more a compressor leaves out, the less of a merge they can apply
 before that lag grows without bound. A step that is too small only slows the mixing.
+
+A peer's *share* is the total mixing weight that it gives to its neighbours. The step scales that share, and is chosen
+so that step * share stays within what is stable for the compressor.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ def with_consensus_step(experiment: Experiment) -> Experiment:
     compressor = experiment.training.compression
     largest_share = 1 - float(network.matrix(0).diagonal().min())
     stable_share = _stable_directed_share(compressor) if _is_directed(network) else _stable_share(compressor)
-    step = max(SMALLEST_STEP, round(stable_share / largest_share, 2)) if largest_share > stable_share else 1.0
+    step = 1.0
+    if largest_share > stable_share:
+        step = max(SMALLEST_STEP, round(stable_share / largest_share, 2))
     return experiment.replace(gossip={"consensus_step": step})
 
 

@@ -1,4 +1,8 @@
-"""Builds the `Evaluator` of `training.evaluate`, and tries that function on the initial model."""
+"""Builds the `Evaluator` of `training.evaluate`, and tries that function on the initial model.
+
+The user's function returns {name: number} for a whole set of samples. It may *declare* more through the attributes
+`weight`, `leading` and `lower_is_better`. `KEY` is the name of the setting, for messages.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,8 @@ class CustomEvaluation:
         self.names = names
         directions = {name: find_direction(function, name) for name in names if name != self.weight}
         self.measures = {name: SetScalar(lower_is_better) for name, lower_is_better in directions.items()}
-        first_metric = min(self.measures, key=lambda name: MetricName(name).is_loss, default="")
+        losses_last = sorted(self.measures, key=lambda name: MetricName(name).is_loss)
+        first_metric = losses_last[0] if losses_last else ""
         self.leading: str = declared_by(function, "leading", first_metric)
         known_directions = {name: lower for name, lower in directions.items() if lower is not None}
         self.evaluator = Evaluator(self._evaluate_state, known_directions)
@@ -81,7 +86,7 @@ class CustomEvaluation:
         """Call the function with a new module, so that nothing that it caches or changes reaches another call."""
         module = self._model.module_at(state["model"])
         tensors = list_module_tensors(module)
-        for name in self._model.local_statistics:
+        for name in self._model.local_statistics:  # these stay with the clients, so the model has their initial values
             tensors[name].copy_(self._model.first_kept[name])
         with self._model.guard_frozen(KEY, module):
             return self.evaluate_module(module, eval_data)
@@ -93,7 +98,10 @@ class CustomEvaluation:
         return self._function(module, eval_data.x, eval_data.y, context)
 
     def per_sample(self, result: Mapping[str, float], y: Tensor) -> Tensors:
-        """Convert a result to the values {metric: float64[s, ...]} of the `measures`. A missing key is undefined."""
+        """Spread a result over the s samples with targets y, as fedgen passes all metrics on as values per sample.
+
+        Returns {metric: float64[s, ...]}. A key that the result lacks becomes NaN.
+        """
         if new_names := [name for name in result if name not in self.names]:
             raise FedgenError(
                 f"{KEY} returned {new_names[0]!r}, which its first result lacked; always return the same keys, with "

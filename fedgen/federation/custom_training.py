@@ -1,4 +1,9 @@
-"""Loads a user's functions for training, such as `training.fit`."""
+"""Loads the user's functions for training, and wraps the method so that it calls them.
+
+`training.fit` is a client's training loop, and may send *extras* besides its update. `training.server` is a step of the
+server, which may read the clients' single replies. Privacy settings can forbid both. The functions then get the reason,
+which becomes an error if they try.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from fedgen.settings.idle import SettingValues
 from fedgen.training.fit import Fit
 from fedgen.training.learner import Learner
 
-SECURE = "secure aggregation reveals only the sum of the updates; leave privacy.sums out"
+SECURE_AGGREGATION_REASON = "secure aggregation reveals only the sum of the updates; leave privacy.sums out"
 
 
 def function_of(key: str, setting: str | Choice | None, *arguments: str) -> Callable[..., Any] | None:
@@ -38,7 +43,7 @@ def fit_of(experiment: Experiment) -> Fit | None:
     function = function_of("training.fit", experiment.training.fit, "model", "loader", "context")
     if function is None:
         return None
-    why_cannot_send = _guarantee_against_extras(experiment)
+    why_cannot_send = _why_no_extras(experiment)
     if not why_cannot_send and not experiment.training.server:
         why_cannot_send = "nothing reads it; name a function as training.server"
     return Fit(function, experiment.data.augment_dataset, why_cannot_send)
@@ -56,40 +61,56 @@ def with_functions(
     experiment: Experiment, inner: Method, run_info: RunInfo, learner: Learner, counts: Tensor
 ) -> Method:
     """Wrap a method for local parameters, `training.fit` and `training.server`. counts[N] are the clients' samples."""
-    training = experiment.training
-    load_server_function = partial(function_of, "training.server", training.server, "model", "replies", "context")
-    policy = learner.model.policy
-    can_keep_parameters = policy.local and not policy.why_sent and training.effective_method.name == "sgd"
-    if can_keep_parameters and (names := frozenset(policy.local_parameters(learner.model.skeleton))):
-        inner = registry.plugin("with_local_parameters")(inner=inner, run_info=run_info, learner=learner, names=names)
-    method: Method = inner
-    if load_server_function() is not None:
-        settings = SettingValues(experiment, path="", values={}, defaults={})
-        step = registry.plugin("server_step")(
-            load=load_server_function,
-            streams=run_info.streams,
-            counts=counts,
-            sends_weights=training.send_weights,
-            hidden=_guarantee_against_replies(experiment),
-            watches=any(settings.is_set(key) for key in OF_AGGREGATE),
-        )
-        method = registry.plugin("with_server_function")(inner=inner, run_info=run_info, learner=learner, step=step)
-    elif training.fit:
-        method = registry.plugin("with_personal_models")(inner=inner, run_info=run_info, learner=learner)
+    fields = {"run_info": run_info, "learner": learner}
+    method = inner
+    local_names = _find_local_parameters(experiment, learner)
+    if local_names:
+        method = registry.plugin("with_local_parameters")(inner=method, names=local_names, **fields)
+    if experiment.training.server is not None:
+        step = _build_server_step(experiment, run_info, counts)
+        method = registry.plugin("with_server_function")(inner=method, step=step, **fields)
+    elif experiment.training.fit:
+        method = registry.plugin("with_personal_models")(inner=method, **fields)
     return method
 
 
-def _guarantee_against_extras(experiment: Experiment) -> str:
+def _find_local_parameters(experiment: Experiment, learner: Learner) -> frozenset[str]:
+    """Return the names of the trained parameters that `model.local_tensors` keeps with the clients."""
+    policy = learner.model.policy
+    must_send_all = bool(policy.why_sent) or experiment.training.effective_method.name != "sgd"
+    if not policy.local or must_send_all:
+        return frozenset()
+    return frozenset(policy.local_parameters(learner.model.skeleton))
+
+
+def _build_server_step(experiment: Experiment, run_info: RunInfo, counts: Tensor) -> object:
+    """Build the step that calls `training.server`."""
+    training = experiment.training
+    load_function = partial(function_of, "training.server", training.server, "model", "replies", "context")
+    load_function()  # refuses an invalid function before the run
+    settings = SettingValues(experiment, path="", values={}, defaults={})
+    configures_aggregate = any(settings.is_set(key) for key in OF_AGGREGATE)
+    return registry.plugin("server_step")(
+        load=load_function,
+        streams=run_info.streams,
+        counts=counts,
+        sends_weights=training.send_weights,
+        hidden=_why_replies_are_hidden(experiment),
+        watches=configures_aggregate,  # to warn if the function discards that aggregate
+    )
+
+
+def _why_no_extras(experiment: Experiment) -> str:
     """Return why clients may send nothing besides their updates, or ""."""
     privacy = experiment.privacy
     if privacy.epsilon is not None or privacy.release.name != "none":
         return "the noise of differential privacy covers only the weights; send nothing else, or remove [privacy]"
-    return SECURE if privacy.sums == "secure" else ""
+    return SECURE_AGGREGATION_REASON if privacy.sums == "secure" else ""
 
 
-def _guarantee_against_replies(experiment: Experiment) -> str:
+def _why_replies_are_hidden(experiment: Experiment) -> str:
     """Return why the server may see only the aggregate, or ""."""
     privacy = experiment.privacy
     if privacy.epsilon is not None or registry.declared_class("release", privacy.release.name).linear:
         return "differential privacy does not cover them; use only `model`, or remove [privacy]"
-    return SECURE if privacy.sums == "secure" else ""
+    return SECURE_AGGREGATION_REASON if privacy.sums == "secure" else ""

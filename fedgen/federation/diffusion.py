@@ -1,4 +1,11 @@
-"""Chooses the parameters of exact diffusion that an experiment leaves open, and refuses those that diverge."""
+"""Chooses the parameters of exact diffusion that an experiment leaves open, and refuses those that diverge.
+
+In exact diffusion, each gossip peer subtracts a correction from its trained model, and updates that after the merge:
+
+    correction <- decay * correction + gain * (sent model - merged model)
+
+The exact form has decay = gain = 1. Lower values *damp* the correction, which is less accurate but more stable.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +34,19 @@ ROBUST: Parameters = {"decay": 0.9, "gain": 0.3, "warmup": 5}
 ROBUST_HALF_LIFE = 60
 """The rounds in which the default gain halves under a robust rule. Late in a run, that bias outweighs the benefit."""
 
-SIMULATED_ROUNDS, PROBES, GROWTH_LIMIT = 400, 4, 10.0
+PROBES = 4
+SIMULATED_ROUNDS = 400
+GROWTH_LIMIT = 10.0
 """`diverges` mixes `PROBES` random vectors for so many rounds, and tests whether their norm grows by this factor."""
 
 
 def with_diffusion_defaults(experiment: Experiment) -> Experiment:
     """Fill in the open parameters from the least damped defaults that suit the run and converge on its graph."""
     method = experiment.training.method
-    if not _uses_diffusion(experiment) or {None, "auto"}.isdisjoint(method.params.values()):
+    if not _uses_diffusion(experiment):
+        return experiment
+    has_open_parameters = any(value in (None, "auto") for value in method.params.values())
+    if not has_open_parameters:
         return experiment
     network = network_of(experiment)
     given = {name: value for name, value in method.params.items() if value is not None}
@@ -42,7 +54,8 @@ def with_diffusion_defaults(experiment: Experiment) -> Experiment:
         given["half_life"] = ROBUST_HALF_LIFE if _is_defended(experiment) and "gain" not in given else 0
     candidates = [{**defaults, **given} for defaults in _suitable_defaults(experiment, network)]
     matrices = network.period_matrices()
-    chosen = next((each for each in candidates if not diverges(matrices, each)), candidates[-1])
+    converging = (candidate for candidate in candidates if not diverges(matrices, candidate))
+    chosen = next(converging, candidates[-1])  # if none converges, `check_diffusion` refuses the run
     return experiment.replace(training={"method": {"name": method.name, **chosen}})
 
 
@@ -89,12 +102,12 @@ def diverges(matrices: Sequence[Matrix], parameters: Parameters) -> bool:
     (True, False)
     """
     models = np.random.default_rng(0).normal(size=(matrices[0].shape[0], PROBES))
-    drifts = np.zeros_like(models)
+    corrections = np.zeros_like(models)
     limit = GROWTH_LIMIT * np.linalg.norm(models)
     for matrix in islice(cycle(matrices), SIMULATED_ROUNDS):
-        trained = models - drifts
+        trained = models - corrections
         models = matrix @ trained
-        drifts = parameters["decay"] * drifts + parameters["gain"] * (trained - models)
+        corrections = parameters["decay"] * corrections + parameters["gain"] * (trained - models)
         models -= models.mean(0)
         if np.linalg.norm(models) > limit:
             return True

@@ -32,16 +32,19 @@ from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.errors import ErrorCollector
 from fedgen.federation.adaptation import ATTACKERS_SAMPLES, Adaptation
 from fedgen.federation.checks import check_batches, check_targets
-from fedgen.federation.client_split import ClientSplit, Holdings, divide_dataset, find_owners, root_of, shuffled_numbers
+from fedgen.federation.client_split import ClientSplit, divide_dataset, shuffled_numbers, split_off_root
 from fedgen.federation.client_validation import validation_by_client
 from fedgen.federation.components import Components
 from fedgen.federation.custom_evaluation import CustomEvaluation
 from fedgen.federation.custom_poisoning import prepare_poisoning
 from fedgen.federation.custom_training import personalise_of
+from fedgen.federation.evaluation_sets import Evaluation, build_evaluations
+from fedgen.federation.holdings import Holdings
+from fedgen.federation.partitioning import find_owners
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.federation.probing import ProbeResult
 from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, resolve_device
-from fedgen.federation.samples import Evaluation, Loaded, held_out, load_dataset
+from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.scheduling import local_steps
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.federation.unlearning import trusted_of
@@ -126,7 +129,7 @@ class Federation(Components):
         has_server_samples = client_split.serves  # false at a site
         root_size = self.rule.root_samples if has_server_samples else 0
         split_streams = Streams(experiment.split_seed)
-        self.root, other_held_out = root_of(experiment, root_size, client_split.held_out, split_streams)
+        self.root, other_held_out = split_off_root(experiment, root_size, client_split.held_out, split_streams)
         self.trusted, self.validation = trusted_of(self, other_held_out)
         self.personalise = personalise_of(experiment)
 
@@ -305,11 +308,11 @@ class Federation(Components):
 
     @lazy_property
     def evaluations(self) -> list[Evaluation]:
-        """The sets of samples on which a state is evaluated, on the device; see `held_out`."""
+        """The sets of samples on which a state is evaluated, on the device; see `build_evaluations`."""
         return self._build_evaluations(self.attack)
 
     def _build_evaluations(self, attack: Attack) -> list[Evaluation]:
-        evaluations = held_out(self.dataset, self.validation, self.measures, attack, self._poisoning)
+        evaluations = build_evaluations(self.dataset, self.validation, self.measures, attack, self._poisoning)
         return [evaluation.on(self.learner.device) for evaluation in evaluations]
 
     def evaluation_for(self, number: int, row: Tensor) -> Evaluation:

@@ -1,4 +1,8 @@
-"""The trials of custom code in a GPU run. That code may name a GPU, so they run where it will train."""
+"""Probes custom code for a GPU run. Such code may name a GPU itself, as in `x.cuda()`, so it is tried on one.
+
+A *probe* passes a few samples through the model before the run (`probing.py`). A process without a GPU tries the code
+on the *host*, its CPU, with all CUDA calls redirected. If that fails because of a device, the trial is left out.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ from fedgen.engines.trial import check_autocast
 from fedgen.errors import SettingError
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_parts import custom_parts
-from fedgen.federation.learning import build_model, engine_of, is_pretrained
+from fedgen.federation.engine_choice import engine_of
+from fedgen.federation.learning import build_model, is_pretrained
 from fedgen.federation.model_checks import first_samples
 from fedgen.federation.probing import ProbeResult
 from fedgen.machine.device import HOST, device_of, gpu_errors, has_gpu, release_gpu_memory
@@ -49,22 +54,23 @@ def custom_model_keys(experiment: Experiment) -> list[str]:
         keys.append("training.evaluate")
     if section.name == "gan" and section.params["generator"]:
         keys.append("model.generator")
-    return keys + _custom_criteria(experiment)
+    return keys + _custom_loss_and_metric_keys(experiment)
 
 
-def _custom_criteria(experiment: Experiment) -> list[str]:
+def _custom_loss_and_metric_keys(experiment: Experiment) -> list[str]:
     return [key for key in custom_parts(experiment) if key.startswith("model.")]
 
 
 def building_device(experiment: Experiment, on_host: bool) -> torch.device:
     """Return the device on which the model is built: that of training if custom code may depend on it."""
-    is_needed = not on_host and (custom_model_keys(experiment) or _custom_criteria(experiment))
+    is_needed = not on_host and (custom_model_keys(experiment) or _custom_loss_and_metric_keys(experiment))
     return device_of(experiment.training.device) if is_needed else HOST
 
 
 def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) -> ProbeResult | None:
     """Try the custom code on this process's GPU, or as far as possible on the host. None if there is no such code."""
-    if not (keys := custom_model_keys(experiment)):
+    keys = custom_model_keys(experiment)
+    if not keys:
         return None
     if has_gpu(experiment.training.device):
         with _comparable_kernels(), gpu_errors():
@@ -76,7 +82,8 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
         with cuda_as_host():
             probe = _probe(experiment, dataset, streams, HOST)
     except SettingError as error:
-        if DEVICE_ADVICE not in str(error) and not ABOUT_DEVICES.search(str(error.__cause__ or "")):
+        is_about_devices = DEVICE_ADVICE in str(error) or ABOUT_DEVICES.search(str(error.__cause__ or ""))
+        if not is_about_devices:
             raise
         return ProbeResult.without_trial(f"{untried}, nor on the CPU: {error}")
     return replace(probe, untried=f"{untried}; the trial on the CPU cannot show a tensor on the wrong device")
@@ -86,19 +93,20 @@ def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: t
     model = build_model(experiment, dataset, streams, device=device)
     traits = registry.declared_class("method", experiment.training.effective_method.name).traits
     if model.alternates != traits.alternating:
-        return ProbeResult.of(model, "sequential", "")  # the combination is refused next
+        return ProbeResult.of(model, "sequential", engine_reason="")  # `Components` refuses this model and method
     training = experiment.training
     if training.precision == "bf16" and device != HOST and not training.fit and not is_debugging():
         check_autocast(model, *first_samples(dataset, model, 2), training.precision)
     engine, reason = engine_of(experiment, model, dataset)
     client_optimizer(experiment, model, engine)  # only to try it on this device
-    operation_count = operations(model, dataset.x, dataset.y) if engine in ALONE else None
+    trains_one_by_one = engine in ALONE  # only then does the size of a block depend on the operations
+    operation_count = operations(model, dataset.x, dataset.y) if trains_one_by_one else None
     return replace(ProbeResult.of(model, engine, reason), operations=operation_count)
 
 
 @contextmanager
 def _comparable_kernels() -> Iterator[None]:
-    """Compute in full float32, as trials compare results, and allow kernels on which a round would fall back."""
+    """Compute in full float32, as trials compare results, and allow nondeterministic kernels without a warning."""
     before = Kernels.present()
     replace(Kernels.of("cuda", "float32"), warns=True).set()
     try:

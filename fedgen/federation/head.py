@@ -1,4 +1,7 @@
-"""Chooses the head of a custom module for `model.trained` and FedRep: as `model.head` names it, or by a trial."""
+"""Chooses the head of a custom module for `model.trained` and FedRep: as `model.head` names it, or by a trial.
+
+The *head* is the last layer. The trial *traces* one forward pass, and takes the parameters that it uses last.
+"""
 
 from __future__ import annotations
 

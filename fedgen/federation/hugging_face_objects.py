@@ -19,7 +19,7 @@ from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
 
-def prepared(section: ModelSection, dataset_kind: str, module: Any) -> nn.Module:
+def prepare_module(section: ModelSection, target_kind: str, module: Any) -> nn.Module:
     """Check a module. If the targets are tokens, a model that generates text becomes a `LanguageModel`."""
     for layer in module.modules():
         if not is_of("bitsandbytes", layer):
@@ -30,9 +30,9 @@ def prepared(section: ModelSection, dataset_kind: str, module: Any) -> nn.Module
                 f"model.name {section.name!r}; add the adapters with peft.get_peft_model and leave model.trained out, "
                 'or name the model\'s folder in model.name and set model.quantisation = "nf4"'
             )
-        if hasattr(layer, "support_avx512bf16_for_cpu"):  # evaluation would rearrange the weights for good
+        if hasattr(layer, "support_avx512bf16_for_cpu"):  # this CPU kernel would permanently rearrange the weights
             layer.support_avx512bf16_for_cpu = False
-    if dataset_kind != "tokens" or not is_hugging_face(module) or not hasattr(module, "generate"):
+    if target_kind != "tokens" or not is_hugging_face(module) or not hasattr(module, "generate"):
         return module  # type: ignore[no-any-return]
     if is_of("peft", module) and module.active_peft_config.is_prompt_learning:
         raise SettingError(
@@ -48,16 +48,21 @@ def dataset_kind(experiment: Experiment, dataset: Dataset) -> str:
 
 
 def frozen_dtype_of(experiment: Experiment, shared_weights: SharedWeights | None, has_gradients: bool) -> torch.dtype:
-    """Return `model.frozen_dtype`, or the model's own type of 16 bits if it trains only under autocast.
+    """Return the dtype of the frozen weights. That is `model.frozen_dtype`, with one exception.
 
-    That is so for peft's classifier on a bfloat16 checkpoint, whose head becomes float32 like all trained weights.
+    If the user's partly frozen model has 16-bit weights where float32 is needed, their dtype is taken, so that the
+    model runs under autocast. An example is peft's classifier on a bfloat16 checkpoint: its head becomes float32, like
+    all trained weights. `shared_weights.original` is the user's model.
     """
     dtype: torch.dtype = getattr(torch, experiment.model.frozen_dtype)
     if dtype != torch.float32 or shared_weights is None or not _has_frozen_matrix(shared_weights.original):
         return dtype
     supported = (torch.bfloat16,) if has_gradients else HALF
     weights = _weights_that_need_float32(experiment, shared_weights.original).values()
-    return next((weight.dtype for weight in weights if weight.dtype in supported), dtype)
+    for weight in weights:
+        if weight.dtype in supported:
+            return weight.dtype
+    return dtype
 
 
 def check_dtypes(experiment: Experiment, model: Model) -> None:

@@ -1,12 +1,10 @@
-"""Finds out before a run what the model's outputs are, and adapts its loss and metrics to them.
+"""Finds out before a run what the model's outputs are.
 
 The *form* of the outputs is how their shape relates to the targets, and their *scale*, such as logits or probabilities.
+Small logits can look like probabilities, so a trial tests whether the outputs stay in [0, 1] under huge weights.
 """
 
 from __future__ import annotations
-
-from dataclasses import replace
-from functools import partial
 
 import torch
 from torch import Tensor
@@ -16,15 +14,12 @@ from fedgen.basics.notes import Note, Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS, OutputForm, Scale, expected_outputs, form_of
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.data.targets import as_given
 from fedgen.errors import SettingError
-from fedgen.evaluation.adapting import adapted, with_call, with_targets, without_padding
 from fedgen.evaluation.losses import absolute_error, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.outputs import scale_by_values, seems_bounded
-from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
 from fedgen.machine.generator import isolated_rng
-from fedgen.models.model import Model, PerSample
+from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
@@ -33,10 +28,14 @@ AMPLIFICATION = 1000.0
 
 
 def find_form(section: ModelSection, model: Model, dataset: Dataset, outputs: Tensor) -> OutputForm | None:
-    """Interpret the outputs for the first samples. Return None if no loss or metric needs that and it is impossible."""
+    """Return the form of the outputs for the first samples, or None if their shape does not fit the targets.
+
+    In the latter case, raises SettingError if the loss or a metric needs logits.
+    """
     if section.output_kind == "legacy":
         return None
-    targets, target_shape = dataset.targets, dataset.y.shape[1:]
+    targets = dataset.targets
+    target_shape = dataset.y.shape[1:]
     form = form_of(targets, outputs.shape[1:], target_shape)
     if form is None:
         metrics = {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
@@ -53,19 +52,26 @@ def find_form(section: ModelSection, model: Model, dataset: Dataset, outputs: Te
 
 
 def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tensor) -> Scale:
-    if model.loss is mean_squared_error or model.loss is absolute_error:  # which pull an output towards 0 or 1
-        is_imported = dataset.kind == "labels" and dataset.given_y is not None
-        has_class_metric = any(declared_traits(metric).takes_logits for metric in model.metrics.values())
-        has_signs = dataset.given_labels is not None and dataset.given_labels.values == (-1, 1)
-        if has_class_metric and (form.binary or is_imported) and not has_signs:
-            return "probabilities"
+    if _regresses_on_zero_and_one(model, form, dataset):
+        return "probabilities"
     scale = scale_by_values(form, outputs)
     if scale in ("logits", "log_probabilities"):
         return scale
-    is_bounded = (
-        seems_bounded(outputs) if is_debugging() else _stays_in_unit_interval(model, dataset.x[:2].to(model.device))
-    )
+    if is_debugging():  # which makes no trials
+        is_bounded = seems_bounded(outputs)
+    else:
+        is_bounded = _stays_in_unit_interval(model, dataset.x[:2].to(model.device))
     return "probabilities" if is_bounded else "logits"
+
+
+def _regresses_on_zero_and_one(model: Model, form: OutputForm, dataset: Dataset) -> bool:
+    """Return whether a classifier has a regression loss, which pulls its outputs towards the labels 0 and 1."""
+    if model.loss is not mean_squared_error and model.loss is not absolute_error:
+        return False
+    has_class_metric = any(declared_traits(metric).takes_logits for metric in model.metrics.values())
+    is_custom_multi_label = dataset.kind == "labels" and dataset.given_y is not None
+    are_labels_signs = dataset.given_labels is not None and dataset.given_labels.values == (-1, 1)
+    return has_class_metric and (form.binary or is_custom_multi_label) and not are_labels_signs
 
 
 def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
@@ -83,62 +89,6 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
                 continue
     outputs = torch.cat([torch.zeros(1, device=x.device), *values]).nan_to_num(0)
     return bool(outputs.min() >= 0 and 0 < outputs.max() <= 1 + 1e-6)
-
-
-def with_form(section: ModelSection, model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
-    """Adapt the built-in loss and metrics to the outputs. Others get the targets as the user's data set gave them."""
-    raw_y = dataset.given_y if dataset.is_converted else None
-    padding = _padding(section, model.loss) if dataset.kind == "tokens" else None
-
-    def adapt(measure: PerSample, form: OutputForm | None) -> PerSample:
-        if declared_traits(measure).takes_logits:
-            return without_padding(measure if form is None else adapted(measure, form), padding)
-        if raw_y is None or (dataset.kind == "numbers" and is_built_in(measure)):
-            return measure
-        return with_targets(measure, partial(as_given, raw_y, labels=dataset.given_labels))
-
-    def is_built_in(measure: PerSample) -> bool:
-        return getattr(measure, "__module__", "").startswith("fedgen.evaluation.")
-
-    # A built-in loss that stands in for one of torch gets the raw values, as that would.
-    loss_form = replace(form, scale="logits") if form and ":" in section.loss_name else form
-    loss = adapt(model.loss, loss_form)
-    metrics = {name: adapt(metric, form) for name, metric in model.metrics.items()}
-    labels = dataset.given_labels
-    if raw_y is not None and form is not None and form.binary and dataset.raw_test is not None:
-        model = model.replace(given_targets=partial(as_given, raw_y, labels=labels))
-    elif raw_y is not None and labels is not None:
-        # With one output per class, a loop gets class indices as [b], even if the data set has them as [b, 1].
-        like = dataset.y[:0].clone() if dataset.kind == "classes" and not labels.values else raw_y
-        model = model.replace(given_targets=partial(as_given, like, labels=labels))
-    if loss is model.loss and metrics == model.metrics:
-        return model
-    return model.replace(loss=loss, metrics=metrics)
-
-
-def _padding(section: ModelSection, loss: PerSample) -> int | None:
-    if section.ignored_target == "auto" and isinstance(loss, TorchLoss) and loss.function in OF_CLASSES:
-        return loss.ignore_index
-    return section.ignored_target if isinstance(section.ignored_target, int) else None
-
-
-def with_deferred_form(section: ModelSection, model: Model, dataset: Dataset) -> Model:
-    """Adapt the loss and metrics like `with_form`, but to the first outputs that they get instead of a trial's."""
-    adapted_measures: dict[str, PerSample] = {}
-
-    def defer(name: str, measure: PerSample) -> PerSample:
-        def call(outputs: Tensor, y: Tensor) -> Tensor:
-            if not adapted_measures:
-                adapted_measures.update(
-                    with_form(section, model, find_form(section, model, dataset, outputs), dataset).measures
-                )
-            return adapted_measures[name](outputs, y)
-
-        return with_call(measure, call) if declared_traits(model.measures[name]).takes_logits else measure
-
-    assumed = with_form(section, model, OutputForm(dataset.targets), dataset)  # for the traits
-    measures = {name: defer(name, measure) for name, measure in assumed.measures.items()}
-    return model.replace(loss=measures.pop("loss"), metrics=measures)
 
 
 def with_output_kind(experiment: Experiment, form: OutputForm | None) -> Experiment:

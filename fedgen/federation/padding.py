@@ -1,4 +1,9 @@
-"""Finds the target that the loss of `training.compute_loss` ignores, so that metrics leave it out too."""
+"""Finds the target that the loss of `training.compute_loss` ignores, so that metrics leave it out too.
+
+That target is the *padding*. Unless `model.ignored_target` names it, it is the `ignore_index` that the user's function
+has passed to torch's cross-entropy in a trial. The autograd graph of the loss records that argument; without gradients,
+`WatchedCalls` does. `IGNORED` is torch's default, which metrics always leave out.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +29,20 @@ def with_padding(
 ) -> TaskFindings:
     """Add `model.ignored_target` to the findings, given the `result` and the `calls` of a batch in training mode."""
     outputs, targets = (result.get(key) for key in PREDICTIONS)
-    form, setting = findings.form, section.ignored_target
+    form = findings.form
+    setting = section.ignored_target
     if form is None or setting == "none":
         return findings
-    padding = setting if isinstance(setting, int) else _ignore_index(result["loss"], targets, calls)
+    padding = setting if isinstance(setting, int) else _find_ignore_index(result["loss"], targets, calls)
     notes = []
-    if setting == "auto" and padding not in (None, IGNORED):
+    has_custom_padding = padding not in (None, IGNORED)
+    if setting == "auto" and has_custom_padding:
         notes.append(
             f"built-in metrics leave out the target {padding} as padding, because the loss ignores it; to weight the "
             "reported loss by the other targets, set training.batch_weight"
         )
-    if padding in (None, IGNORED) and form.targets.kind == "tokens" and _has_unused(result["loss"], outputs, targets):
+    predicts_tokens = form.targets.kind == "tokens"
+    if predicts_tokens and not has_custom_padding and _loss_skips_positions(result["loss"], outputs, targets):
         notes.append(
             WarningNote(
                 "metrics of tokens count positions that the loss leaves out; set model.ignored_target to the padding "
@@ -46,19 +54,19 @@ def with_padding(
     return replace(findings, form=form, padding=padding, notes=tuple(notes))
 
 
-def _ignore_index(loss: Tensor, targets: object, calls: WatchedCalls) -> int | None:
+def _find_ignore_index(loss: Tensor, targets: object, calls: WatchedCalls) -> int | None:
     """Return the `ignore_index` with which torch's cross-entropy got these targets, if it did."""
     if not isinstance(targets, Tensor):
         return None
-    found = calls.ignore_indices(targets)
+    ignore_indices = calls.ignore_indices(targets)
     for node in graph_nodes(loss):
         with suppress(AttributeError, RuntimeError):  # another operation, or targets that were changed in place
             if torch.equal(node._saved_target.flatten(), targets.flatten()):
-                found.add(ctypes.c_int64(node._saved_ignore_index).value)  # torch returns it unsigned
-    return found.pop() if len(found) == 1 else None
+                ignore_indices.add(ctypes.c_int64(node._saved_ignore_index).value)  # torch returns it unsigned
+    return ignore_indices.pop() if len(ignore_indices) == 1 else None
 
 
-def _has_unused(loss: Tensor, outputs: object, targets: object) -> bool:
+def _loss_skips_positions(loss: Tensor, outputs: object, targets: object) -> bool:
     """Return whether the loss has no gradient for the outputs[b, t, c] of some targets[b, t] other than IGNORED."""
     if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)):
         return False

@@ -16,21 +16,25 @@ from fedgen.streams import Streams
 
 
 class Participants:
-    """The N clients of a resolved experiment. `byzantine` bool[N] holds for round 0, and later unless resampled."""
+    """Decides who takes part in each round, and who attacks, among N clients with counts[N] samples.
+
+    Attributes:
+        byzantine: bool[N], the attacker's clients. With `byzantine.redraw`, those of round 0 only.
+    """
 
     def __init__(self, experiment: Experiment, counts: Tensor, streams: Streams) -> None:
         self._experiment = experiment
         self._streams = streams
         self._counts = counts
         self._churn = Churn(experiment.faults, len(counts), streams)
-        self._all = torch.arange(len(counts))
+        self._all_clients = torch.arange(len(counts))
         self.byzantine = self._draw_byzantine(0)
-        self._redrawn = 0, self.byzantine
+        self._last_draw = 0, self.byzantine
 
     def cohort(self, round: int, everyone: bool, row_bytes: int = 0) -> list[Tensor]:
-        """Sample the round's clients in blocks, largest first, to match lengths; `row_bytes` limits a block's size."""
+        """Return the sampled clients of a round, or else `everyone`, cut into `blocks`."""
         if everyone:
-            return self.blocks(self._all.numpy(), row_bytes)
+            return self.blocks(self._all_clients.numpy(), row_bytes)
         chosen = self._sample_cohort(round)
         if self._experiment.federation.mode == "star":
             chosen = chosen[~self.find_absent(round)[chosen]]
@@ -41,11 +45,11 @@ class Participants:
         privacy = self._experiment.privacy
         byzantine = self._experiment.byzantine
         size = self._experiment.cohort_size
-        clients = self._all.numpy()
+        clients = self._all_clients.numpy()
         if privacy.epsilon is not None and privacy.unit == "participant":
             # Poisson sampling: amplification needs independent and secret participation.
             if privacy.noise == "repeatable":
-                uniforms = self._streams.uniform("chance", round, self._all, 1)[:, 0]
+                uniforms = self._streams.uniform("chance", round, self._all_clients, 1)[:, 0]
             else:
                 uniforms = system_uniform(len(clients))
             return np.extract(uniforms.numpy() < size / len(clients), clients)
@@ -60,12 +64,16 @@ class Participants:
         return self._churn.find_absent(round)
 
     def blocks(self, chosen: Array, row_bytes: int = 0) -> list[Tensor]:
-        block = self._experiment.training.block
-        assert isinstance(block, int)
+        """Cut clients into the blocks that train together. Clients of similar size share a block, to save padding.
+
+        If `row_bytes`, the size of a client's reply, is given, the blocks shrink until their replies fit into memory.
+        """
+        block_size = self._experiment.training.block
+        assert isinstance(block_size, int)
         if row_bytes:
-            block = max(1, min(block, BLOCK_BYTES_MOST // row_bytes))
-        heaviest_first = np.argsort(-self._counts.numpy()[chosen], kind="stable")
-        return list(torch.from_numpy(chosen[heaviest_first]).split(block)) if len(chosen) else []
+            block_size = max(1, min(block_size, BLOCK_BYTES_MOST // row_bytes))
+        largest_first = np.argsort(-self._counts.numpy()[chosen], kind="stable")
+        return list(torch.from_numpy(chosen[largest_first]).split(block_size)) if len(chosen) else []
 
     def newcomers(self, round: int) -> Tensor:
         """Return int64[k], the clients that join in this round."""
@@ -97,23 +105,23 @@ class Participants:
             return self.byzantine.index_select(0, clients)
         if section.start:
             round = max(round, section.start)
-        drawn_round, mask = self._redrawn  # only the last draw is kept
+        drawn_round, mask = self._last_draw  # only the last draw is kept
         if round != drawn_round:
             mask = self._draw_byzantine(round)
-            self._redrawn = round, mask
+            self._last_draw = round, mask
         return mask.index_select(0, clients)
 
     @lazy_property
     def stragglers(self) -> Tensor:
         """The mask bool[N] of slow peers in asynchronous gossip."""
-        slow = torch.zeros(len(self._all), dtype=torch.bool)
+        slow = torch.zeros(len(self._all_clients), dtype=torch.bool)
         share = self._experiment.virtual_time.stragglers
-        slow[self._sample_clients("straggler", 0, round(share * len(self._all)))] = True
+        slow[self._sample_clients("straggler", 0, round(share * len(self._all_clients)))] = True
         return slow
 
     def _draw_byzantine(self, round: int) -> Tensor:
         chosen = self._experiment.byzantine.clients
-        mask = torch.zeros(len(self._all), dtype=torch.bool)
+        mask = torch.zeros(len(self._all_clients), dtype=torch.bool)
         attackers = chosen if isinstance(chosen, list) else self._sample_clients("byzantine", round, count=chosen)
         mask[attackers] = True
         return mask
@@ -129,11 +137,11 @@ class Participants:
 
         Present clients take the places of absent ones, unless privacy noise is calibrated for sampling from all.
         """
-        order = self._sample_clients("cohort", round, len(self._all))
+        order = self._sample_clients("cohort", round, len(self._all_clients))
         if self._experiment.privacy.epsilon is not None:
             return order
         return torch.from_numpy(order.numpy()[~self.find_absent(round)[order.numpy()]])
 
     def _sample_clients(self, purpose: str, round: int, count: int) -> Tensor:
-        keys = self._streams.words(purpose, round, self._all, 1)[:, 0]
+        keys = self._streams.words(purpose, round, self._all_clients, 1)[:, 0]
         return torch.from_numpy(keys.argsort(kind="stable")[:count])

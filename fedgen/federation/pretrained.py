@@ -1,9 +1,12 @@
-"""The settings that a pretrained model implies: a pinned revision, its tokenizer and its image format."""
+"""The settings that a pretrained model implies: a pinned revision, its tokenizer and its image format.
+
+To *pin* a model or data set of the Hugging Face Hub is to write its commit into the settings as `revision`, so that
+every process and every resume loads the same files. A `HubSnapshot` is the local folder of one such commit.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -12,14 +15,13 @@ from fedgen import registry
 from fedgen.basics.json_types import Json, Table
 from fedgen.custom import objects
 from fedgen.custom.weight_copies import is_hugging_face
-from fedgen.data.adapter_files import ADAPTER_CONFIG, read_adapter
 from fedgen.data.embeddings import build_component
-from fedgen.data.hub import HubSnapshot, settings_in, versions
+from fedgen.data.hub import HubSnapshot, versions
 from fedgen.data.hub_datasets import dataset_revision
 from fedgen.data.hub_images import HubImages
 from fedgen.data.own_images import OwnImages
 from fedgen.errors import SettingError
-from fedgen.federation.quantisation import model_folder
+from fedgen.federation.adapter_settings import check_is_no_adapter
 from fedgen.files.folders import data_folder
 from fedgen.models.hub.images import ImageFormat
 from fedgen.models.pretrained import from_folder
@@ -27,7 +29,7 @@ from fedgen.settings.choice import Choice, name_of
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
-READERS = ("encoder", "tokenizer")
+PREPROCESSOR_KEYS = ("encoder", "tokenizer")
 """Parameters of data sets that may name a pretrained model."""
 
 
@@ -40,54 +42,71 @@ DATASETS = "datasets/"
 def pin_revisions(
     experiment: Experiment, revisions: Mapping[str, str] = NEWEST, resizings: dict[str, Table] | None = None
 ) -> Experiment:
-    """Pin and fetch each pretrained model (at `revisions`, else the newest).
+    """Pin and fetch all that comes from the Hub, and give the data set the model's tokenizer and image size.
 
-    The data set gets the model's tokenizer, unless it names one of its own. One from the Hub is pinned too.
-    `resizings` keeps the sizes of images between calls, as finding them reads every file.
+    Args:
+        experiment: The experiment. The revisions that it names stay.
+        revisions: Name on the Hub -> the commit to use otherwise. Default: the newest.
+        resizings: A cache of the image sizes for several calls, as finding them reads every file.
     """
     experiment = _pin_dataset(experiment, revisions)
-    model = experiment.model
-    dataset = experiment.data.dataset
+    changes: dict[str, Table] = {}
 
-    # 1. The model.
-    snapshot = None
+    snapshot = _fetch_model(experiment.model, revisions)
+    if snapshot and experiment.model.params["revision"] != snapshot.revision:
+        changes["model"] = {"revision": snapshot.revision}
+
+    dataset = experiment.data.dataset
+    implied = _implied_dataset_settings(experiment, snapshot, revisions, {} if resizings is None else resizings)
+    if any(dataset.params.get(key) != value for key, value in implied.items()):
+        changes["data"] = {"dataset": {**dataset.model_dump(), **implied}}
+
+    sample_encoder = _pin_encoder(_sample_encoder(experiment), revisions)
+    if sample_encoder:
+        changes["training"] = {"method": {**experiment.training.method.model_dump(), "encoder": sample_encoder}}
+    data_encoder = _pin_encoder(_data_encoder(experiment), revisions)
+    if data_encoder:
+        changes.setdefault("data", {})["encoder"] = data_encoder
+    return experiment.replace(**changes) if changes else experiment
+
+
+def _fetch_model(model: ModelSection, revisions: Mapping[str, str]) -> HubSnapshot | None:
+    """Fetch a model of the Hub without its weights. Return None for any other model."""
     if registry.is_pretrained(model.name):
         snapshot = HubSnapshot.of(model.name, model.params["revision"] or revisions.get(model.name), weights=False)
-        _check_is_no_adapter(model.name, str(snapshot.folder))
-    elif model.name == "transformers":
-        _check_is_no_adapter(model.params["folder"], model.params["folder"])
+        check_is_no_adapter(model.name, str(snapshot.folder))
+        return snapshot
+    if model.name == "transformers":
+        check_is_no_adapter(model.params["folder"], model.params["folder"])
+    return None
 
-    # 2. The data set's tokenizer or encoder, and the size of its images.
-    dataset_settings = _tokenizer_settings(experiment, snapshot)
-    reader = None
-    for key in READERS:
+
+def _implied_dataset_settings(
+    experiment: Experiment, model: HubSnapshot | None, revisions: Mapping[str, str], resizings: dict[str, Table]
+) -> Table:
+    """Return the data set's settings for its tokenizer or encoder, and for the size of its images."""
+    dataset = experiment.data.dataset
+    settings = _tokenizer_settings(experiment, model)
+    input_model = model  # the first model that gets the samples
+    for key in PREPROCESSOR_KEYS:
         name = str(dataset.params.get(key, ""))
-        if registry.is_pretrained(name) and not dataset_settings:
-            reader = HubSnapshot.of(name, dataset.params["revision"] or revisions.get(name))
-            dataset_settings = {"revision": reader.revision}
-    input_model = reader or snapshot  # the first model that gets the samples
-    if input_model:
-        resizings = {} if resizings is None else resizings
-        key = repr((dataset, input_model, experiment.runtime.data_dir))
-        if key not in resizings:
-            resizings[key] = _resize_settings(dataset.model_dump(), input_model, experiment)
-        dataset_settings |= resizings[key]
+        if registry.is_pretrained(name) and not settings:
+            input_model = HubSnapshot.of(name, dataset.params["revision"] or revisions.get(name))
+            settings = {"revision": input_model.revision}
+    if input_model is None:
+        return settings
+    cache_key = repr((dataset, input_model, experiment.runtime.data_dir))
+    if cache_key not in resizings:
+        resizings[cache_key] = _resize_settings(dataset.model_dump(), input_model, experiment)
+    return settings | resizings[cache_key]
 
-    # 3. The settings that change, including the revisions of further encoders.
-    changes: dict[str, Table] = {}
-    if snapshot and model.params["revision"] != snapshot.revision:
-        changes["model"] = {"revision": snapshot.revision}
-    if any(dataset.params.get(key) != value for key, value in dataset_settings.items()):
-        changes["data"] = {"dataset": {**dataset.model_dump(), **dataset_settings}}
-    method = experiment.training.method
-    if (encoder := _sample_encoder(experiment)) and not encoder.params.get("revision"):
-        revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
-        pinned = {**encoder.model_dump(), "revision": revision}
-        changes["training"] = {"method": {**method.model_dump(), "encoder": pinned}}
-    if (encoder := _data_encoder(experiment)) and not encoder.params.get("revision"):
-        revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
-        changes.setdefault("data", {})["encoder"] = {**encoder.model_dump(), "revision": revision}
-    return experiment.replace(**changes) if changes else experiment
+
+def _pin_encoder(encoder: Choice | None, revisions: Mapping[str, str]) -> Table | None:
+    """Return the settings of an encoder with its revision, or None if there is nothing to pin."""
+    if encoder is None or encoder.params.get("revision"):
+        return None
+    revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
+    return {**encoder.model_dump(), "revision": revision}
 
 
 def _tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> Table:
@@ -102,19 +121,19 @@ def _tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) ->
         return {}
     if model.name == "transformers":
         return {"tokenizer": "transformers", "parameters": {"folder": model.params["folder"]}}
-    home = _home_of(model.name)
-    if not home:
+    origin = _find_origin(model.name)
+    if not origin:
         return {}
-    return {"tokenizer": home, "revision": HubSnapshot.of(home, dataset.params["revision"], weights=False).revision}
+    return {"tokenizer": origin, "revision": HubSnapshot.of(origin, dataset.params["revision"], weights=False).revision}
 
 
-def _home_of(name: str) -> str:
+def _find_origin(name: str) -> str:
     """Return the hub name or folder from which a model that was passed as an object has been loaded, or ""."""
     held = objects.lookup(name)
     if held is None or not is_hugging_face(held.value):
         return ""
-    home = str(held.value.config.name_or_path)
-    return f"./{home}" if home and "/" not in home and Path(home).is_dir() else home
+    origin = str(held.value.config.name_or_path)
+    return f"./{origin}" if origin and "/" not in origin and Path(origin).is_dir() else origin
 
 
 def hub_dataset(experiment: Experiment) -> Choice | None:
@@ -149,47 +168,6 @@ def _data_encoder(experiment: Experiment) -> Choice | None:
     return encoder if encoder is not None and registry.is_pretrained(encoder.name) else None
 
 
-def _check_is_no_adapter(name: str, folder: str) -> None:
-    if (adapter := settings_in(folder, ADAPTER_CONFIG)) and not settings_in(folder, "config.json"):
-        raise SettingError(
-            f"model.name {name!r} is an adapter; set model.name = {adapter.get('base_model_name_or_path')!r}, "
-            f'model.weights = {folder!r} and model.trained = "lora"'
-        )
-
-
-def check_has_no_adapter(model: ModelSection) -> None:
-    """Refuse a new run whose model has an adapter, which transformers attaches whenever peft is installed."""
-    folder = model_folder(model)
-    if folder and settings_in(folder, ADAPTER_CONFIG):
-        raise SettingError(
-            f"the model in {folder!r} has an adapter beside its weights; move the files adapter_* into a folder of "
-            "their own, and name that in model.weights to start from the adapter"
-        )
-
-
-def with_lora_settings(experiment: Experiment) -> Experiment:
-    """Return the experiment with the settings that LoRA implies.
-
-    An adapter in `model.weights` supplies the rank, alpha and target modules that are left at their defaults. Gossip
-    peers start from the same adapter, because averaging different random matrices A would cancel them.
-    """
-    trained = experiment.model.trained
-    if trained.name != "lora" or trained.params["legacy"]:
-        return experiment
-    if (adapter := read_adapter(experiment.model.weights)) is not None:
-        defaults = registry.parameters(registry.find("subset", "lora"))().model_dump()
-        implied = {
-            key: value for key, value in asdict(adapter.settings).items() if trained.params[key] == defaults[key]
-        }
-        if trained.params["patterns"] != defaults["patterns"]:
-            implied.pop("target_modules", None)
-        experiment = experiment.replace(model={"trained": {**trained.model_dump(), **implied}})
-    averages = registry.declared_class("method", experiment.training.method.name).traits.gradients
-    if averages and experiment.federation.mode == "gossip":
-        experiment = experiment.replace(gossip={"seed_agreement": True})
-    return experiment
-
-
 def _takes_tokenizer(experiment: Experiment, model: HubSnapshot) -> bool:
     """Return whether a text data set uses the model's tokenizer. Refuse one with a different vocabulary."""
     dataset = experiment.data.dataset
@@ -214,7 +192,7 @@ def _takes_tokenizer(experiment: Experiment, model: HubSnapshot) -> bool:
 def _resize_settings(table: Table, model: HubSnapshot, experiment: Experiment) -> Table:
     """Return the changes to a data set's settings that resize its image files for the model."""
     inner = table.get("dataset")
-    if isinstance(inner, dict):  # that is encoded
+    if isinstance(inner, dict):  # the data set "encoded" wraps another one
         changed = _resize_settings(inner, model, experiment)
         return {"dataset": {**inner, **changed}} if changed else {}
     name = str(table["name"])
@@ -230,7 +208,9 @@ def named_in(experiment: Experiment) -> Iterator[HubSnapshot]:
     """Yield each pretrained model of a pinned experiment once."""
     params = experiment.data.dataset.params
     revisions = {experiment.model.name: experiment.model.params.get("revision")}
-    revisions |= {str(params[key]): params["revision"] for key in READERS if key in params and "revision" in params}
+    revisions |= {
+        str(params[key]): params["revision"] for key in PREPROCESSOR_KEYS if key in params and "revision" in params
+    }
     for encoder in filter(None, [_sample_encoder(experiment), _data_encoder(experiment)]):
         revisions[encoder.name] = encoder.params["revision"]
     for name, revision in revisions.items():
@@ -239,6 +219,7 @@ def named_in(experiment: Experiment) -> Iterator[HubSnapshot]:
 
 
 def pretrained_record(experiment: Experiment) -> dict[str, Json]:
+    """Return what a run folder records about the models and the data set from the Hub."""
     models: list[Json] = [snapshot.record() for snapshot in named_in(experiment)]
     record: dict[str, Json] = {"pretrained": {"models": models, "packages": versions()}} if models else {}
     if (source := hub_dataset(experiment)) is not None:

@@ -19,8 +19,9 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import cuda_as_host
 from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
+from fedgen.federation.adapted_measures import adapt_measures, adapt_measures_later
 from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, first_samples, outputs_of
-from fedgen.federation.output_trial import find_form, with_deferred_form, with_form
+from fedgen.federation.output_trial import find_form
 from fedgen.files.progress import say
 from fedgen.machine.generator import isolated_rng
 from fedgen.machine.memory import free_heap
@@ -35,7 +36,7 @@ from fedgen.models.stand_ins import needs_values
 from fedgen.models.task_modules import LanguageModel
 from fedgen.settings.sections import ModelSection
 
-MANY = 10_000_000
+MANY_PARAMETERS = 10_000_000
 """The parameter count above which the memory of probed modules is released at once."""
 
 TOKENS = 8
@@ -44,11 +45,23 @@ TOKENS = 8
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """The picklable results of probing a model and of `engine_of`, without weights or samples. See `Model`.
+    """The findings of a probe. They can be pickled, and hold neither weights nor samples.
 
     Attributes:
-        operations: Those of a training pass over one sample, if the trial has counted them.
-        untried: What could not be tried for lack of a GPU, as a note.
+        last_layer: The names of the parameters of the model's head.
+        kept: The buffers and frozen parameters that change in training and stay with each client.
+        remembers: The name of a plain attribute of the module that changes in training, or "".
+        settled: Whether training changes nothing but parameters and running statistics.
+        channels_last: Whether the module gets images in torch's channels-last memory format.
+        smallest_batch: The fewest samples on which it can train.
+        frozen: The frozen layers whose outputs can be cached.
+        engine, engine_reason: The training engine, and why no faster one was chosen.
+        form: What the outputs mean, such as logits or probabilities.
+        task: What `training.compute_loss` returns.
+        policy: Which of the tensors that change without a gradient are aggregated.
+        reach: Which parameters the gradient of the loss reaches.
+        operations: The floating-point operations of training on one sample, if they were counted.
+        untried: A note on what could not be tried for lack of a GPU.
         evaluated: The keys of the result of `training.evaluate`.
         has_trial: Whether the model could be tried at all.
     """
@@ -74,7 +87,7 @@ class ProbeResult:
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
         assert isinstance(model.find_last_layer, LastLayer)
-        frozen = model.frozen.unused()
+        frozen = model.frozen.unused()  # a copy with an empty cache
         frozen.disk_cache = None
         return cls(
             last_layer=frozenset(model.find_last_layer.names),
@@ -114,7 +127,7 @@ class ProbeResult:
 
     def apply_to(self, model: Model, section: ModelSection, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the result of `probe_model` without a forward pass."""
-        probed = with_form(section, model, self.form, dataset).replace(
+        probed = adapt_measures(section, model, self.form, dataset).replace(
             form=self.form,
             kept=self.kept,
             remembers=self.remembers,
@@ -130,26 +143,29 @@ class ProbeResult:
 def probe_model(
     model: Model, section: ModelSection, dataset: Dataset, without_dropout: bool
 ) -> tuple[Model, FrozenLayers]:
-    """Probe the model on its device, and return it with its cacheable frozen layers, perhaps `without_dropout`."""
+    """Probe the model on its device. Return it with the findings, and its frozen layers that can be cached.
+
+    `without_dropout` switches off the dropout of these layers, so that they can also be cached in training.
+    """
     x, y = first_samples(dataset, model)
     if isinstance(model, SavedModel):
         logits_form = None if dataset.kind == "masks" else OutputForm(dataset.targets)
         model, frozen = _probe_pretrained(
-            with_form(section, model, logits_form, dataset), section, x, y, without_dropout
+            adapt_measures(section, model, logits_form, dataset), section, x, y, without_dropout
         )
         return model.replace(form=logits_form), frozen
     form = None
     if model.alternates:
         check_objectives(section, model, dataset)
     elif is_debugging():
-        return measure_model(with_deferred_form(section, model, dataset), x, y), FrozenLayers()
+        return measure_model(adapt_measures_later(section, model, dataset), x, y), FrozenLayers()
     else:
         outputs = outputs_of(section, model, x[:2])
         form = find_form(section, model, dataset, outputs)
-        model = with_form(section, model, form, dataset)
+        model = adapt_measures(section, model, form, dataset)
         check_measures(section, model, outputs, y[:2])
     model = measure_model(model, x, y).replace(form=form)
-    if count_parameters(model) > MANY:
+    if count_parameters(model) > MANY_PARAMETERS:
         gc.collect()
         free_heap()
     if not model.settled or model.alternates:
@@ -167,6 +183,8 @@ def _probe_pretrained(
     """Probe in one pass and without a copy: modules of transformers are deterministic and stateless."""
     assert isinstance(model, SavedModel)
     say(f"checking {section.name} on a few samples")
+
+    # 1. One forward pass gives the outputs, and shows which layers depend on no trained weight.
     few_x, few_y = x[:2], y[:2]
     if isinstance(model.skeleton, LanguageModel):
         few_x, few_y = few_x[..., :TOKENS], few_y[:, :TOKENS]
@@ -175,22 +193,27 @@ def _probe_pretrained(
             outputs = module(few_x)
         cannot_cache = model.weightless or model.answers or model.is_quantised
         should_cache = is_worth_caching(module, cacheable) and not cannot_cache
-        cacheable_paths = tuple(
-            path for path, part in module.named_modules() if part in cacheable and not model.weightless
-        )
+        cacheable_paths: tuple[str, ...] = ()
+        if not model.weightless:
+            cacheable_paths = tuple(path for path, layer in module.named_modules() if layer in cacheable)
     except SettingError:
         raise
     except Exception as error:
         raise_if_bug()
-        if model.weightless and needs_values(error):  # as the routing of experts does; the first round checks the rest
+        if model.weightless and needs_values(error):
+            # Some models, such as mixtures of experts, cannot run on fake tensors. The first round checks them.
             return model, FrozenLayers()
-        if model.weightless:
+        if model.weightless:  # try again with the real weights
             return _probe_pretrained(model.replace(weightless=False), section, x, y, without_dropout)
         outputs = outputs_of(section, model, few_x)  # tries both modes, and explains the failure
         should_cache, cacheable_paths = False, ()
+
+    # 2. The loss and the metrics must accept these outputs.
     outputs = check_outputs(section, outputs, few_x)
     with cuda_as_host():  # a custom loss may have its weights on a GPU
         check_measures(section, model, torch.zeros(outputs.shape) if model.weightless else outputs.detach(), few_y)
+
+    # 3. The findings.
     has_batch_norm = any(isinstance(part, nn.modules.batchnorm._NormBase) for part in model.skeleton.modules())
     model = model.replace(
         channels_last=takes_channels_last(model, x[:2], y[:2]),

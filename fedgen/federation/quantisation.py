@@ -1,4 +1,8 @@
-"""Applies `model.quantisation`, and refuses the quantised models and settings that cannot be trained."""
+"""Applies `model.quantisation`, and refuses the quantised models and settings that cannot be trained.
+
+A model is quantised either in its files, or by that setting while it is loaded. In both cases, its 4-bit layers are
+*marked* with the attribute `bytes_per_weight`, by which `marked_layers` finds them.
+"""
 
 from __future__ import annotations
 
@@ -36,20 +40,20 @@ def check_quantisation(section: ModelSection) -> None:
             f"model.name {section.name!r} names none; name its folder, or leave quantisation out and load a custom "
             "model with transformers.BitsAndBytesConfig"
         )
-    saved = saved_quantisation(folder) if folder else ""
-    if saved not in ("", "nf4"):
+    saved_format = saved_quantisation(folder) if folder else ""
+    if saved_format not in ("", "nf4"):
         raise SettingError(
-            f"model.name {section.name!r} is quantised as {saved}, and fedgen trains only beside NF4 weights of "
+            f"model.name {section.name!r} is quantised as {saved_format}, and fedgen trains only beside NF4 weights of "
             'bitsandbytes; name the unquantised model, and set model.quantisation = "nf4" and model.trained = "lora"'
         )
-    if saved and (section.params.get("prompt") or section.init == "xavier"):
+    if saved_format and (section.params.get("prompt") or section.init == "xavier"):
         key = "prompt" if section.params.get("prompt") else "init"
         raise SettingError(
             f"model.{key} needs the unquantised weights, and model.name {section.name!r} is quantised; name the "
             'unquantised model, and set model.quantisation = "nf4"'
         )
-    if (saved or section.quantisation) and not is_planning():
-        bitsandbytes()
+    if (saved_format or section.quantisation) and not is_planning():
+        bitsandbytes()  # raises if that package is missing
 
 
 def check_start_weights(section: ModelSection, module: nn.Module) -> None:
@@ -59,10 +63,10 @@ def check_start_weights(section: ModelSection, module: nn.Module) -> None:
     if read_adapter(section.weights) is not None:
         changes_matrices = section.trained.name != "lora"
     else:
-        own = module.state_dict(keep_vars=True)
+        module_tensors = module.state_dict(keep_vars=True)
         quantised = {id(base_weight(layer)) for layer in layers.values()}
-        loaded = without_prefix(read_weights(section.weights), own)
-        changes_matrices = any(id(own.get(name)) in quantised for name in loaded)
+        loaded = without_prefix(read_weights(section.weights), module_tensors)
+        changes_matrices = any(id(module_tensors.get(name)) in quantised for name in loaded)
     if changes_matrices:
         raise SettingError(
             f"model.weights = {section.weights!r} would change matrices that model.name {section.name!r} has "
@@ -72,8 +76,8 @@ def check_start_weights(section: ModelSection, module: nn.Module) -> None:
 
 def mark_quantised(section: ModelSection, module: nn.Module) -> None:
     """Mark the frozen linear layers for `model.quantisation`. Raises SettingError if a quantised one is trained."""
-    if saved := marked_layers(module):
-        if trained := [path for path, layer in saved.items() if base_weight(layer).requires_grad]:
+    if quantised_in_files := marked_layers(module):
+        if trained := [path for path, layer in quantised_in_files.items() if base_weight(layer).requires_grad]:
             raise SettingError(
                 f"model.trained = {section.trained.name!r} would train {trained[0]!r}, which model.name "
                 f'{section.name!r} has quantised to 4 bits; set model.trained = "lora", or name the unquantised model'
@@ -94,4 +98,4 @@ def mark_quantised(section: ModelSection, module: nn.Module) -> None:
             'as "lora", or leave quantisation out'
         )
     for layer in frozen:
-        layer.bytes_per_weight = BYTES_PER_WEIGHT[True]
+        layer.bytes_per_weight = BYTES_PER_WEIGHT[True]  # True: the scales are quantised too

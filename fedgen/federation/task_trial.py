@@ -1,4 +1,9 @@
-"""Builds the model of a run with `training.compute_loss`, and tries that function on one batch."""
+"""Builds the model of a run with `training.compute_loss`, and tries that function on one batch.
+
+A *task* is that function together with the way in which samples are collated for it. The function returns a dictionary
+with the "loss", and perhaps with further *scalars* to report, and with "outputs" and "targets" for `model.metrics`. The
+trial records what it returns as `TaskFindings`, from which `task_metrics.py` builds the metrics.
+"""
 
 from __future__ import annotations
 
@@ -6,46 +11,34 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from fedgen import registry
-from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.targets import KINDS, Targets
-from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.moving import criterion_on
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.engines.choose import TRIED
 from fedgen.engines.trial import measure_model
 from fedgen.errors import FedgenError, SettingError
-from fedgen.evaluation.adapting import adapted, without_padding
-from fedgen.evaluation.measure import Measure, Weigh, declared_traits, finish_metric, is_mean
 from fedgen.evaluation.metric_names import MetricName
-from fedgen.evaluation.outputs import find_outputs
-from fedgen.evaluation.scalars import BatchMetric, SetScalar, WeightedScalar, find_direction
 from fedgen.federation.custom_training import function_of
-from fedgen.federation.measures import build_measure
 from fedgen.federation.model_checks import first_samples
-from fedgen.federation.padding import with_padding
+from fedgen.federation.task_metrics import (
+    add_output_metrics,
+    with_findings,
+)
 from fedgen.federation.watched_calls import WatchedCalls
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.custom_task import (
-    PREDICTIONS,
-    BatchScalar,
     CustomTask,
-    RowMetric,
     TaskFindings,
     TaskModel,
-    predictions_of,
     scalar_names,
 )
-from fedgen.models.model import Model, PerSample
-from fedgen.settings.choice import Choice
+from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
@@ -69,7 +62,7 @@ def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Mod
 
 
 @dataclass(frozen=True)
-class _ReadOnce:
+class _CachedSamples:
     """A `SampleStore` of a few samples, which trials get as copies."""
 
     samples: Mapping[int, object]
@@ -93,7 +86,8 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
     size = first_batch_size(dataset, min(model.task.batch_size, micro_batch_size or model.task.batch_size))
     x, y = first_samples(dataset, model, size)
     task = _with_samples_read_once(model.task, x)
-    calls = WatchedCalls()  # which takes the place of the autograd graph
+    # The autograd graph shows how the loss was computed. Without gradients, the calls to torch are recorded instead.
+    calls = WatchedCalls()
     with nullcontext() if model.has_gradients else calls:
         training_result = _try_batch(model, task, x.clone(), y, training=True)
     evaluation_result: Mapping[str, Any] = {}
@@ -113,7 +107,7 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
             f'evaluation; return it, as in {{"loss": loss, "{task.batch_weight}": (targets != 0).sum()}}'
         )
     if not task.has_test_loop:
-        findings = _with_metrics(findings, section, training_result, evaluation_result, len(y), calls)
+        findings = add_output_metrics(findings, section, training_result, evaluation_result, len(y), calls)
     trial_model = with_findings(model.replace(task=task), section, findings)
     model.drop_module()
     return measure_model(trial_model, x[:TRIED], y[:TRIED]).replace(task=model.task, channels_last=False)
@@ -128,7 +122,7 @@ def _with_samples_read_once(task: CustomTask, x: Tensor) -> CustomTask:
     if task.collate and isinstance(store, CustomSamples) and store.returns_batch(indices):
         return task
     samples = dict(zip(indices, store.read(indices, 0), strict=True))
-    return replace(task, samples=_ReadOnce(samples))
+    return replace(task, samples=_CachedSamples(samples))
 
 
 def _check_held_out_batches(model: TaskModel, dataset: Dataset) -> None:
@@ -149,103 +143,6 @@ def _check_held_out_batches(model: TaskModel, dataset: Dataset) -> None:
                 f"{len(batch)} {split} samples cannot be collated to a batch ({format_exception(error)})"
                 f"{TEST_LOOP_ADVICE}"
             ) from error
-
-
-def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -> Model:
-    """Give the model the metrics that the trial has found."""
-    assert isinstance(model, TaskModel)
-    task = model.task
-
-    def scalar(name: str, lower_is_better: bool | None) -> PerSample:
-        is_loss = MetricName(name).is_loss
-        if task.batch_weight not in (None, name):
-            return WeightedScalar(lower_is_better, is_loss)
-        return BatchScalar(lower_is_better) if is_loss else BatchMetric(lower_is_better)
-
-    scalars = {name: scalar(name, find_direction(task.compute_loss, name)) for name in findings.evaluated}
-    output_metrics = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
-    row_metrics = {}
-    if findings.has_other_rows:  # the model reduces these itself, and gives each sample the result
-        row_metrics = {
-            name: RowMetric(metric, partial(finish_metric, metric)) for name, metric in output_metrics.items()
-        }
-        output_metrics = {
-            name: SetScalar(declared_traits(metric).lower_is_better) for name, metric in output_metrics.items()
-        }
-    return model.replace(
-        findings=findings,
-        row_metrics=row_metrics,
-        loss=scalar("loss", lower_is_better=True),
-        metrics={**output_metrics, **scalars},
-    )
-
-
-def _with_metrics(
-    findings: TaskFindings,
-    section: ModelSection,
-    training_result: Mapping[str, Any],
-    evaluation_result: Mapping[str, Any],
-    batch_size: int,
-    calls: WatchedCalls,
-) -> TaskFindings:
-    """Add the `model.metrics` that are no scalars already. The default, accuracy, is added only if it applies."""
-    metrics = {name: metric for name, metric in section.named_metrics.items() if name not in findings.evaluated}
-    if not metrics:
-        return findings
-    try:
-        outputs, targets = predictions_of(evaluation_result, None)
-        training_outputs = training_result.get("outputs")
-        if isinstance(training_outputs, Tensor) and training_outputs.shape == outputs.shape:
-            outputs = training_outputs  # whose autograd graph tells a sigmoid from small logits
-        traits = [declared_traits(registry.find("metric", metric.name)) for metric in metrics.values()]
-        common_kinds = [kind for kind in KINDS if all(kind in each.target_types for each in traits)]
-        output_kind = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
-        needs_target_kind = any(each.target_types != KINDS for each in traits)
-        is_bounded = None if calls.is_unused else calls.is_sigmoid(outputs)
-        form = find_outputs(outputs, targets, common_kinds, output_kind, is_bounded) if needs_target_kind else None
-        found = replace(findings, metrics=tuple(metrics), form=form, has_other_rows=len(outputs) != batch_size)
-        if form is not None and form.targets.kind in ("classes", "tokens", "masks"):
-            found = with_padding(found, section, training_result, calls)
-        for name, chosen in metrics.items():
-            metric = _metric_of_outputs(chosen, found)
-            values = metric(outputs.detach().clone(), targets.clone()).double()
-            if len(values) != len(outputs) or (is_mean(metric) and values.dim() != 1):
-                raise SettingError(f"{name!r} must give one number per sample, and gave {[*values.shape]}")
-    except Exception as error:
-        raise_if_bug()
-        why = str(error) if isinstance(error, FedgenError) else format_exception(error)
-        if section.metrics != ModelSection(name=section.name).metrics:
-            raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error
-        is_wanted = "metrics" in section.model_fields_set or bool({*PREDICTIONS, "logits"} & evaluation_result.keys())
-        note = WarningNote(
-            f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
-        )
-        return replace(findings, notes=(note,) if is_wanted else ())
-    return found
-
-
-def _metric_of_outputs(chosen: Choice, findings: TaskFindings) -> PerSample:
-    form = findings.form
-    metric: PerSample = build_measure("metric", chosen, Targets("custom", 0) if form is None else form.targets)
-    if form is not None:
-        metric = without_padding(adapted(metric, form, always=True), findings.padding)
-    weigh = declared_traits(metric).weigh
-    return metric if weigh is None else _WeightedMean(metric, weigh)
-
-
-class _WeightedMean(Measure):
-    """A metric with sample weights, which it keeps beside its values, as the data set does not know the targets."""
-
-    def __init__(self, metric: PerSample, weigh: Weigh) -> None:
-        self._metric, self._weigh = metric, weigh
-        vars(self).update(lower_is_better=declared_traits(metric).lower_is_better)
-
-    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        weights = self._weigh(targets).double()
-        return torch.stack([self._metric(outputs, targets) * weights, weights], dim=-1)
-
-    def finish(self, values: Tensor) -> Tensor:
-        return values[:, 0].sum() / values[:, 1].sum()
 
 
 def _try_batch(model: TaskModel, task: CustomTask, x: Tensor, y: Tensor, training: bool) -> Mapping[str, Any]:

@@ -15,7 +15,7 @@ from fedgen.contracts import Block, Samples
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.federation.components import Components
-from fedgen.federation.learning import module_with
+from fedgen.federation.stored_module import module_with
 from fedgen.files.folders import data_folder
 from fedgen.parameters import Tensors
 from fedgen.server.exports.folder import (

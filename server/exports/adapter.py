@@ -23,7 +23,7 @@ from fedgen.data.preparation import Preparation
 from fedgen.diagnostics.finetuning_notes import why_no_adapter
 from fedgen.errors import SettingError
 from fedgen.federation.input_trial import has_own_model
-from fedgen.federation.learning import maker_of
+from fedgen.federation.module_factory import build_module_factory
 from fedgen.files.atomic import write_files
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.model import Model
@@ -146,7 +146,7 @@ def _rebuild_base(experiment: Experiment, preparation: Preparation, seed: int) -
     """Return a base model that has no files, as the user's code makes it."""
     with isolated_rng():
         seed_rng(seed)
-        return without_adapters(without_wrapper(maker_of(experiment, preparation.example_data)())).cpu()
+        return without_adapters(without_wrapper(build_module_factory(experiment, preparation.example_data)())).cpu()
 
 
 def _of_pretrained_model(experiment: Experiment, preparation: Preparation, model: Model, row: Tensor) -> _Adapter:

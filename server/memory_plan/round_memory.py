@@ -35,6 +35,7 @@ from fedgen.rows import GPU_WIDE, columns_of
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, PLAN_BYTES, PLANS_PER_WORKER
 from fedgen.server.rounds.measures import PEERS_PER_TASK
 from fedgen.server.rounds.node_storage import assign_home_nodes
+from fedgen.server.rounds.peer_statistics import ROWS_PER_SUM
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 
 PERTURBED_BYTES = 1 << 24
@@ -214,7 +215,7 @@ class WorkerMemory:
         if self.workers and self._plan_clients > self._block:  # those of a task, from which its blocks select theirs
             inboxes = 2 * inboxes + min(peers, self._plan_clients * degree)
         merging = _parts(peers=(inboxes + 2 * self._block) * self._model)
-        distances = _parts(slice=(2 * min(peers, PEERS_PER_TASK) + 2 + 2 * bool(self.workers) * peers) * self._slice)
+        distances = _parts(slice=(2 * min(peers, ROWS_PER_SUM) + 2 + 2 * bool(self.workers) * peers) * self._slice)
         stripe = _parts(transit=bool(self.workers) * peers * self._stripe)
         evaluated = max(1, min(peers, PEERS_PER_TASK, PIECE_BYTES // self._model))
         evaluation = self._evaluation(evaluated) + _parts(peers=bool(self.workers) * evaluated * self._model)

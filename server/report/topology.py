@@ -12,7 +12,7 @@ from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.data.partition import Partition
 from fedgen.errors import SettingError
-from fedgen.federation.client_split import find_owners
+from fedgen.federation.partitioning import find_owners
 from fedgen.federation.samples import load_dataset
 from fedgen.server.drawing import graph as drawing
 from fedgen.server.words import graph_rows

@@ -27,7 +27,7 @@ from fedgen.contracts.method import CLIENT
 from fedgen.evaluation.measure import BLOCK, finish_metric, tally_of
 from fedgen.evaluation.scalars import leaves_out_batches
 from fedgen.federation import Federation
-from fedgen.federation.samples import Evaluation, with_domain_means
+from fedgen.federation.evaluation_sets import Evaluation, with_domain_means
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
 from fedgen.server.metric_directions import directions, spread

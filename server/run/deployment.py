@@ -16,7 +16,7 @@ from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.checks import check_test_categories
-from fedgen.federation.resolve import check_schema_declared
+from fedgen.federation.privacy_setup import check_schema_declared
 from fedgen.files.atomic import atomic_path
 from fedgen.machine.device import has_gpu
 from fedgen.server.memory_plan.cluster_plan import check_cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedgen import registry
 from fedgen.diagnostics.causality import check_causal
 from fedgen.federation import Federation
-from fedgen.federation.pretrained import check_has_no_adapter
+from fedgen.federation.adapter_settings import check_has_no_adapter
 from fedgen.federation.standardising import check_normalised_once
 from fedgen.machine.device import gpu_errors
 from fedgen.server.rounds.loop import Loop

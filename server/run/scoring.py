@@ -26,10 +26,11 @@ from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
+from fedgen.federation.evaluation_sets import Evaluation
 from fedgen.federation.input_trial import has_own_model
-from fedgen.federation.learning import is_pretrained, module_with
+from fedgen.federation.learning import is_pretrained
 from fedgen.federation.probing import count_parameters
-from fedgen.federation.samples import Evaluation
+from fedgen.federation.stored_module import module_with
 from fedgen.machine.device import HOST, on_host
 from fedgen.models.saved import SavedModel
 from fedgen.parameters import Tensors

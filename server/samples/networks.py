@@ -14,7 +14,7 @@ from torch.func import functional_call
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
-from fedgen.federation.learning import maker_of
+from fedgen.federation.module_factory import build_module_factory
 from fedgen.generative.discriminator_filter import DiscriminatorFilter, LoadedFilter
 from fedgen.generative.gan import Gan, SampleForm
 from fedgen.generative.gaussian import gaussian_buffer_names
@@ -46,7 +46,7 @@ def merged_sampler(source: RunGenerators, sampler: Sampler) -> Sampler:
         return gan
 
     with isolated_rng():
-        plain = maker_of(federation.experiment, federation.dataset)().to(sampler.device)
+        plain = build_module_factory(federation.experiment, federation.dataset)().to(sampler.device)
     assert isinstance(plain, Gan)
     named = [{f"generator.{name}": value for name, value in each.items()} for each in sampler.tensors]
     generators = [merge(each).generator.state_dict() for each in named]

@@ -14,7 +14,7 @@ from fedgen.aggregation.history import History
 from fedgen.aggregation.mean import Mean
 from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.auto_rule import apply_defence
+from fedgen.federation.auto_rule import expand_auto_rule
 from fedgen.settings.names import check_names
 
 MOMENTUM = {"name": "worker_momentum", "beta": 0.7}
@@ -46,11 +46,11 @@ def test_auto_resolves_to_voices_with_settings_that_fit_the_experiment(
     assert resolved.aggregation.rule.name == "voices"
     assert [wrapper.name for wrapper in resolved.training.wrappers] == wrappers
     assert resolved.aggregation.f == f
-    assert apply_defence(resolved) == resolved
+    assert expand_auto_rule(resolved) == resolved
 
 
 def test_auto_keeps_parameters_and_the_momentum_that_is_given() -> None:
-    resolved = apply_defence(experiment({"name": "auto", "far": 5.0}, training={"wrappers": [MOMENTUM]}))
+    resolved = expand_auto_rule(experiment({"name": "auto", "far": 5.0}, training={"wrappers": [MOMENTUM]}))
     assert resolved.aggregation.rule.params == {"far": 5.0, "radius": 2.0, "spare_aligned": True, "rescale": True}
     assert resolved.training.wrappers[0].params == {"beta": 0.7}
 
@@ -72,30 +72,30 @@ def test_a_run_with_auto_equals_the_run_with_its_explicit_settings(
         training={"wrappers": [{"name": "worker_momentum", "beta": beta}]},
     )
     auto = experiment({"name": "auto", "version": version})
-    assert apply_defence(auto).identity == written.identity
+    assert expand_auto_rule(auto).identity == written.identity
     assert run(auto, tmp_path / "auto").sha256 == run(written, tmp_path / "written").sha256
 
 
 def test_without_history_voices_keeps_its_radius() -> None:
-    assert apply_defence(experiment(federation={"cohort": 5})).aggregation.rule.params["radius"] == 1
+    assert expand_auto_rule(experiment(federation={"cohort": 5})).aggregation.rule.params["radius"] == 1
 
 
 @pytest.mark.parametrize(
     ("training", "spares"), [({"steps": 2}, False), ({"method": "scaffold"}, True), ({"wrappers": ["ggeur"]}, True)]
 )
 def test_auto_rescales_only_plain_updates_after_whole_epochs(training: Any, spares: bool) -> None:
-    parameters = apply_defence(experiment(training=training)).aggregation.rule.params
+    parameters = expand_auto_rule(experiment(training=training)).aggregation.rule.params
     assert (parameters["spare_aligned"], parameters["rescale"]) == (spares, False)
 
 
 def test_version_2_has_the_identities_of_its_release() -> None:
     earlier = experiment({"name": "auto", "version": 2})
-    assert (earlier.identity[:12], apply_defence(earlier).identity[:12]) == ("8e12ac31fd99", "9df2f0974f09")
+    assert (earlier.identity[:12], expand_auto_rule(earlier).identity[:12]) == ("8e12ac31fd99", "9df2f0974f09")
 
 
 def test_version_1_has_the_identities_that_stored_studies_and_runs_have() -> None:
     earlier = experiment({"name": "auto", "version": 1})
-    assert (earlier.identity[:12], apply_defence(earlier).identity[:12]) == ("c8d98f015f2a", "571f4a3605a4")
+    assert (earlier.identity[:12], expand_auto_rule(earlier).identity[:12]) == ("c8d98f015f2a", "571f4a3605a4")
     assert experiment().identity != earlier.identity
 
 

@@ -25,7 +25,7 @@ from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import Measure
 from fedgen.federation import Federation
-from fedgen.federation.client_split import Holdings
+from fedgen.federation.holdings import Holdings
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.run.start import Result
 from fedgen.settings.experiment import Experiment

@@ -12,7 +12,14 @@ from hypothesis import strategies as st
 
 from fedgen import Experiment, resume, run
 from fedgen.federation import Federation, resolve
-from fedgen.federation.blocks import BLOCKS, COST, OPERATIONS_OF_BLOCK, OPERATIONS_OF_WEIGHT, ClientCost, block_size
+from fedgen.federation.blocks import (
+    MAX_OVERHEAD_SHARE,
+    OVERHEAD_PER_BLOCK,
+    OVERHEAD_PER_WEIGHT,
+    PREFERRED_BLOCKS,
+    ClientCost,
+    block_size,
+)
 from fedgen.machine.memory import BLOCK_BYTES_LEAST, BLOCK_BYTES_MOST
 from fedgen.server.experiment_file import load_experiment
 
@@ -31,7 +38,7 @@ def test_heavy_clients_are_split_into_blocks_for_sixteen_cores(mode: str) -> Non
     """The CNN on MNIST, an epoch of 600 samples."""
     cuts = [cut(cohort, ClientCost(4 * WEIGHTS, 1e10), mode) for cohort in (10, 20, 32, 100)]
     assert cuts[0] == 10
-    assert min(cuts[1:]) >= BLOCKS
+    assert min(cuts[1:]) >= PREFERRED_BLOCKS
 
 
 def test_light_clients_share_few_blocks() -> None:
@@ -52,9 +59,9 @@ def test_more_than_four_blocks_are_used_only_if_the_overhead_is_small(
 ) -> None:
     found = cut(cohort, ClientCost(4 * weights, operations))
     fewest = ceil(cohort / four(cohort, 4 * weights))
-    beside = (found - 1) * (OPERATIONS_OF_BLOCK + OPERATIONS_OF_WEIGHT * weights)
+    beside = (found - 1) * (OVERHEAD_PER_BLOCK + OVERHEAD_PER_WEIGHT * weights)
     assert found >= fewest
-    assert found == fewest or beside <= COST * cohort * operations
+    assert found == fewest or beside <= MAX_OVERHEAD_SHARE * cohort * operations
 
 
 def test_an_earlier_run_resumes_with_its_own_block_size(

@@ -30,7 +30,7 @@ from fedgen.clients.worker import Worker, WorkerSetup
 from fedgen.data.hub import planning
 from fedgen.diagnostics.step_memory import MemoryPlan, memory_plan
 from fedgen.errors import SettingError
-from fedgen.federation import Federation, learning
+from fedgen.federation import Federation, engine_choice, learning
 from fedgen.models import pretrained
 from fedgen.models.saved import SavedModel
 from fedgen.models.task_modules import LanguageModel, Outputs
@@ -115,7 +115,8 @@ def passes(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     for kind in forwards:
         monkeypatch.setattr(kind, "forward", counted)
     monkeypatch.setattr(learning, "LARGE", 0)
-    monkeypatch.setattr(learning, "LOCKSTEP_SIZE", 0)
+    monkeypatch.setattr(engine_choice, "LARGE", 0)
+    monkeypatch.setattr(engine_choice, "LOCKSTEP_SIZE", 0)
     return seen
 
 

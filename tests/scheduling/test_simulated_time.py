@@ -14,7 +14,7 @@ from fedgen import Experiment, Result, SettingError, resume
 from fedgen.clients.stale import origin_of, rebase_rows, train_on_version
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
-from fedgen.federation.resolve import most_rounds
+from fedgen.federation.privacy_setup import max_rounds_per_client
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.pools.process_pool import ProcessPool
 from fedgen.server.rounds.message_bytes import row_bytes
@@ -233,7 +233,7 @@ def test_unsupported_settings_are_refused_with_the_reason(tables: dict[str, Any]
 def test_dp_sgd_is_calibrated_for_a_client_that_is_always_first(tiny: Tiny, run_in: Run) -> None:
     privacy = {"epsilon": 4.0, "unit": "sample", "noise": "repeatable"}
     experiment = tiny(privacy=privacy, federation={"buffer": 2, "concurrency": 12, "rounds": 6}, virtual_time=SPEEDS)
-    assert most_rounds(experiment, Federation(experiment).participants) == 6
+    assert max_rounds_per_client(experiment, Federation(experiment).participants) == 6
     result = run_in(experiment)
     assert (result.rounds, result.state) == (6, "completed")
     assert result.privacy is not None

@@ -19,8 +19,9 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.federation.client_split import ClientSplit, Holdings
+from fedgen.federation.client_split import ClientSplit
 from fedgen.federation.components import Components
+from fedgen.federation.holdings import Holdings
 from fedgen.federation.pretrained import pin_revisions
 from fedgen.federation.resolve import apply_suggestions, resolve_device
 from fedgen.federation.samples import Loaded, load_dataset

@@ -1,0 +1,103 @@
+"""Chooses the *engine* of an experiment: the implementation of local training.
+
+"sequential" trains one client after another, and works for every model. Faster engines, such as "vmap", train the
+clients of a block in *lockstep*, as one batched computation. They are used if the settings allow it and a trial
+succeeds.
+"""
+
+from __future__ import annotations
+
+from fedgen import registry
+from fedgen.basics.debugging import is_debugging
+from fedgen.contracts.dataset import Dataset
+from fedgen.data.hub import LARGE
+from fedgen.engines.choose import (
+    LOCKSTEP_SIZE,
+    LOCKSTEP_SIZE_ON_GPU,
+    TRIED,
+    choose_engine,
+    vmap_fails,
+    without_gradients,
+)
+from fedgen.errors import SettingError
+from fedgen.federation.checks import has_own_data
+from fedgen.federation.model_checks import first_samples
+from fedgen.federation.probing import count_parameters
+from fedgen.machine.device import HOST
+from fedgen.models.model import Model
+from fedgen.models.quantised import marked_layers
+from fedgen.models.saved import SavedModel
+from fedgen.models.task_modules import LanguageModel, Pretrained
+from fedgen.privacy.dp_sgd import unfused_attention
+from fedgen.settings.experiment import Experiment
+
+
+def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[str, str]:
+    """Return the engine, and why no faster one was chosen, from trials on its device (see `choose_engine`)."""
+    training = experiment.training
+    if training.fit or training.compute_loss or has_own_data(experiment) or is_debugging():
+        return "sequential", ""
+    # Autocast has other rules on the CPU, so a model for a GPU is tried there in float32.
+    is_tried_without_its_gpu = training.on_gpu and model.device == HOST
+    precision = "float32" if is_tried_without_its_gpu else training.precision
+    if experiment.privacy.per_sample:
+        return _per_sample_engine(model, dataset, precision), ""
+    if training.micro_batch_size is not None or training.checkpoint_activations or dataset.has_answers:
+        engine = "sequential" if training.engine == "auto" else training.engine
+        return engine, ""
+    if training.engine == "auto" and marked_layers(model.skeleton):  # it has quantised layers
+        return "sequential", ""
+    if training.engine in ("auto", "sequential") and _is_too_large_to_try(experiment, model):
+        return "sequential", ""
+    return _choose_by_trials(experiment, model, dataset, precision)
+
+
+def _find_setting_that_needs_torch(experiment: Experiment) -> str:
+    """Return a setting that only the engines based on torch support, or ""."""
+    training = experiment.training
+    if training.device != "cpu":
+        return f"training.device = {training.device!r}"
+    if training.precision == "bf16":
+        return f"training.precision = {training.precision!r}"
+    if experiment.model.frozen_dtype != "float32":
+        return f"model.frozen_dtype = {experiment.model.frozen_dtype!r}"
+    return ""
+
+
+def _choose_by_trials(experiment: Experiment, model: Model, dataset: Dataset, precision: str) -> tuple[str, str]:
+    """Try the engines on the first samples. Return the chosen one, and why no faster one works."""
+    training = experiment.training
+    why_torch = _find_setting_that_needs_torch(experiment)
+    if not registry.declared_class("method", training.method.name).gradients:
+        return without_gradients(training.engine, model, *first_samples(dataset, model), why_torch)
+    # A module may depend on the size of its batch, so the trial has more than a whole one, up to a limit.
+    trial_size = max(TRIED, min(training.batch_size + 1, 128))
+    max_lockstep_size = LOCKSTEP_SIZE if training.device == "cpu" else LOCKSTEP_SIZE_ON_GPU
+    x, y = first_samples(dataset, model, trial_size)
+    engine, reason = choose_engine(
+        training.engine, model, x, y, why_torch, max_lockstep_size, training.batch_size, precision
+    )
+    if isinstance(model.skeleton, Pretrained):  # the user cannot change it, so a reason would not help
+        return engine, ""
+    return engine, reason
+
+
+def _is_too_large_to_try(experiment: Experiment, model: Model) -> bool:
+    """Whether a pretrained model gets the sequential engine without a trial of the others, which would copy it."""
+    if not isinstance(model, SavedModel) or count_parameters(model) < LARGE:
+        return False
+    may_suit_faster_engine = model.layout.size <= LOCKSTEP_SIZE or model.channels_last  # "vmap" or "planar"
+    is_worth_trying = may_suit_faster_engine and not isinstance(model.skeleton, LanguageModel)
+    return model.weightless or experiment.training.device != "cpu" or not is_worth_trying
+
+
+def _per_sample_engine(model: Model, dataset: Dataset, precision: str) -> str:
+    """Return the engine that computes the gradient of every sample. Raises SettingError if it fails on the model."""
+    with unfused_attention():
+        reason = vmap_fails(model, *first_samples(dataset, model), precision)
+    if reason:
+        raise SettingError(
+            f"privacy.unit = 'sample' takes the gradient of each sample, which this model cannot give ({reason}); take "
+            "another one, or normalise with GroupNorm and leave dropout and training.precision out"
+        )
+    return "vmap"

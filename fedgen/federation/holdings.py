@@ -1,0 +1,77 @@
+"""Counts the labels of each client, for the report on how the data is distributed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.targets import TargetKind
+from fedgen.data.feature_skew import FeatureSkew
+from fedgen.data.partition import sample_means
+
+BINS = 12
+"""The number of equal-width bins for regression targets."""
+
+
+@dataclass(frozen=True)
+class Holdings:
+    """How many samples of each label the N clients have.
+
+    Attributes:
+        kind: The type of the targets.
+        columns: The names of the classes or labels, or of the bins of a regression; empty for other targets.
+        counts: int64[N, columns], the samples of each client in each column.
+        samples: int64[N], all samples of each client.
+        measure: The name of what the feature skew varies between the clients, or "".
+        amounts: Its value for each client.
+        owners: The names of the clients, if the data has them.
+    """
+
+    kind: TargetKind
+    columns: tuple[str, ...]
+    counts: Tensor
+    samples: Tensor
+    measure: str = ""
+    amounts: tuple[float, ...] = ()
+    owners: tuple[str, ...] = ()
+
+    @classmethod
+    def of(
+        cls, dataset: Dataset, shards: Sequence[Tensor], skew: FeatureSkew | None = None, owners: tuple[str, ...] = ()
+    ) -> Holdings:
+        kind = dataset.labelled.kind
+        y = dataset.y
+        names = dataset.classes
+        if kind == "numbers":
+            y, names = _bin_targets(torch.cat(list(shards)), y)
+        samples = torch.tensor([len(shard) for shard in shards])
+        measure = "" if skew is None else skew.measure
+        amounts = () if skew is None else tuple(skew.amounts(len(shards)).tolist())
+        if kind in ("tokens", "masks", "custom"):
+            names = ()
+            counts = torch.zeros(len(shards), 0, dtype=torch.int64)
+        elif kind == "labels":
+            counts = torch.stack([y[shard].sum(0).long() for shard in shards])
+        else:
+            by_client = (y[shard] for shard in shards)
+            counts = torch.stack([torch.bincount(labels[labels >= 0], minlength=len(names)) for labels in by_client])
+        return cls(kind, names, counts, samples, measure, amounts, owners)
+
+
+def _bin_targets(sample_numbers: Tensor, y: Tensor) -> tuple[Tensor, tuple[str, ...]]:
+    """Return the bin of each target (of its mean, for vectors) and the names of the bins."""
+    values = sample_means(y.numpy())
+    clients_values = values[sample_numbers.numpy()]
+    try:
+        edges = np.histogram_bin_edges(clients_values, BINS)
+    except ValueError:  # targets so close to one another that float32 has no numbers between them
+        margin = BINS * float(np.spacing(np.abs(clients_values).max()))
+        edges = np.linspace(float(clients_values.min()) - margin, float(clients_values.max()) + margin, BINS + 1)
+    names = tuple(f"{low:.3g} to {high:.3g}" for low, high in pairwise(edges))
+    return torch.from_numpy(np.digitize(values, edges[1:-1])), names

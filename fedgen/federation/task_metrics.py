@@ -1,0 +1,156 @@
+"""Builds the metrics of a run with `training.compute_loss`, from the findings of its trial (`task_trial.py`).
+
+There are two kinds. *Scalars* are numbers that the function returns for a batch, and are averaged over the batches.
+*Output metrics* are those of `model.metrics`, which are computed from the "outputs" and "targets" that it returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedgen import registry
+from fedgen.basics.notes import WarningNote
+from fedgen.contracts.outputs import OutputForm
+from fedgen.contracts.targets import KINDS, Targets
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.tracebacks import format_exception
+from fedgen.errors import FedgenError, SettingError
+from fedgen.evaluation.adapting import adapted, without_padding
+from fedgen.evaluation.measure import Measure, Weigh, declared_traits, finish_metric, is_mean
+from fedgen.evaluation.metric_names import MetricName
+from fedgen.evaluation.outputs import find_outputs
+from fedgen.evaluation.scalars import BatchMetric, SetScalar, WeightedScalar, find_direction
+from fedgen.federation.measures import build_measure
+from fedgen.federation.padding import with_padding
+from fedgen.federation.watched_calls import WatchedCalls
+from fedgen.models.custom_task import (
+    PREDICTIONS,
+    BatchScalar,
+    RowMetric,
+    TaskFindings,
+    TaskModel,
+    predictions_of,
+)
+from fedgen.models.model import Model, PerSample
+from fedgen.settings.choice import Choice
+from fedgen.settings.sections import ModelSection
+
+
+def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -> Model:
+    """Give the model the metrics that the trial has found."""
+    assert isinstance(model, TaskModel)
+    task = model.task
+
+    def scalar(name: str, lower_is_better: bool | None) -> PerSample:
+        is_loss = MetricName(name).is_loss
+        if task.batch_weight not in (None, name):
+            return WeightedScalar(lower_is_better, is_loss)
+        return BatchScalar(lower_is_better) if is_loss else BatchMetric(lower_is_better)
+
+    scalars = {name: scalar(name, find_direction(task.compute_loss, name)) for name in findings.evaluated}
+    output_metrics = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
+    row_metrics = {}
+    if findings.has_other_rows:
+        # A row of the outputs is no sample, but for example a node of a graph. The model then reduces the rows
+        # itself, and reports one number for the whole set.
+        row_metrics = {
+            name: RowMetric(metric, partial(finish_metric, metric)) for name, metric in output_metrics.items()
+        }
+        output_metrics = {
+            name: SetScalar(declared_traits(metric).lower_is_better) for name, metric in output_metrics.items()
+        }
+    return model.replace(
+        findings=findings,
+        row_metrics=row_metrics,
+        loss=scalar("loss", lower_is_better=True),
+        metrics={**output_metrics, **scalars},
+    )
+
+
+def add_output_metrics(
+    findings: TaskFindings,
+    section: ModelSection,
+    training_result: Mapping[str, Any],
+    evaluation_result: Mapping[str, Any],
+    batch_size: int,
+    calls: WatchedCalls,
+) -> TaskFindings:
+    """Try `model.metrics` on the results of a batch in both modes, and add them to the findings.
+
+    A metric that fails raises SettingError, except for the default, accuracy, which is left out.
+    """
+    metrics = {name: metric for name, metric in section.named_metrics.items() if name not in findings.evaluated}
+    if not metrics:
+        return findings
+    try:
+        outputs, targets = predictions_of(evaluation_result, None)
+        training_outputs = training_result.get("outputs")
+        if isinstance(training_outputs, Tensor) and training_outputs.shape == outputs.shape:
+            outputs = training_outputs  # whose autograd graph tells a sigmoid from small logits
+        form = _find_form(section, metrics, outputs, targets, calls)
+        found = replace(findings, metrics=tuple(metrics), form=form, has_other_rows=len(outputs) != batch_size)
+        if form is not None and form.targets.kind in ("classes", "tokens", "masks"):
+            found = with_padding(found, section, training_result, calls)
+        for name, choice in metrics.items():
+            _try_metric(name, _metric_of_outputs(choice, found), outputs, targets)
+    except Exception as error:
+        raise_if_bug()
+        why = str(error) if isinstance(error, FedgenError) else format_exception(error)
+        has_default_metrics = section.metrics == ModelSection(name=section.name).metrics
+        if not has_default_metrics:
+            raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error
+        is_wanted = "metrics" in section.model_fields_set or bool({*PREDICTIONS, "logits"} & evaluation_result.keys())
+        note = WarningNote(
+            f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
+        )
+        return replace(findings, notes=(note,) if is_wanted else ())
+    return found
+
+
+def _find_form(
+    section: ModelSection, metrics: Mapping[str, Choice], outputs: Tensor, targets: Tensor, calls: WatchedCalls
+) -> OutputForm | None:
+    """Infer what the outputs mean, such as logits of classes. Return None if the metrics accept any targets."""
+    kinds_by_metric = [declared_traits(registry.find("metric", each.name)).target_types for each in metrics.values()]
+    if all(kinds == KINDS for kinds in kinds_by_metric):
+        return None
+    common_kinds = [kind for kind in KINDS if all(kind in kinds for kinds in kinds_by_metric)]
+    output_kind = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
+    is_bounded = None if calls.is_unused else calls.is_sigmoid(outputs)
+    return find_outputs(outputs, targets, common_kinds, output_kind, is_bounded)
+
+
+def _try_metric(name: str, metric: PerSample, outputs: Tensor, targets: Tensor) -> None:
+    values = metric(outputs.detach().clone(), targets.clone()).double()
+    if len(values) != len(outputs) or (is_mean(metric) and values.dim() != 1):
+        raise SettingError(f"{name!r} must give one number per sample, and gave {[*values.shape]}")
+
+
+def _metric_of_outputs(chosen: Choice, findings: TaskFindings) -> PerSample:
+    form = findings.form
+    metric: PerSample = build_measure("metric", chosen, Targets("custom", 0) if form is None else form.targets)
+    if form is not None:
+        metric = without_padding(adapted(metric, form, always=True), findings.padding)
+    weigh = declared_traits(metric).weigh
+    return metric if weigh is None else _WeightedMean(metric, weigh)
+
+
+class _WeightedMean(Measure):
+    """A metric with sample weights, which it keeps beside its values, as the data set does not know the targets."""
+
+    def __init__(self, metric: PerSample, weigh: Weigh) -> None:
+        self._metric, self._weigh = metric, weigh
+        vars(self).update(lower_is_better=declared_traits(metric).lower_is_better)
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        weights = self._weigh(targets).double()
+        return torch.stack([self._metric(outputs, targets) * weights, weights], dim=-1)
+
+    def finish(self, values: Tensor) -> Tensor:
+        return values[:, 0].sum() / values[:, 1].sum()
