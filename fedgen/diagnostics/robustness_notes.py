@@ -7,29 +7,36 @@ from fedgen.basics.notes import Note, Topic, WarningNote
 from fedgen.contracts import Attack
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
 from fedgen.federation import Federation
-from fedgen.federation.auto_rule import describe_auto
+from fedgen.federation.auto_rule import default_f_of_auto_rule, describe_auto
+from fedgen.federation.byzantine_bound import attackers_per_round
 
 
 def undefended_note(federation: Federation) -> str:
+    """Warn if clients attack a run whose rule is a plain mean."""
     experiment = federation.experiment
     traits = federation.declared.traits
     byzantine = experiment.byzantine
     is_attacked = (
         byzantine.clients and byzantine.attack.name != "none" and byzantine.start < experiment.federation.rounds
     )
-    has_own_rule = (
-        (traits.replicated and not experiment.training.method.params.get("shared"))
-        or traits.one_shot
-        or traits.own_server
-    )
+    # SPSA uses the rule only if its clients share their directions.
+    applies_each_message = traits.replicated and not experiment.training.method.params.get("shared")
+    has_own_rule = applies_each_message or traits.one_shot or traits.own_server
     if not is_attacked or experiment.aggregation.f or not federation.rule.linear or has_own_rule:
         return ""
     rule = experiment.aggregation.rule.name
-    return WarningNote(
-        f'Byzantine clients attack, and {rule!r} withstands none; set aggregation.rule = "auto", and '
-        "aggregation.f to the number of attackers in a round",
-        Topic.UNDEFENDED,
-    )
+    remedy = 'set aggregation.rule = "auto"'
+    if not _auto_rule_covers_attackers(federation):
+        remedy += ", and aggregation.f to the number of attackers in a round"
+    return WarningNote(f"Byzantine clients attack, and {rule!r} withstands none; {remedy}", Topic.UNDEFENDED)
+
+
+def _auto_rule_covers_attackers(federation: Federation) -> bool:
+    """Return whether the rule "auto" would choose an f for all declared attackers, so that the user need not set it."""
+    experiment = federation.experiment
+    if experiment.merges_models:  # gossip derives an unset f from the attackers
+        return federation.unresolved.aggregation.has_default_f
+    return attackers_per_round(experiment, experiment.cohort_size) <= default_f_of_auto_rule(experiment.cohort_size)
 
 
 def auto_rule_note(federation: Federation) -> str:
@@ -98,7 +105,8 @@ def success_rate_note(federation: Federation) -> str:
         return ""
     if attack.metric_prefix:
         return WarningNote(f"byzantine.attack {name!r} changes no test sample, so it is not scored; check its trigger")
-    if type(attack).triggered is Attack.triggered or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:
+    may_have_trigger = type(attack).triggered is not Attack.triggered
+    if not may_have_trigger or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:
         return ""
     if not federation.declared.traits.predicts:
         method = federation.experiment.training.method.name

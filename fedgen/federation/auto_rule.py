@@ -38,8 +38,13 @@ def expand_auto_rule(experiment: Experiment) -> Experiment:
         rule_wrappers.append(history)
     aggregation: Table = {"rule": rule, "wrappers": rule_wrappers}
     if not experiment.merges_models:
-        aggregation["f"] = section.f or (experiment.cohort_size - 1) // 4
+        aggregation["f"] = section.f or default_f_of_auto_rule(experiment.cohort_size)
     return experiment.replace(training={"wrappers": method_wrappers}, aggregation=aggregation)
+
+
+def default_f_of_auto_rule(cohort_size: int) -> int:
+    """Return the largest f below a quarter of the cohort. It does not depend on the declared attackers."""
+    return (cohort_size - 1) // 4
 
 
 def describe_auto(asked: Experiment, resolved: Experiment) -> str:

@@ -12,6 +12,7 @@ from fedgen import Experiment, registry
 from fedgen.aggregation.rule_traits import is_mean_without_f
 from fedgen.diagnostics.bound_notes import derived_f_note, insufficient_f_note, low_f_note
 from fedgen.diagnostics.notes import notes
+from fedgen.diagnostics.robustness_notes import undefended_note
 from fedgen.federation import Federation
 from fedgen.server import experiment_file
 from fedgen.settings.experiment import parse_experiment
@@ -65,6 +66,26 @@ def test_the_low_f_note_appears_before_a_run(tiny: Callable[..., Experiment]) ->
     assert note.endswith("2 of 12 clients are Byzantine; set aggregation.f = 2")
     late = attacked | {"byzantine": {"attack": "ipm", "clients": 2, "start": 2}}
     assert low_f_note(Federation(tiny(**late))) == ""
+
+
+@pytest.mark.parametrize(
+    ("tables", "attackers", "advises_f"),
+    [
+        ({"federation": ALL}, 2, False),
+        ({"federation": ALL}, 3, True),
+        (RING | {"gossip": {"topology": "complete"}}, 3, False),
+        (RING | {"gossip": {"topology": "complete"}, "aggregation": {"f": 0}}, 3, True),
+    ],
+)
+def test_an_undefended_mean_advises_f_only_if_auto_needs_it(
+    tables: dict[str, Any], attackers: int, advises_f: bool, tiny: Callable[..., Experiment]
+) -> None:
+    experiment = tiny(byzantine={"attack": "sign_flip", "clients": attackers}, **tables)
+    note = undefended_note(Federation(experiment))
+    assert 'aggregation.rule = "auto"' in note
+    assert ("aggregation.f" in note) == advises_f
+    defended = Federation(experiment.replace(aggregation={"rule": "auto"}))
+    assert (defended.experiment.aggregation.f < attackers) == advises_f
 
 
 COMPLETE = RING | {"gossip": {"topology": "complete"}}
