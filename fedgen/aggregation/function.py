@@ -13,14 +13,9 @@ from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.basics.once import Collect, run_once
 from fedgen.contracts import Aggregation, Columns, Context, Diagnostics, Rows
-from fedgen.custom.callables import (
-    FunctionSetup,
-    OwnCallable,
-    adapt_class,
-    all_columns,
-    parameter_columns,
-    parameter_shapes,
-)
+from fedgen.custom.callable_classes import adapt_class
+from fedgen.custom.callables import CustomCallable, FunctionSetup
+from fedgen.custom.parameter_columns import all_columns, parameter_columns, parameter_shapes
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST
 from fedgen.parameters import Layout
@@ -39,7 +34,7 @@ class FunctionRule(BaseRule):
     def __init__(
         self, function: Any, settings: Mapping[str, object] | None = None, setup: FunctionSetup | None = None
     ) -> None:
-        self.function = OwnCallable("rule", function, settings or {}, setup)
+        self.function = CustomCallable("rule", function, settings or {}, setup)
 
     @property
     def trusts_weights(self) -> bool:
@@ -88,7 +83,7 @@ class FunctionRule(BaseRule):
     def _model(self, context: Context) -> object:
         """Return the model that the rows are differences from. If there is none, the parameter keeps its default."""
         module = self.function.setup.module_at(context.reference, context.layout)
-        parameter = self.function.binding.accepted["model"]
+        parameter = self.function.binding.further["model"]
         return parameter.default if module is None and parameter.default is not parameter.empty else module
 
     def _excluded_rows(self, given: object, clients: Tensor) -> Tensor:

@@ -14,14 +14,9 @@ from fedgen.attacks.function_backdoor import build_backdoor_class, is_backdoor_f
 from fedgen.attacks.sample_function import SampleAttack, is_sample_function
 from fedgen.basics.once import Collect, run_once
 from fedgen.contracts import AttackContext, Columns, Rows
-from fedgen.custom.callables import (
-    FunctionSetup,
-    OwnCallable,
-    adapt_class,
-    all_columns,
-    parameter_columns,
-    parameter_shapes,
-)
+from fedgen.custom.callable_classes import adapt_class
+from fedgen.custom.callables import CustomCallable, FunctionSetup
+from fedgen.custom.parameter_columns import all_columns, parameter_columns, parameter_shapes
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
 
@@ -40,7 +35,7 @@ class FunctionAttack(BaseAttack):
     def __init__(
         self, function: Any, settings: Mapping[str, object] | None = None, setup: FunctionSetup | None = None
     ) -> None:
-        self.function = OwnCallable("attack", function, settings or {}, setup)
+        self.function = CustomCallable("attack", function, settings or {}, setup)
 
     def corrupt(self, updates: Rows, attack_context: AttackContext) -> tuple[Rows, Tensor, Tensors]:
         if attack_context.byzantine.all() or not attack_context.byzantine.any():

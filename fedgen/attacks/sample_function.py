@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.attacks.function_backdoor import FunctionBackdoor
 from fedgen.contracts.targets import ORDINARY, TargetKind
-from fedgen.custom.arguments import declared_by
+from fedgen.custom.wrapped_functions import declared_by
 from fedgen.errors import FedgenError
 
 SAMPLE_NAMES = ("sample", "example", "item", "graph", "scan")

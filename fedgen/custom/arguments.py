@@ -1,10 +1,14 @@
 """Binds the arguments of a custom function: a rule, an attack, a loss, a schedule, `training.fit` and the like.
 
-A function gets its leading arguments by position, the optional ones that it names, and the keys of its table.
+Take `def rule(updates, n_byz, round, tau=1.0)`, with `tau = 2.0` in its table of the experiment. It has all four kinds
+of parameters:
 
-For example, take `def rule(updates, n_byz, round, tau=1.0)` with `tau = 2.0` in its table. `updates` is *leading*. The
-others are its *further* parameters: `n_byz` is the *second*, which receives the number f of Byzantine updates, `round`
-is *optional* and supplied by fedgen, and `tau` is a *setting*.
+- `updates` is *leading*: every rule gets it, by position. All others are the *further* parameters.
+- `n_byz` is the *f parameter*: a rule's second parameter may receive the number f of Byzantine updates under any name.
+- `round` is *optional*: fedgen supplies it because the function names it.
+- `tau` is a *setting*, whose value comes from the table.
+
+A `Convention` says what fedgen offers to one kind of function, and `bind` matches that with a function's signature.
 """
 
 from __future__ import annotations
@@ -12,15 +16,15 @@ from __future__ import annotations
 import inspect
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
 from inspect import Parameter, Signature
 from typing import Any
 
 from fedgen import registry
 from fedgen.custom.objects import is_module
 from fedgen.custom.paths import with_paths
+from fedgen.custom.wrapped_functions import fixed_keywords
 from fedgen.errors import SettingError, suggest
 
 CHECKED_TYPES = {"float": (int, float), "int": (int,), "bool": (bool,), "str": (str,)}
@@ -28,7 +32,7 @@ CHECKED_TYPES = {"float": (int, float), "int": (int,), "bool": (bool,), "str": (
 
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
 
-LIKE_F = re.compile("^[fb]$|(?i:byz|mal|attack|advers|fault|corrupt|trim)")
+NAME_LIKE_F = re.compile("^[fb]$|(?i:byz|mal|attack|advers|fault|corrupt|trim)")
 """Matches the names that stand for the number of Byzantine updates."""
 
 LEGACY_OPTIONAL = ("own", "round", "shapes", "memory")
@@ -44,7 +48,7 @@ class Convention:
         leading: The arguments that every such function gets, by position.
         optional: The arguments that it gets if it names them.
         f_is_second: Whether a second parameter of another name may receive f.
-        legacy: Whether to bind as for `aggregation.legacy_arguments`.
+        legacy: Whether to bind as earlier versions did, for `aggregation.legacy_arguments`.
         settable: The optional arguments that a setting may replace.
     """
 
@@ -66,13 +70,15 @@ class Convention:
 CONVENTIONS = {
     "rule": Convention(
         "aggregation.rule",
-        ("updates",),
-        ("f", "round", "shapes", "memory", "clients", "weights", "model"),
+        leading=("updates",),
+        optional=("f", "round", "shapes", "memory", "clients", "weights", "model"),
         f_is_second=True,
         settable=("f", "model"),
     ),
-    "attack": Convention("byzantine.attack", ("honest",), ("own", "round", "shapes", "memory", "f", "model")),
-    "schedule": Convention("training.schedule", ("round",), ("planned_rounds",)),
+    "attack": Convention(
+        "byzantine.attack", leading=("honest",), optional=("own", "round", "shapes", "memory", "f", "model")
+    ),
+    "schedule": Convention("training.schedule", leading=("round",), optional=("planned_rounds",)),
 }
 """The kinds of components whose functions have settings."""
 
@@ -84,28 +90,28 @@ class Binding:
     Attributes:
         settings: The values from the function's table, by parameter.
         supplied: The optional arguments that it gets by keyword.
-        second: The name of a second parameter that stands for f, or "". It gets its setting, or else f, by position.
-        accepted: The function's parameters after the leading ones.
+        f_parameter: The name of the f parameter, or "". It gets its setting, or else f, by position.
+        further: The function's parameters after the leading ones.
     """
 
     settings: Mapping[str, object]
     supplied: tuple[str, ...] = ()
-    second: str = ""
-    accepted: Mapping[str, Parameter] = field(default_factory=dict)
+    f_parameter: str = ""
+    further: Mapping[str, Parameter] = field(default_factory=dict)
 
     @property
     def receiver_of_f(self) -> str:
         """The name of the parameter that receives the run's f, or ""."""
-        if self.second and self.second not in self.settings:
-            return self.second
+        if self.f_parameter and self.f_parameter not in self.settings:
+            return self.f_parameter
         return "f" if "f" in self.supplied else ""
 
     def arguments(self, offered: Mapping[str, object]) -> tuple[list[object], dict[str, object]]:
         """Return the further positional and the keyword arguments of a call, given the values of the optional ones."""
         keywords = {name: offered[name] for name in self.supplied} | dict(self.settings)
-        if not self.second:
+        if not self.f_parameter:
             return [], keywords
-        f = keywords.pop(self.second, offered["f"])
+        f = keywords.pop(self.f_parameter, offered["f"])
         return [f], keywords
 
 
@@ -123,12 +129,12 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
         return Binding(values)
     check_settings(convention, function, settings)
     further = _further_parameters(convention, signature)
-    second = _second_for_f(convention, signature)
-    already_bound = {second, *settings}
+    f_parameter = _find_f_parameter(convention, signature)
+    already_bound = {f_parameter, *settings}
     if not convention.legacy:
         already_bound.update(fixed_keywords(function))
     supplied = tuple(each for each in further if each in convention.optional and each not in already_bound)
-    binding = Binding(with_paths(values, further), supplied, second, further)
+    binding = Binding(with_paths(values, further), supplied, f_parameter, further)
     try:
         first = next(iter(signature.parameters), "")
         if first in convention.legacy_optional:
@@ -186,28 +192,6 @@ def storable_settings(
     return {name: value for name, value in settings.items() if value is not None}
 
 
-def layers_of(function: Any) -> Iterator[Any]:
-    """Yield a callable, and then what it wraps: through partials, bound methods and `functools.wraps`."""
-    while function is not None:
-        yield function
-        inner = getattr(function, "__wrapped__", getattr(function, "__self__", None))
-        function = function.func if isinstance(function, partial) else inner
-
-
-def declared_by(function: Any, attribute: str, default: Any) -> Any:
-    """Return an attribute of a callable, or else of the nearest callable that it wraps."""
-    for layer in layers_of(function):
-        if hasattr(layer, attribute):
-            return getattr(layer, attribute)
-    return default
-
-
-def fixed_keywords(function: Any) -> dict[str, object]:
-    """Return the keyword arguments that `functools.partial` has bound."""
-    partials = [each for each in layers_of(function) if isinstance(each, partial)]
-    return {name: value for each in reversed(partials) for name, value in each.keywords.items()}
-
-
 def _signature_of(convention: Convention, function: Any) -> Signature | None:
     """Return the signature, that of `forward` for a module, or None for a built-in function without one."""
     try:
@@ -224,7 +208,7 @@ def _further_parameters(convention: Convention, signature: Signature) -> dict[st
     return {name: parameter for name, parameter in signature.parameters.items() if name not in leading}
 
 
-def _second_for_f(convention: Convention, signature: Signature) -> str:
+def _find_f_parameter(convention: Convention, signature: Signature) -> str:
     """Return the name of the second parameter if it stands for f, "f" if `*args` takes it, and otherwise ""."""
     second = next(iter(_further_parameters(convention, signature).values()), None)
     if not convention.f_is_second or second is None or second.kind not in POSITIONAL:
@@ -234,7 +218,7 @@ def _second_for_f(convention: Convention, signature: Signature) -> str:
     if second.name in convention.optional:
         return ""
     is_count = second.default is None or type(second.default) is int
-    looks_like_f = is_count and (convention.legacy or LIKE_F.search(second.name))
+    looks_like_f = is_count and (convention.legacy or NAME_LIKE_F.search(second.name))
     is_required = second.default is second.empty
     return second.name if looks_like_f or is_required else ""
 

@@ -1,4 +1,8 @@
-"""Calls a user's function or callable object, such as one of ByzFL, as a rule or an attack."""
+"""Calls a user's function or callable object, such as one of ByzFL, as a rule or an attack.
+
+The user may give a function, an object with `__call__`, or the class of such an object, which arrives here as a
+`Constructor`. A *row* is one client's flat update, and f is the number of Byzantine updates.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +11,18 @@ import pickle
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, is_dataclass
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from fedgen.contracts import Context
-from fedgen.custom.arguments import CONVENTIONS, LIKE_F, bind, declared_by, fixed_keywords, layers_of
+from fedgen.custom.arguments import CONVENTIONS, NAME_LIKE_F, bind
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.state_tree import read_tree, write_trees
 from fedgen.custom.tracebacks import format_exception
+from fedgen.custom.wrapped_functions import declared_by, fixed_keywords, layers_of
 from fedgen.errors import FedgenError
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.parameters import Layout, Tensors
@@ -46,59 +51,23 @@ class FunctionSetup:
 class Constructor:
     """A callable class with its parameters. If `f` among them is None, the run supplies it."""
 
-    kind: type
+    user_class: type
     parameters: Mapping[str, object]
 
     @property
     def takes_f(self) -> bool:
-        return "f" in inspect.signature(self.kind).parameters and self.parameters.get("f") is None
+        return "f" in inspect.signature(self.user_class).parameters and self.parameters.get("f") is None
 
     def build(self, f: int) -> Any:
         """Create the object. An integer becomes a float where the default is one, as ByzFL demands."""
-        defaults = {name: each.default for name, each in inspect.signature(self.kind).parameters.items()}
+        defaults = {name: each.default for name, each in inspect.signature(self.user_class).parameters.items()}
         parameters = dict(self.parameters)
         for name, value in parameters.items():
             if type(value) is int and isinstance(defaults[name], float):
                 parameters[name] = float(value)
         if self.takes_f:
             parameters["f"] = f
-        return self.kind(**parameters)
-
-
-def adapt_class(wrapper: type, member: Any, method: str) -> Any:
-    """Make a component of a class that has `__call__` in place of `method`. Return anything else unchanged."""
-    is_callable_class = inspect.isclass(member) and any("__call__" in vars(base) for base in member.__mro__)
-    if is_callable_class and not hasattr(member, method):
-        return _with_parameters_of(wrapper, member)
-    return member
-
-
-@cache
-def _with_parameters_of(wrapper: type, kind: type) -> type:
-    """Return a subclass of `wrapper` that takes the parameters of the class `kind`, and those of its call.
-
-    The registry reads a component's settings from its signature, so the subclass presents that of `kind`.
-    """
-    keywords = {}
-    for name, parameter in inspect.signature(kind).parameters.items():
-        if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            default = None if name == "f" else parameter.default  # None lets the run supply f
-            keywords[name] = parameter.replace(kind=parameter.KEYWORD_ONLY, default=default)
-
-    def initialise(self: Any, function_setup: FunctionSetup | None = None, **parameters: object) -> None:
-        constructor = Constructor(kind, {name: value for name, value in parameters.items() if name in keywords})
-        call_settings = {name: value for name, value in parameters.items() if name not in keywords}
-        wrapper.__init__(self, constructor, call_settings, function_setup)  # type: ignore[misc]
-
-    setup = inspect.Parameter("function_setup", inspect.Parameter.KEYWORD_ONLY, default=None)
-    call = kind.forward if issubclass(kind, nn.Module) else kind.__call__
-    members = {
-        "__init__": initialise,
-        "__signature__": inspect.Signature([*keywords.values(), setup]),
-        "call_signature": inspect.signature(call),
-        "accepts_any_parameter": len(inspect.signature(call).parameters) > 2,  # which `bind` then checks
-    }
-    return type(kind.__name__, (wrapper,), members)
+        return self.user_class(**parameters)
 
 
 def _takes_gradients(function: Any) -> bool:
@@ -108,7 +77,7 @@ def _takes_gradients(function: Any) -> bool:
     return bool(declared_by(function, "takes_gradients", is_of_byzfl))
 
 
-class OwnCallable:
+class CustomCallable:
     """A user's callable as a component of the `kind` "rule" or "attack", with the `settings` of its table.
 
     Its random numbers are seeded. Its argument `memory`, and the attributes that an object changes in itself, are
@@ -127,8 +96,9 @@ class OwnCallable:
         self.setup = setup or FunctionSetup()
         convention = CONVENTIONS[kind].as_legacy() if self.setup.legacy else CONVENTIONS[kind]
         is_class = isinstance(given, Constructor)
-        label = getattr(given.kind if is_class else given, "__name__", type(given).__name__)
-        self.key, self.name = convention.key, f"{convention.key} {label!r}"
+        label = getattr(given.user_class if is_class else given, "__name__", type(given).__name__)
+        self.key = convention.key
+        self.name = f"{convention.key} {label!r}"
         self._given = given
         function = given.build(f=1) if is_class else given  # which refuses invalid parameters before the run
         if self.setup.legacy and not is_class and is_dataclass(given):
@@ -138,16 +108,19 @@ class OwnCallable:
         self.own_f = self._find_own_f(function)
         # An object that is called as rule(updates, f) is used as it is.
         is_function = inspect.isroutine(given) or isinstance(given, partial)
-        self._has_state = is_class or not (is_function or self.binding.second)
+        self._has_state = is_class or not (is_function or self.binding.f_parameter)
 
     def _find_own_f(self, function: Any) -> int | None:
         """Return the f that the user has fixed by a setting, a partial, a constructor or an attribute, if any."""
         constructor = self._given if isinstance(self._given, Constructor) else None
         if self.binding.receiver_of_f or (constructor and constructor.takes_f):
             return None
-        given = constructor.parameters if constructor else {"f": declared_by(function, "f", None)}
-        fixed = {**given, **fixed_keywords(function), **self.binding.settings}
-        for name in ["f", self.binding.second, *filter(LIKE_F.search, fixed)]:
+        fixed: dict[str, object] = (
+            dict(constructor.parameters) if constructor else {"f": declared_by(function, "f", None)}
+        )
+        fixed.update(fixed_keywords(function))
+        fixed.update(self.binding.settings)
+        for name in ["f", self.binding.f_parameter, *filter(NAME_LIKE_F.search, fixed)]:
             value = fixed.get(name)
             if type(value) is int:
                 return value
@@ -160,7 +133,14 @@ class OwnCallable:
     def __call__(
         self, matrix: Tensor, offered: Mapping[str, Any], memory: Tensors, seed: int
     ) -> tuple[object, Tensors]:
-        """Return the result and the memory for the next call, given the optional arguments. Raises FedgenError."""
+        """Call the function, and return its result and the memory for the next call. Raises FedgenError.
+
+        Args:
+            matrix: [n, d], the updates.
+            offered: The values of all optional arguments, of which it gets those that it names.
+            memory: What the last call has returned. It encodes the argument `memory`, and an object's attributes.
+            seed: The seed of the global random generators during the call.
+        """
         old_state = read_tree(memory, row=0)
         old_attributes = old_state.get("attributes", {})
         values = {**offered, "memory": old_state.get("memory", {})}
@@ -174,6 +154,7 @@ class OwnCallable:
                 result = function(matrix, *positional, **keywords)
         except Exception as error:
             raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
+        # Store only the attributes that this or an earlier call has changed. A new object has the others already.
         after = _snapshot(attributes)
         changed = [name for name in after if name in old_attributes or after[name] != before.get(name)]
         new_state = {}
@@ -205,24 +186,6 @@ class OwnCallable:
             for name, value in attributes.items():
                 object.__setattr__(function, name, value)
         return function
-
-
-def parameter_columns(rows: Tensor, layout: Layout) -> Tensor:
-    """Return a copy of rows[n, d] without the columns of the running statistics."""
-    statistics = layout.statistics_slice
-    return torch.cat([rows[:, : statistics.start], rows[:, statistics.stop :]], dim=1)
-
-
-def all_columns(rows: Tensor, layout: Layout) -> Tensor:
-    """Invert `parameter_columns`, with zeros for the running statistics."""
-    statistics = layout.statistics_slice
-    zeros = rows.new_zeros(len(rows), statistics.stop - statistics.start)
-    return torch.cat([rows[:, : statistics.start], zeros, rows[:, statistics.start :]], dim=1)
-
-
-def parameter_shapes(layout: Layout) -> dict[str, torch.Size]:
-    """Return the shapes of the tensors in `parameter_columns`."""
-    return {name: torch.Size(shape) for name, shape in layout.shapes.items() if name not in layout.statistics}
 
 
 def _snapshot(attributes: Mapping[str, object]) -> dict[str, object]:

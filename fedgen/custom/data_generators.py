@@ -1,4 +1,8 @@
-"""Finds and seeds the random generators from which a user's data set may draw."""
+"""Finds and seeds the random generators from which a user's data set may draw.
+
+A random transform may hold a generator of its own, as in `self.rng = np.random.default_rng()`, which no global seed
+reaches. A breadth-first search finds these: it follows the data set's attributes, and the names in its methods.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,11 @@ from fedgen.custom.origin import closure_values
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 
 GENERATOR_TYPES = (np.random.Generator, np.random.RandomState, random.Random, torch.Generator)
+
+SEED_STEP = 0x85EBCA6B
+"""The difference between the seeds of two generators. It is large and odd, which keeps them distinct."""
+LEAF_TYPES = (*GENERATOR_TYPES, ModuleType, type, torch.Tensor, np.ndarray, str, int, float, type(None))
+"""The search does not look into objects of these types."""
 
 MAX_DEPTH = 12
 """The longest chain of references that the search follows."""
@@ -58,9 +67,7 @@ class RandomStates:
         seed_global_generators(seed)
         folded_seed = seed ^ (seed >> 32)  # `RandomState` takes only 32 bits
         for number, generator in enumerate(self._generators, 1):
-            generator_seed = (
-                folded_seed + number * 0x85EBCA6B
-            ) & 0xFFFFFFFF  # a large odd step keeps the seeds distinct
+            generator_seed = (folded_seed + number * SEED_STEP) & 0xFFFFFFFF
             if isinstance(generator, np.random.Generator):
                 _restore(generator, type(generator.bit_generator)(generator_seed).state)
             elif isinstance(generator, torch.Generator):
@@ -110,15 +117,13 @@ def reachable_from(data: object) -> Iterator[Any]:
 
 
 def _referred_to_by(value: Any) -> list[object]:
-    if (
-        isinstance(value, (*GENERATOR_TYPES, ModuleType, type, torch.Tensor, np.ndarray, str, int, float))
-        or value is None
-    ):
+    """Return the objects that are one reference away from a value."""
+    if isinstance(value, LEAF_TYPES):
         return []
     if isinstance(value, dict | list | tuple):
         items = value.values() if isinstance(value, dict) else value
-        is_short = len(items) <= MAX_LENGTH or isinstance(next(iter(items)), torch.utils.data.Dataset)
-        return [*items] if is_short else []
+        holds_samples = len(items) > MAX_LENGTH and not isinstance(next(iter(items)), torch.utils.data.Dataset)
+        return [] if holds_samples else list(items)
     if isinstance(value, FunctionType):
         return _referred_to_by_function(value)
     if isinstance(value, MethodType):
@@ -142,11 +147,11 @@ def _referred_to_by_function(function: FunctionType) -> list[object]:
 
 def _members_used_by(value: object) -> Iterator[object]:
     """Yield the entry methods of an object, and in turn the methods, class attributes and slots that they name."""
-    classes = [kind for kind in type(value).__mro__ if kind is not torch.nn.Module]
+    classes = [base for base in type(value).__mro__ if base is not torch.nn.Module]
     names = [*ENTRY_METHODS]
     for name in names:  # which grows in the loop
-        for member in (vars(kind)[name] for kind in classes if name in vars(kind)):
-            if isinstance(member, MemberDescriptorType):
+        for member in (vars(base)[name] for base in classes if name in vars(base)):
+            if isinstance(member, MemberDescriptorType):  # a slot
                 yield getattr(value, name, None)
                 continue
             unwrapped = member.fget if isinstance(member, property) else getattr(member, "__func__", member)

@@ -60,7 +60,8 @@ class Hasher:
     def __init__(self, in_data: bool) -> None:
         self.modules = set[str]()
         self._in_data = in_data
-        self._bytes_left, self._sets_left = DATA_BYTES, SAMPLED_SETS
+        self._bytes_left = DATA_BYTES
+        self._sets_left = SAMPLED_SETS
         self._visited: dict[int, tuple[object, bytes]] = {}  # with the object, so that its id is not reused
 
     def digest(self, value: object) -> bytes:
@@ -116,7 +117,7 @@ class Hasher:
                 return "dict", *(part for pair in value.items() for part in pair)
             case list() | tuple():
                 return type(value), *value
-        if is_function(value):  # under a cache
+        if is_function(value):  # a function under `functools.cache`
             return ["cached", value.__wrapped__]
         if type(value) in (Subset, ConcatDataset, TensorDataset):
             return type(value), vars(value)
@@ -182,39 +183,48 @@ class Hasher:
         return {name: namespace[name] for name in names if name in namespace}
 
     def _array_parts(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
+        """Yield the dtype, the shape and the values of an array. The values of data count only up to `DATA_BYTES`."""
         if isinstance(value, Tensor):
             if nn.parameter.is_lazy(value) or value.is_meta:
                 return
             yield value.requires_grad
             value = value.detach() if value.layout == torch.strided else value.detach().to_dense()
         yield from (str(value.dtype), tuple(value.shape))
-        if self._in_data and value.ndim and (value.nbytes > self._bytes_left or isinstance(value, np.memmap)):
-            value = value[:1] if self._bytes_left > 0 else value[:0]
         if self._in_data:
+            is_too_large = value.nbytes > self._bytes_left or isinstance(value, np.memmap)
+            if value.ndim and is_too_large:
+                row_count = 1 if self._bytes_left > 0 else 0
+                value = value[:row_count]
             self._bytes_left -= value.nbytes
-        if isinstance(value, Tensor):
-            if value.is_quantized:
-                value = value.dequantize()
-            flat = value.cpu().reshape(-1)
-            if flat.numel():
-                dense = flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)
-                yield dense.view(torch.uint8).numpy().data
-        else:
+        if not isinstance(value, Tensor):
             yield value.tolist() if value.dtype.hasobject else value.tobytes()
+        elif value.numel():
+            yield _bytes_of(value)
 
     def _data_set_parts(self, data: Any) -> Iterator[object]:
-        """Leave attributes out, as caches and open files change while a data set is read."""
+        """Yield the class, the length and three samples. Attributes are left out, as reading may change them."""
         size = 0
         with suppress(TypeError):  # it has no length, or is a `ChainDataset` with a part that has none
             size = len(data)
         yield from (type(data), size)
         self._sets_left -= 1
         if size and self._sets_left >= 0:
-            generators, samples = RandomStates(data), []
+            generators = RandomStates(data)
+            samples = []
             with suppress_unless_bug(), generators.borrow():  # the run explains a sample that cannot be read
                 generators.seed(0)
                 samples = [data[index] for index in sorted({0, size // 2, size - 1})]
             yield samples
+
+
+def _bytes_of(tensor: Tensor) -> memoryview:
+    """Return the values of a tensor as bytes, without a copy where possible."""
+    if tensor.is_quantized:
+        tensor = tensor.dequantize()
+    flat = tensor.cpu().reshape(-1)
+    if flat.stride(0) != 1:
+        flat = flat.clone(memory_format=torch.contiguous_format)
+    return flat.view(torch.uint8).numpy().data
 
 
 def _is_indexed(value: object) -> bool:

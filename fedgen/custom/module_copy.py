@@ -1,11 +1,13 @@
-"""Copies of a user's module that share nothing with it."""
+"""Copies of a user's module that share nothing with it.
+
+`copies` is always the memo of `deepcopy`: the id of an original object -> its copy.
+"""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from operator import is_
 from types import CellType, FunctionType
 from typing import Any
 
@@ -25,18 +27,20 @@ from fedgen.errors import SettingError
 from fedgen.machine.generator import own_global_generators
 
 
-def deep_copy(module: nn.Module, given: Mapping[int, object] | None = None) -> nn.Module:
+def deep_copy(module: nn.Module, prepared_copies: Mapping[int, object] | None = None) -> nn.Module:
     """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers.
 
-    `given` are the copies of some tensors, by the ids of the originals.
+    `prepared_copies` are the copies of some tensors, by the ids of the originals.
     """
-    attributes = [value for part in module.modules() for value in (*vars(part).values(), *part.buffers(recurse=False))]
+    attributes: list[Any] = []
+    for layer in module.modules():
+        attributes += [*vars(layer).values(), *layer.buffers(recurse=False)]
     # `deepcopy` takes what it finds in `copies`, and adds all that it copies. It refuses tensors that are not leaves.
     computed = (value for value in attributes if isinstance(value, Tensor) and not value.is_leaf)
     copies: dict[int, Any] = {id(value): value.detach().clone() for value in computed}
     # Each layer has a dozen empty tables of hooks, on which `deepcopy` would spend most of its time.
     copies |= {id(value): type(value)() for value in attributes if type(value) in (OrderedDict, set) and not value}
-    copies.update(given or {})
+    copies.update(prepared_copies or {})
     copy = deepcopy(module, copies)
     _copy_gradient_hooks(module, copies)
     _rebind_closures(copy, copies)
@@ -53,8 +57,8 @@ def _copy_gradient_hooks(module: nn.Module, copies: dict[int, Any]) -> None:
 
 def _rebind_closures(copy: nn.Module, copies: dict[int, Any]) -> None:
     """Make the functions and hooks of a copy refer to its own layers. `deepcopy` leaves them with the originals."""
-    for part in copy.modules():
-        tables: list[dict[Any, Any]] = [vars(part), part._forward_pre_hooks, part._forward_hooks]
+    for layer in copy.modules():
+        tables: list[dict[Any, Any]] = [vars(layer), layer._forward_pre_hooks, layer._forward_hooks]
         for table in tables:
             for key, value in table.items():
                 if isinstance(value, FunctionType) and value.__closure__:
@@ -65,7 +69,7 @@ def _rebound(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
     """Return the function with copies, by id, in place of the variables of its closure."""
     old_cells = function.__closure__ or ()
     cells = tuple(_rebound_cell(cell, copies) for cell in old_cells)
-    if all(map(is_, cells, old_cells)):
+    if all(new is old for new, old in zip(cells, old_cells, strict=True)):
         return function
     rebound = FunctionType(function.__code__, function.__globals__, function.__name__, function.__defaults__, cells)
     rebound.__kwdefaults__ = function.__kwdefaults__

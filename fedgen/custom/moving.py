@@ -1,33 +1,28 @@
-"""Moves what crosses to and from the user's code between the host and a GPU."""
+"""Moves the batches, losses and other objects of custom code between the CPU, called the *host*, and a GPU."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, MutableMapping, MutableSequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from copy import copy, deepcopy
 from functools import partial
 from inspect import signature
 from itertools import chain
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map
 
-from fedgen.errors import SettingError
-from fedgen.machine.device import HOST, gpus, to_without_waiting
+from fedgen.machine.device import HOST, to_without_waiting
 
-Made = TypeVar("Made")
+TYPES_WITHOUT_TENSORS = (str, bytes, int, float, type, ModuleType, type(None))
 
-ATOMS = (str, bytes, int, float, type, ModuleType, type(None))
-
-DEPTH = 8
+MAX_DEPTH = 8
 """The number of nested containers that are searched, which also ends cycles of references."""
 
 
-def to_device(value: Any, device: torch.device, depth: int = DEPTH) -> Any:
+def to_device(value: Any, device: torch.device, depth: int = MAX_DEPTH) -> Any:
     """Move every tensor, and all else that has a method `to`, in any container. The original stays unchanged.
 
     A container keeps its class. It is a mapping, a sequence or any object with attributes, such as a dataclass.
@@ -41,7 +36,7 @@ def to_device(value: Any, device: torch.device, depth: int = DEPTH) -> Any:
     if isinstance(value, nn.Module):
         is_on_device = all(each.device == device for each in chain(value.parameters(), value.buffers()))
         return value if is_on_device else deepcopy(value).to(device)
-    if isinstance(value, ATOMS) or callable(value) or not depth:
+    if isinstance(value, TYPES_WITHOUT_TENSORS) or callable(value) or not depth:
         return value
     if callable(getattr(value, "to", None)):
         options = {"non_blocking": True} if device != HOST and _takes_non_blocking(value.to) else {}
@@ -116,51 +111,3 @@ def criterion_on(criterion: Any, device: torch.device) -> Any:
         vars(moved).update(vars(criterion))  # such as lower_is_better
         return moved
     return to_device(criterion, device)
-
-
-class _CudaAsHost(TorchFunctionMode):
-    """Runs on the host every operation that names a CUDA device, or that gets a CUDA tensor."""
-
-    def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func is Tensor.cuda:
-            return args[0].cpu()
-        if func is Tensor.type and len(args) > 1 and getattr(args[1], "is_cuda", False):  # as torch.cuda.FloatTensor
-            return args[0].to(HOST, args[1].dtype)
-        if func is Tensor.to and len(args) > 1 and type(args[1]) is int:  # the number of a GPU
-            args = args[0], HOST, *args[2:]
-        if kwargs and type(kwargs.get("device")) is int:
-            kwargs = kwargs | {"device": HOST}
-        if getattr(func, "__name__", "") not in ("device", "__get__", "__set__"):  # which compute nothing
-            args, kwargs = tree_map(_without_cuda, (args, kwargs))
-        return func(*args, **(kwargs or {}))
-
-
-def _without_cuda(argument: object) -> object:
-    if isinstance(argument, Tensor):
-        return argument.cpu() if argument.is_cuda else argument
-    names_cuda = isinstance(argument, str | torch.device) and str(argument).partition(":")[0] == "cuda"
-    return HOST if names_cuda else argument
-
-
-def cuda_as_host(is_needed: bool = True) -> AbstractContextManager[object]:
-    """Return a context in which code that was written for a GPU, such as `x.cuda()`, computes on the host.
-
-    >>> with cuda_as_host():
-    ...     torch.ones(1, device="cuda:1") + nn.Linear(1, 1).cuda().bias.detach().to("cuda") * 0
-    tensor([1.])
-    """
-    return _CudaAsHost() if is_needed else nullcontext()
-
-
-def made_anywhere(make: Callable[[], Made]) -> Made:
-    """Call a function that creates a module, and again with `cuda_as_host` if it fails in a process without a GPU."""
-    rng_state = torch.get_rng_state()
-    try:
-        return make()
-    except (RuntimeError, AssertionError, SettingError) as error:  # of a CUDA build, a CPU build, and the registry
-        is_about_cuda = "CUDA" in str(error) or "NVIDIA" in str(error)
-        if not is_about_cuda or gpus():
-            raise
-    torch.set_rng_state(rng_state)
-    with cuda_as_host():
-        return make()

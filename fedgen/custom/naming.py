@@ -54,6 +54,7 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
         return type(value)(by_name(item, held, key) for item in value)
     if (isinstance(value, type) or is_function(value)) and is_importable(value):
         return f"{value.__module__}:{value.__qualname__}"
+    # An instance of a rule or an attack may be callable, but is no custom function.
     is_component = not isinstance(value, type) and any(hasattr(value, name) for name in ("aggregate", "corrupt"))
     if is_module(value) or (callable(value) and not is_component):
         return _hold(value, held)
@@ -61,7 +62,10 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
 
 
 def objects_of_results(value: object) -> tuple[Held, ...]:
-    """Return the objects of the results in nested tables and sections, which loading their generators needs."""
+    """Return the held objects of the earlier runs that these settings name by their `Result`.
+
+    A run that draws from the generator of an earlier one needs that run's objects to load it.
+    """
     if type(value) is dict:
         return tuple(held for item in value.values() for held in objects_of_results(item))
     if isinstance(value, os.PathLike):  # a `Result` acts as the path of its folder
@@ -81,6 +85,7 @@ def paths_as_text(value: Any, key: str) -> Any:
 
 
 def _path_text(key: str, path: os.PathLike[str]) -> str:
+    """Convert a path to text, with a leading "./" where it could be taken for the name of a component."""
     text = os.fspath(path)
     is_ambiguous = key.rpartition(".")[2] in NAME_KEYS and key != "experiment.name" and "/" not in text
     return f"./{text}" if is_ambiguous else text
@@ -182,18 +187,29 @@ def _hold(value: Any, held: list[Held], of_data: bool = False, is_copy: bool = F
         value = registry.plugin("module_snapshot")(value)
         is_copy = True
     digest, modules = registry.plugin("fingerprint")(value, of_data)
-    inner = value.func if isinstance(value, partial) else value
-    name = "data" if type(inner) in (dict, list, tuple) else getattr(inner, "__name__", type(inner).__name__)
-    label = re.sub(r"\W", "", str(name)) or "object"
-    reference = f"object:{label}-{digest[:12]}"
+    reference = f"object:{_label_of(value)}-{digest[:12]}"
     held.append(Held(reference, value, modules, shared=not (of_data or is_copy)))
     if is_module(given):
         _GIVEN_MODULES[reference] = given
     return reference
 
 
+def _label_of(value: object) -> str:
+    """Return the readable part of an object's reference: the name of its function or class."""
+    if isinstance(value, partial):
+        value = value.func
+    if type(value) in (dict, list, tuple):
+        return "data"
+    name = getattr(value, "__name__", type(value).__name__)
+    return re.sub(r"\W", "", str(name)) or "object"
+
+
 def hold_modules_again(tables: object) -> list[Held]:
-    """Copy the modules of these settings again, if their experiment is freed. A changed one gets another reference."""
+    """Return the held objects that these settings refer to, even if their experiment no longer exists.
+
+    The copy of a module is freed with its experiment, so the user's original is copied again. If that has changed in
+    the meantime, it gets another reference.
+    """
     held: list[Held] = []
     for _, reference in references_in(tables):
         if existing := lookup(reference):

@@ -1,6 +1,9 @@
 """Python objects in an experiment. Its settings name each by a reference, such as "object:Net-3fa9c1d2e4b5".
 
 A reference ends in a hash of the object, so it is the same in every process. This module finds the object behind one.
+
+Each experiment keeps a `Held` record for each of its objects. The registry here refers to these records weakly, so an
+object is freed with its last experiment. A worker has no such experiment, and keeps what it gets through `receive`.
 """
 
 from __future__ import annotations
@@ -20,14 +23,19 @@ from fedgen.errors import SettingError
 
 REFERENCE = re.compile(r"object:\w+-[0-9a-f]{12}")
 
-_USES = count()
+_USE_COUNTER = count()
 
 
 @dataclass(eq=False)
 class Held:
-    """An object that can be found by its `reference` for as long as an experiment or a result has this record.
+    """An object that can be found by its reference, for as long as an experiment or a result has this record.
 
-    `modules` are the modules whose code it uses. `shared` marks the user's own object, as opposed to a copy or data.
+    Attributes:
+        reference: Its name in the settings.
+        value: The object.
+        modules: The Python modules whose code it uses.
+        shared: Whether it is the user's own function or object, which may still change; false for a copy and for data.
+        last_use: A counter that decides between records with the same reference. The highest wins.
     """
 
     reference: str
@@ -66,7 +74,9 @@ class Held:
 
 
 _HELD: WeakSet[Held] = WeakSet()
+"""All records of this process."""
 _RECEIVED: dict[int, Held] = {}
+"""The records that another process has sent, by the hash of their pickle."""
 
 
 def is_reference(value: object) -> bool:
@@ -92,7 +102,7 @@ def references_in(value: object, key: str = "") -> Iterator[tuple[str, str]]:
 def prefer(objects: Iterable[Held]) -> None:
     """Let `lookup` choose these. Two data sets may have one reference, as only a few samples are hashed."""
     for held in objects:
-        held.last_use = next(_USES)
+        held.last_use = next(_USE_COUNTER)
 
 
 def forget(objects: Iterable[Held]) -> None:

@@ -1,4 +1,10 @@
-"""Finds the modules and module variables that custom code can reach, without reading arrays or samples."""
+"""Finds the modules and module variables that custom code can reach, without reading arrays or samples.
+
+`_Walker` reuses the traversal of two classes. `Hasher` (`fingerprint.py`) breaks any object into its `_parts`, and
+calls `digest` on each. `VariableReader` (`variables.py`) adds a work list: its `read` visits every variable in
+`_variables`, and visiting a function adds the globals that it reads. The walker overrides their hooks to record
+what they visit. The code is never run, so the result may include more than it uses.
+"""
 
 from __future__ import annotations
 
@@ -69,8 +75,8 @@ class _Walker(VariableReader):
     def __init__(self, roots: dict[str, object], user_modules: frozenset[str]) -> None:
         super().__init__(roots, user_modules, moved=None, whole=_Everything())
         self.reach = Reach()
-        self._unfollowed_code: list[tuple[CodeType, str]] = []
-        self._imports_by_name = False
+        self._postponed_code: list[tuple[CodeType, str]] = []
+        self._has_dynamic_imports = False
 
     def walk(self) -> Reach:
         # 1. Follow the roots. `_follow_imports` only queues the imports inside functions, which may never run.
@@ -79,16 +85,17 @@ class _Walker(VariableReader):
 
         # 2. Follow these imports, and the modules that strings name, until nothing new is reached.
         previous_count = -1
-        while self._unfollowed_code or len(self._values) > previous_count:
-            previous_count = len(self._values)
-            while self._unfollowed_code:
-                super()._follow_imports(*self._unfollowed_code.pop())
+        while self._postponed_code or len(self._variables) > previous_count:
+            previous_count = len(self._variables)
+            while self._postponed_code:
+                super()._follow_imports(*self._postponed_code.pop())
             self._follow_named_modules()
             self.read()
         self.reach.unimported = self._late_imports - sys.modules.keys()
         return self.reach
 
     def digest(self, value: object) -> bytes:
+        """Record an object, and visit its parts."""
         if isinstance(value, str):
             self.reach.strings.add(value)
         elif not isinstance(value, int | float | bytes | None) and id(value) not in self._visited:
@@ -109,15 +116,19 @@ class _Walker(VariableReader):
         return () if isinstance(value, ModuleType) else parts
 
     def _follow_imports(self, code: CodeType, package: str) -> None:
-        self._unfollowed_code.append((code, package))
+        """Postpone the imports inside a function to the second step of `walk`."""
+        self._postponed_code.append((code, package))
 
     def _array_parts(self, value: Any) -> Iterator[object]:
+        """Skip the values of an array."""
         return iter(())
 
     def _data_set_parts(self, data: Any) -> Iterator[object]:
+        """Visit the class and the attributes of a data set, instead of its samples."""
         return iter((type(data), getattr(data, "__dict__", None)))
 
     def _definition_parts(self, value: type | FunctionType) -> Iterable[object]:
+        """Record the module that defines a class or function, and the global that holds it."""
         module = sys.modules.get(value.__module__)
         if is_user_module(module):
             self.reach.modules.add(value.__module__)
@@ -127,6 +138,7 @@ class _Walker(VariableReader):
         return super()._definition_parts(value)
 
     def _variables_of(self, function: FunctionType) -> object:
+        """Record a function of the user's, and the globals that it reads and writes."""
         module = function.__globals__.get("__name__", "")
         if is_user_module(sys.modules.get(module)):
             self.reach.modules.add(module)
@@ -134,20 +146,20 @@ class _Walker(VariableReader):
             self.reach.variables.update((module, name) for name in self._globals_of(function))
             self.reach.written.update((module, name) for name in _written_globals(function))
             for code in code_within(function.__code__):
-                self._imports_by_name |= not DYNAMIC_IMPORTS.isdisjoint(code.co_names)
-                if module != "__main__" and "globals" in globals_in(code):
+                self._has_dynamic_imports |= not DYNAMIC_IMPORTS.isdisjoint(code.co_names)
+                if module != "__main__" and "globals" in globals_in(code):  # `globals()` reaches all of the module
                     self._add_members(module, vars(sys.modules[module]))
         # Functions that were sent by value have globals of their own, although their names are equal.
         return super()._variables_of(function), self._globals_of(function)
 
     def _follow_named_modules(self) -> None:
         """Reach what a string names as in "lab.nets.Dense", and the modules whose names the code may compute."""
-        imported = (self._importable - {"__main__"}) & sys.modules.keys()
+        imported = (self._importable_modules - {"__main__"}) & sys.modules.keys()
         for string in self.reach.strings:
             module, _, name = string.replace(":", ".").rpartition(".")
             if module in imported and name in vars(sys.modules[module]):
                 self._add_members(module, [name])
-        if self._imports_by_name:
+        if self._has_dynamic_imports:
             # The code may build a name from a prefix, as in f"nets.{kind}", or from the words of its strings.
             words = _words_in(" ".join(self.reach.strings))
             prefixes = tuple(string for string in self.reach.strings if string.endswith((".", "_")))
@@ -156,13 +168,15 @@ class _Walker(VariableReader):
                     self._add_members(module, vars(sys.modules[module]))
 
     def _add_members(self, module: str, names: Iterable[str]) -> None:
+        """Record these variables of a module, and add them to the work list."""
         self.reach.modules.add(module)
         for name in names:
             if not name.startswith("__"):
                 self.reach.variables.add((module, name))
-                self._values[f"{module}.{name}"] = vars(sys.modules[module])[name]
+                self._variables[f"{module}.{name}"] = vars(sys.modules[module])[name]
 
     def _add_attributes(self) -> None:
+        """Record the variables that the code may read as `module.name`."""
         super()._add_attributes()
         reads_all = bool(self._names_in_code & READS_ANY_ATTRIBUTE)
         for name, module in self._user_modules.items():

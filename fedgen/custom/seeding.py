@@ -2,6 +2,10 @@
 
 A seed follows from the experiment's seed, the hook, and the round and clients in its arguments. It therefore depends
 neither on the process that makes the call nor on earlier calls.
+
+A *hook* is a method of a component that fedgen calls. `build_seeded` creates a component, and replaces each of its
+hooks by a `SeededHook`, which makes the call inside the context `seeded`. A *chunk function* is one that a rule or an
+attack passes to `Rows.map`, to be applied later to each range of columns of the updates.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ HOOKS = {
 
 WRAPPED_KINDS = {"wrapper": "method", "rule_wrapper": "rule"}
 
-RETURN_FUNCTIONS = ("state_evaluator", "gram_weights", "forger")
+HOOKS_RETURNING_FUNCTIONS = ("state_evaluator", "gram_weights", "forger")
 """Hooks whose results fedgen calls later."""
 
 MAY_ADD_NOISE = ("prepare_samples", "client_update", "client_sum", "sent", "combined")
@@ -128,19 +132,22 @@ class SeededFunction:
 class SeededHook:
     """Shadows a method in its instance, so that the component keeps its class and can still be copied and pickled."""
 
-    def __init__(self, part: object, name: str, kind: str, seed: int) -> None:
-        self._part, self._name, self._kind, self._seed = part, name, kind, seed
-        self.__module__ = self.__wrapped__.__module__
+    def __init__(self, component: object, name: str, kind: str, seed: int) -> None:
+        self._component = component
+        self._name = name
+        self._kind = kind
+        self._seed = seed
+        self.__module__ = self.__wrapped__.__module__  # by which `is_custom` recognises custom code
 
     @property
     def __wrapped__(self) -> Any:
         """The class's own method, bound to the component."""
-        member = inspect.getattr_static(type(self._part), self._name)
-        return member.__get__(self._part, type(self._part)) if hasattr(member, "__get__") else member
+        member = inspect.getattr_static(type(self._component), self._name)
+        return member.__get__(self._component, type(self._component)) if hasattr(member, "__get__") else member
 
     def __call__(self, *arguments: object, **keywords: object) -> Any:
         result = self._seed_function(self.__wrapped__)(*arguments, **keywords)
-        if self._name not in RETURN_FUNCTIONS or result is None:
+        if self._name not in HOOKS_RETURNING_FUNCTIONS or result is None:
             return result
         if isinstance(result, Evaluator):
             return replace(result, evaluate=self._seed_function(result.evaluate))
@@ -150,16 +157,16 @@ class SeededHook:
         return SeededFunction(function, self._kind, (self._seed, self._name))
 
 
-def seed_hooks(kind: str, part: T, run_info: RunInfo | None) -> T:
+def seed_hooks(kind: str, component: T, run_info: RunInfo | None) -> T:
     """Make the hooks of a component seed the generators, and return it."""
-    if not hasattr(part, "__dict__"):
-        return part
+    if not hasattr(component, "__dict__"):
+        return component
     for name in HOOKS[kind]:
         needs_secret_noise = run_info is not None and run_info.cross_silo and name in MAY_ADD_NOISE
-        is_method = hasattr(type(part), name) and name not in vars(part)
+        is_method = hasattr(type(component), name) and name not in vars(component)
         if is_method and not needs_secret_noise:
-            vars(part)[name] = SeededHook(part, name, kind, seed=run_info.streams.seed if run_info else 0)
-    return part
+            vars(component)[name] = SeededHook(component, name, kind, seed=run_info.streams.seed if run_info else 0)
+    return component
 
 
 def build_seeded(kind: str, make: Callable[[], T], run_info: RunInfo | None) -> T:
@@ -168,9 +175,9 @@ def build_seeded(kind: str, make: Callable[[], T], run_info: RunInfo | None) -> 
     if kind not in HOOKS:
         return make()
     with seeded(kind, run_info.streams.seed if run_info else 0):
-        part = make()
-    may_be_given = kind in ("metric", "loss")  # as an object of the user's, which must not change
-    return seed_hooks(kind, copy(part) if may_be_given else part, run_info)
+        component = make()
+    may_be_users_object = kind in ("metric", "loss")  # which must not be changed
+    return seed_hooks(kind, copy(component) if may_be_users_object else component, run_info)
 
 
 @dataclass(frozen=True)
@@ -190,6 +197,6 @@ def seed_chunks(function: Callable[[Tensor, slice], Tensor]) -> Callable[[Tensor
     if (active := _ACTIVE.get()) is None:
         return function
     parts = function, *getattr(function, "__dict__", {}).values()  # a built-in object may wrap a custom function
-    if not any(callable(part) and is_custom(part) for part in parts):
+    if not any(callable(component) and is_custom(component) for component in parts):
         return function
     return SeededChunks(function, (active.seed, next(active.chunk_functions)))

@@ -37,12 +37,15 @@ def read_tree(client_state: Tensors, row: int) -> dict[Any, Any]:
     if not compressed.any():
         return {}
     structure = json.loads(zlib.decompressobj().decompress(as_bytes(compressed)))  # which ignores the padding
-    tree: dict[Any, Any] = _rebuild(structure, lambda name: client_state[name][row].clone())
+    tree: dict[Any, Any] = _from_structure(structure, lambda name: client_state[name][row].clone())
     return tree
 
 
 def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: torch.device) -> Tensors:
-    """Encode n trees as client state {name: [n, ...]}. Raises FedgenError for unstorable values or changed shapes."""
+    """Encode the trees of n clients as client state {name: [n, ...]}, given their state `before` the round.
+
+    Raises FedgenError for a value that cannot be stored, or a tensor whose shape has changed.
+    """
     if not any(trees) and STRUCTURE not in before:
         return {}
     state = {name: torch.zeros_like(value) for name, value in before.items() if name.startswith(PREFIX)}
@@ -60,7 +63,7 @@ def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: tor
         return name
 
     for row, tree in enumerate(trees):
-        structure = _describe(tree, "state", partial(store, row), device)
+        structure = _to_structure(tree, "state", partial(store, row), device)
         packed = zlib.compress(json.dumps(structure).encode())
         if len(packed) > STRUCTURE_BYTES:
             raise FedgenError(f"the state has over {STRUCTURE_BYTES:,} bytes beside its tensors; keep data in tensors")
@@ -88,7 +91,7 @@ def encode_tree(tree: object, where: str, device: torch.device = HOST) -> bytes:
         payload.extend(as_bytes(flat.view(torch.uint8)))
         return [str(tensor.dtype).removeprefix("torch."), offset, *tensor.shape]
 
-    structure = _describe(tree, where, store, device)
+    structure = _to_structure(tree, where, store, device)
     return json.dumps(structure, separators=(",", ":")).encode() + b"\n" + payload
 
 
@@ -105,7 +108,7 @@ def decode_tree(data: bytes, device: torch.device = HOST) -> dict[Any, Any]:
             return torch.empty(shape, dtype=dtype, device=device)
         return as_tensor(payload[offset : offset + size]).view(dtype).view(shape).to(device)
 
-    tree: dict[Any, Any] = _rebuild(json.loads(structure), load_tensor)
+    tree: dict[Any, Any] = _from_structure(json.loads(structure), load_tensor)
     return tree
 
 
@@ -117,14 +120,15 @@ def as_bytes(tensor: Tensor) -> bytes:
     return tensor.cpu().numpy().tobytes()
 
 
-def _describe(node: Any, where: str, store: Callable[[Tensor, str], object], device: torch.device) -> Any:
+def _to_structure(node: Any, where: str, store: Callable[[Tensor, str], object], device: torch.device) -> Any:
     """Return the JSON of a tree, in which each tensor is replaced by what store(tensor, its path) returns."""
-    describe = partial(_describe, store=store, device=device)
+    convert = partial(_to_structure, store=store, device=device)
     match node:
         case Tensor() if node.layout == torch.strided:
             entry = {"tensor": store(node, where)}
             is_on_host = node.device == HOST
-            if is_on_host != (device == HOST):
+            trains_on_host = device == HOST
+            if is_on_host != trains_on_host:  # otherwise it is restored on the training device
                 entry["on_host"] = is_on_host
             return entry
         case Tensor():
@@ -132,12 +136,12 @@ def _describe(node: Any, where: str, store: Callable[[Tensor, str], object], dev
         case np.ndarray() if node.dtype.kind in "biuf":
             return {"array": {"tensor": store(torch.from_numpy(node.copy()), where)}}
         case np.number() | np.bool_():
-            return describe(node.item(), where)
+            return convert(node.item(), where)
         case Mapping():
-            items = ((_key(key, where), value) for key, value in node.items())
-            return {"dict": [(key, describe(value, f"{where}[{key!r}]")) for key, value in items]}
+            items = ((_checked_key(key, where), value) for key, value in node.items())
+            return {"dict": [(key, convert(value, f"{where}[{key!r}]")) for key, value in items]}
         case list() | tuple():
-            values = [describe(value, f"{where}[{index}]") for index, value in enumerate(node)]
+            values = [convert(value, f"{where}[{index}]") for index, value in enumerate(node)]
             return {"list" if isinstance(node, list) else "tuple": values}
         case bytes():
             return {"bytes": node.hex()}
@@ -149,27 +153,27 @@ def _describe(node: Any, where: str, store: Callable[[Tensor, str], object], dev
     )
 
 
-def _key(key: object, where: str) -> str | int:
+def _checked_key(key: object, where: str) -> str | int:
     if not isinstance(key, str | int | np.integer):
         raise FedgenError(f"{where} has a {type(key).__name__} as a key; use strings or integers, such as int(label)")
     return int(key) if isinstance(key, np.integer) else key
 
 
-def _rebuild(node: Any, load_tensor: Callable[[Any], Tensor]) -> Any:
-    """Invert `_describe`."""
+def _from_structure(node: Any, load_tensor: Callable[[Any], Tensor]) -> Any:
+    """Invert `_to_structure`."""
     match node:
         case {"tensor": name, "on_host": on_host}:
             return load_tensor(name).to(HOST if on_host else device_of(device_name("auto")))
         case {"tensor": name}:
             return load_tensor(name)
         case {"array": tensor}:
-            return _rebuild(tensor, load_tensor).cpu().numpy()
+            return _from_structure(tensor, load_tensor).cpu().numpy()
         case {"dict": items}:
-            return {key: _rebuild(value, load_tensor) for key, value in items}
+            return {key: _from_structure(value, load_tensor) for key, value in items}
         case {"list": values}:
-            return [_rebuild(value, load_tensor) for value in values]
+            return [_from_structure(value, load_tensor) for value in values]
         case {"tuple": values}:
-            return tuple(_rebuild(value, load_tensor) for value in values)
+            return tuple(_from_structure(value, load_tensor) for value in values)
         case {"bytes": text}:
             return bytes.fromhex(text)
     return node

@@ -1,4 +1,11 @@
-"""Describes the errors of custom code by the user's own lines, also after they have left their process."""
+"""Describes the errors of custom code by the user's own lines, also after they have left their process.
+
+Python's tracebacks cannot be pickled, so a `Trace` keeps one as text. It travels in one of two ways:
+
+- An exception that is sent to another process carries it as an attribute (`keep_trace`).
+- An exception that becomes part of a message is described by an `ExceptionText`. The process remembers its recent
+  descriptions, so `trace_in` can find the trace for any longer message that quotes one.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +33,7 @@ class Trace:
 
     Attributes:
         places: The file and line of each frame in user code, the outermost first.
-        origin: The same for all exceptions of one type that the same lines raise.
+        origin: A key for grouping exceptions, made of the type and the lines that raised it.
         user: The traceback with only the frames in user code; "" if there are none.
         full: The traceback with all frames.
     """
@@ -40,7 +47,8 @@ class Trace:
     def of(cls, error: BaseException) -> Trace:
         if isinstance(stored := getattr(error, TRACE, None), Trace):
             return stored
-        places, summary = _user_frames(error), TracebackException.from_exception(error)
+        places = _user_frames(error)
+        summary = TracebackException.from_exception(error)
         origin = f"{type(error).__name__} {places or summary.stack[-1:]}"
         full = "".join(summary.format())
         # Keep only the user's frames, in the exception and in its chain of causes.
@@ -51,7 +59,7 @@ class Trace:
         return cls(places, origin, "".join(summary.format()) if places else "", full)
 
 
-_DESCRIBED: deque[ExceptionText] = deque(maxlen=64)
+_RECENT_DESCRIPTIONS: deque[ExceptionText] = deque(maxlen=64)
 """The newest descriptions that this process has made or received."""
 
 
@@ -66,7 +74,7 @@ class ExceptionText(str):
     def __new__(cls, text: str, trace: Trace) -> ExceptionText:
         description = super().__new__(cls, text)
         description.trace = trace
-        _DESCRIBED.appendleft(description)
+        _RECENT_DESCRIPTIONS.appendleft(description)
         return description
 
     def __reduce__(self) -> tuple[type[ExceptionText], tuple[str, Trace]]:
@@ -113,8 +121,8 @@ def format_exception(error: BaseException) -> str:
 def place_of(error: BaseException) -> str:
     """Return the outermost and the innermost line in user code, as either may be wrong: ``fit.py:8 -> net.py:3``."""
     places = _user_frames(error)
-    ends = dict.fromkeys(places[:1] + places[-1:])
-    return " -> ".join(f"{cell_of(file) or Path(file).name}:{line}" for file, line in ends)
+    first_and_last = dict.fromkeys(places[:1] + places[-1:])
+    return " -> ".join(f"{cell_of(file) or Path(file).name}:{line}" for file, line in first_and_last)
 
 
 def _user_frames(error: BaseException) -> tuple[tuple[str, int], ...]:
@@ -130,7 +138,7 @@ def trace_in(message: str) -> Trace | None:
     """Return the traceback of the exception whose description a message quotes, if any."""
     if isinstance(message, ExceptionText):
         return message.trace
-    for description in tuple(_DESCRIBED):
+    for description in tuple(_RECENT_DESCRIPTIONS):
         first_line = description.partition("\n")[0]
         if first_line in message:
             return description.trace

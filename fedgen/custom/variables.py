@@ -9,15 +9,15 @@ from __future__ import annotations
 import dis
 import os
 import sys
-from argparse import Namespace
 from collections.abc import Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass, is_dataclass
+from dataclasses import dataclass
 from pathlib import PurePath
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.fingerprint import Hasher, code_within, globals_in
+from fedgen.custom.option_fields import fields_read
 from fedgen.custom.origin import is_user_code
 
 READS_ANY_ATTRIBUTE = {"getattr", "vars", "__dict__"}
@@ -32,9 +32,12 @@ READS_FILES = {
 
 @dataclass(frozen=True)
 class Variables:
-    """{name: hash} of the variables that some code reads, and descriptions of what else it may read.
+    """The variables that some code reads.
 
-    `imports_late` says that a function imports one of the user's modules, whose variables count only once it has.
+    Attributes:
+        hashes: The name of each variable -> the hash of its value.
+        unknown: Descriptions of the inputs that cannot be hashed, such as files that the code opens.
+        imports_late: Whether a function imports one of the user's modules, whose variables count only after that.
     """
 
     hashes: dict[str, str]
@@ -48,10 +51,14 @@ def variables_read_by(
     moved: tuple[str, str] | None = None,
     whole: Container[str] = (),
 ) -> Variables:
-    """Hash these named objects, and every variable that the user's code among them reads, directly or not.
+    """Hash some objects, and every variable that the user's code among them reads, directly or not.
 
-    The code may import `user_modules` inside its functions. Paths within the folder moved[0] count as within moved[1].
-    Of a global with options, only the fields that are read count, unless its name is in `whole`.
+    Args:
+        roots: The objects at which the search starts, by name.
+        user_modules: The modules that the code may import inside its functions.
+        moved: For a project that was moved, its (current folder, earlier folder). Paths are hashed as they were before.
+        whole: The globals that are hashed as a whole. Of any other dictionary or namespace of options, only the fields
+            that the code reads count, such as `args.lr`.
     """
     return VariableReader(roots, frozenset(user_modules), moved, whole).read()
 
@@ -64,7 +71,11 @@ def is_user_module(module: object) -> bool:
 
 
 class VariableReader(Hasher):
-    """Follows the user's code into its modules, and hashes each variable by itself, so that a change has a name."""
+    """Follows the user's code into its modules, and hashes each variable by itself, so that a change has a name.
+
+    `Hasher` breaks an object into its `_parts`, and would hash a function together with its globals. This class
+    overrides its hooks to put these globals on a work list instead, which `read` processes.
+    """
 
     def __init__(
         self,
@@ -74,9 +85,10 @@ class VariableReader(Hasher):
         whole: Container[str],
     ) -> None:
         super().__init__(in_data=False)
-        self._moved, self._hashed_whole = moved, whole
-        self._importable = user_modules | {"__main__"}
-        self._values = dict(roots)  # all variables found so far, by name
+        self._folder_alias = moved
+        self._hashed_whole = whole
+        self._importable_modules = user_modules | {"__main__"}
+        self._variables = dict(roots)  # all variables found so far, by name
         self._user_modules: dict[str, ModuleType] = {}  # those whose attributes the code can read
         self._names_in_code = set[str]()  # the names and strings in the code, any of which may be an attribute
         self._unknown = set[str]()  # descriptions of the inputs that cannot be hashed
@@ -86,14 +98,14 @@ class VariableReader(Hasher):
     def read(self) -> Variables:
         """Hash the variables until no new ones appear. Hashing a function adds the variables that it reads."""
         hashes: dict[str, str] = {}
-        while unhashed := sorted(self._values.keys() - hashes.keys()):
+        while unhashed := sorted(self._variables.keys() - hashes.keys()):
             hashes |= {name: self._hash_variable(name) for name in unhashed}
             self._add_attributes()
         return Variables(hashes, sorted(self._unknown), bool(self._late_imports))
 
     def digest(self, value: object) -> bytes:
-        if self._moved and isinstance(value, str | PurePath):
-            folder, counted_as = self._moved
+        if self._folder_alias and isinstance(value, str | PurePath):
+            folder, counted_as = self._folder_alias
             if f"{value}/".startswith(f"{folder}/"):
                 value = type(value)(str(value).replace(folder, counted_as, 1))
         return super().digest(value)
@@ -101,7 +113,7 @@ class VariableReader(Hasher):
     def _hash_variable(self, name: str) -> str:
         self._current_variable = name
         try:
-            return self.digest(self._values[name]).hex()[:12]
+            return self.digest(self._variables[name]).hex()[:12]
         except Exception:  # the user's own `__reduce__` or `__len__`, or nesting that is too deep
             raise_if_bug()
             self._unknown.add(f"{name} cannot be hashed")
@@ -113,13 +125,14 @@ class VariableReader(Hasher):
         for module in self._user_modules.values():
             for name, value in vars(module).items():
                 if not name.startswith("__") and (reads_all or name in self._names_in_code):
-                    self._values[_qualified(module.__name__, name)] = value
+                    self._variables[_qualified(module.__name__, name)] = value
         if self._names_in_code & READS_ENVIRONMENT:
-            self._values |= {
+            self._variables |= {
                 f"os.environ[{name!r}]": os.environ[name] for name in self._names_in_code & os.environ.keys()
             }
 
     def _parts(self, value: Any) -> Iterable[object]:
+        """Return the values that determine an object, and remember a user's module for `_add_attributes`."""
         if is_user_module(value):
             self._user_modules[value.__name__] = value
         elif value is os.environ:
@@ -129,6 +142,7 @@ class VariableReader(Hasher):
         return super()._parts(value)
 
     def _counts_by_name(self, definition: type | FunctionType) -> bool:
+        """Hash the user's definitions by their code, even if they can be imported."""
         return not is_user_module(sys.modules.get(definition.__module__)) and super()._counts_by_name(definition)
 
     def _variables_of(self, function: FunctionType) -> object:
@@ -136,11 +150,11 @@ class VariableReader(Hasher):
         module = function.__globals__.get("__name__", "")
         for name, value in self._globals_of(function).items():
             variable = _qualified(module, name)
-            fields = {} if variable in self._hashed_whole else _fields_read(function.__code__, name, value)
+            fields = {} if variable in self._hashed_whole else fields_read(function.__code__, name, value)
             if fields:
-                self._values |= {variable + suffix: field for suffix, field in fields.items()}
+                self._variables |= {variable + suffix: field for suffix, field in fields.items()}
             else:
-                self._values[variable] = value
+                self._variables[variable] = value
         if is_user_module(sys.modules.get(module)):
             self._scan_code(function)
         return vars(function)
@@ -160,7 +174,7 @@ class VariableReader(Hasher):
             # The import may be absolute or relative, and any name in the code may be a submodule of it.
             parents = {name, name.partition(".")[0], f"{package}.{name}".strip(".")}
             submodules = {f"{parent}.{member}" for parent in parents for member in code.co_names}
-            for module in sorted((parents | submodules) & self._importable):
+            for module in sorted((parents | submodules) & self._importable_modules):
                 self._late_imports.add(module)
                 if module in sys.modules:
                     self._user_modules[module] = sys.modules[module]
@@ -168,49 +182,17 @@ class VariableReader(Hasher):
                     self._unknown.add(f"{code.co_qualname} imports {module}")
 
     def _reduce(self, value: Any) -> Any:
-        return value.__reduce_ex__(4)  # `_parts` has always read the `__dict__` of a partial
+        """Return what pickle stores. A partial needs no special case here, as `_parts` has read its `__dict__`."""
+        return value.__reduce_ex__(4)
 
     def _opaque_parts(self, value: object) -> Iterable[object]:
+        """Record that the current variable has an object whose contents are unknown."""
         self._unknown.add(f"{self._current_variable} holds a {type(value).__name__}")
         return super()._opaque_parts(value)
 
 
 def _qualified(module: str, name: str) -> str:
     return name if module == "__main__" else f"{module}.{name}"
-
-
-def _fields_read(code: CodeType, name: str, options: Any) -> dict[str, object]:
-    """Return the fields of a global that some code reads, or {} if it uses the global in any other way too.
-
-    >>> _fields_read((lambda: args.lr).__code__, "args", Namespace(lr=0.1, resume=True))
-    {'.lr': 0.1}
-    """
-    has_keys = type(options) is dict
-    if not (has_keys or type(options) in (Namespace, SimpleNamespace) or is_dataclass(type(options))):
-        return {}
-    values = options if has_keys else getattr(options, "__dict__", {})
-    fields = {}
-    for access, following in _uses_of_global(code, name):
-        if has_keys:
-            is_subscript = following.opname == "BINARY_SUBSCR" or following.argrepr == "[]"  # the latter in Python 3.14
-            reads_field = access.opname == "LOAD_CONST" and is_subscript
-        else:
-            reads_field = access.opname == "LOAD_ATTR"
-        if not reads_field or access.argval not in values:
-            return {}
-        suffix = f"[{access.argval!r}]" if has_keys else f".{access.argval}"
-        fields[suffix] = values[access.argval]
-    return fields
-
-
-def _uses_of_global(code: CodeType, name: str) -> Iterator[tuple[dis.Instruction, dis.Instruction]]:
-    """Yield the two instructions after each load of a global. At the end of the code, both are the last one."""
-    for nested in code_within(code):
-        instructions = list(dis.get_instructions(nested))
-        last = len(instructions) - 1
-        for index, instruction in enumerate(instructions[:last]):
-            if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME") and instruction.argval == name:
-                yield instructions[index + 1], instructions[min(index + 2, last)]
 
 
 def _strings_in(constants: Iterable[object]) -> Iterator[str]:

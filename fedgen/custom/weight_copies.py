@@ -1,4 +1,9 @@
-"""Copies or shares the weights of a module of transformers or peft, also if bitsandbytes has quantised them."""
+"""Copies or shares the weights of a module of transformers or peft, also if bitsandbytes has quantised them.
+
+A quantised weight consists of integer *codes*, and of *scales* that turn these back into numbers. bitsandbytes keeps
+the scales in attributes that torch does not know, so they are copied and moved here. `convert` is applied to every
+tensor of a copy, for example to move it to another device.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +105,7 @@ def converted_state(state: Any, convert: Convert) -> Any:
         return None
     converted = copy(state)
     vars(converted).update({name: convert(each) for name, each in vars(state).items() if isinstance(each, Tensor)})
-    converted.state2 = converted_state(state.state2, convert)
+    converted.state2 = converted_state(state.state2, convert)  # the scales of the scales, if these are quantised
     return converted
 
 

@@ -24,7 +24,7 @@ from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.custom.compiled import refuse_exported
-from fedgen.custom.moving import cuda_as_host, made_anywhere
+from fedgen.custom.cuda_redirection import cuda_as_host, made_anywhere
 from fedgen.custom.origin import is_custom, is_user_code
 from fedgen.custom.variables import is_user_module, variables_read_by
 from fedgen.data.archive import StoredEmbeddings, load_embeddings, store_embeddings

@@ -16,7 +16,7 @@ from fedgen.basics.lazy_samples import is_random
 from fedgen.basics.notes import WarningNote
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, RawTest
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.seeding import seeded
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.dataset import Source

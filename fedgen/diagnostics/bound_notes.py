@@ -1,4 +1,7 @@
-"""Notes on the bound `aggregation.f`: where it comes from, and whether it is too low."""
+"""Notes on the bound `aggregation.f`: where it comes from, and whether it is too low.
+
+f is the number of Byzantine updates that the rule is told to withstand, in a cohort or in a gossip peer's inbox.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,15 @@ from fedgen.settings.choice import within
 
 def derived_f_note(federation: Federation) -> str:
     """Show the f that the run has derived. The rule "auto" has its own note, and warns if it replaces a 0."""
-    asked, f = federation.unresolved.aggregation, federation.experiment.aggregation.f
-    if f and not asked.f and not asked.has_default_f:
+    as_written = federation.unresolved.aggregation
+    f = federation.experiment.aggregation.f
+    has_explicit_zero = not as_written.f and not as_written.has_default_f
+    if f and has_explicit_zero:
         return WarningNote(
             f'the rule "auto" takes aggregation.f = 0 as unset, and has f = {f}; leave aggregation.f out, or choose '
             'the rule "voices" for f = 0'
         )
-    if not f or not asked.has_default_f or asked.rule.name == "auto":
+    if not f or not as_written.has_default_f or as_written.rule.name == "auto":
         return ""
     where = "among a peer's neighbours" if federation.experiment.merges_models else "in a round"
     return f"aggregation.f = {f}, derived from the declared attackers {where} and from what the rule can tolerate"
@@ -31,11 +36,11 @@ def derived_f_note(federation: Federation) -> str:
 def insufficient_f_note(federation: Components) -> str:
     """Warn if the attackers exceed f, or if the rule is a plain mean for want of f."""
     section = federation.experiment.aggregation
-    excess = low_f_note(federation)
+    low_f_warning = low_f_note(federation)
     if section.f or not is_mean_without_f(federation.rule):
-        return excess
-    if excess:
-        return WarningNote(f"{excess}. With f = 0, the rule is a plain mean", Topic.UNDEFENDED)
+        return low_f_warning
+    if low_f_warning:
+        return WarningNote(f"{low_f_warning}. With f = 0, the rule is a plain mean", Topic.UNDEFENDED)
     return WarningNote(
         f"with aggregation.f = 0, {within(section.rule, section.wrappers)} is a plain mean; set aggregation.f to the "
         "number of Byzantine updates that it should tolerate",
@@ -54,29 +59,30 @@ def low_f_note(federation: Components) -> str:
     """Return the warning for more Byzantine participants than `aggregation.f`, or "" if the bound holds."""
     experiment = federation.experiment
     named = experiment.byzantine.clients
-    byzantine = len(set(named)) if isinstance(named, list) else named
-    if not byzantine or experiment.byzantine.start >= experiment.federation.rounds or not is_f_relevant(federation):
+    attackers = len(set(named)) if isinstance(named, list) else named
+    if not attackers or experiment.byzantine.start >= experiment.federation.rounds or not is_f_relevant(federation):
         return ""
     if federation.declared.traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
         return ""
-    return _check_inboxes(federation) if experiment.merges_models else _check_cohorts(federation, byzantine)
+    return _check_inboxes(federation) if experiment.merges_models else _check_cohorts(federation, attackers)
 
 
-def _check_cohorts(federation: Components, byzantine: int) -> str:
+def _check_cohorts(federation: Components, attackers: int) -> str:
     clients = federation.experiment.data.clients
     cohort = federation.experiment.cohort_size
     per_cohort = federation.experiment.byzantine.per_cohort
-    expected = byzantine * cohort / clients if per_cohort is None else per_cohort
-    if expected <= federation.tolerated[1]:
+    expected = attackers * cohort / clients if per_cohort is None else per_cohort
+    _, f = federation.tolerated
+    if expected <= f:
         return ""
     if per_cohort is not None:
         return _describe_excess(federation, f"byzantine.per_cohort = {per_cohort}", per_cohort, cohort)
     if cohort == clients:
-        return _describe_excess(federation, f"{byzantine} of {clients} clients are Byzantine", byzantine, cohort)
+        return _describe_excess(federation, f"{attackers} of {clients} clients are Byzantine", attackers, cohort)
     # Few cohorts have more than two standard deviations of the hypergeometric distribution above its mean.
-    deviation = sqrt(expected * (1 - byzantine / clients) * (clients - cohort) / (clients - 1))
-    likely_maximum = min(byzantine, cohort, ceil(expected + 2 * deviation))
-    finding = f"{byzantine} of {clients} clients are Byzantine, about {expected:.3g} in a cohort of {cohort}"
+    deviation = sqrt(expected * (1 - attackers / clients) * (clients - cohort) / (clients - 1))
+    likely_maximum = min(attackers, cohort, ceil(expected + 2 * deviation))
+    finding = f"{attackers} of {clients} clients are Byzantine, about {expected:.3g} in a cohort of {cohort}"
     return _describe_excess(federation, finding, likely_maximum, cohort)
 
 
@@ -88,24 +94,26 @@ def _check_inboxes(federation: Components) -> str:
         return ""
     graph = federation.network.graph(start)
     counts = byzantine_exposure(federation.participants, graph.in_weights, torch.arange(graph.peers), start)
-    exposed_peers = int((counts > federation.tolerated[1]).sum())
+    _, f = federation.tolerated
+    exposed_peers = int((counts > f).sum())
     if not exposed_peers:
         return ""
-    most = int(counts.max())
-    finding = f"{exposed_peers} honest peers have more Byzantine neighbours than that, up to {most}"
-    return _describe_excess(federation, finding, most, int(graph.degrees.max()))
+    max_attackers = int(counts.max())
+    finding = f"{exposed_peers} honest peers have more Byzantine neighbours than that, up to {max_attackers}"
+    return _describe_excess(federation, finding, max_attackers, int(graph.degrees.max()))
 
 
-def _describe_excess(federation: Components, finding: str, most: int, rows: int) -> str:
-    """Word the warning for up to `most` Byzantine rows among `rows`."""
+def _describe_excess(federation: Components, finding: str, max_attackers: int, update_count: int) -> str:
+    """Word the warning for up to `max_attackers` Byzantine rows among `update_count`."""
     aggregation = federation.experiment.aggregation
     rule = within(aggregation.rule, aggregation.wrappers)
-    largest_f = next((f for f in range(most, 0, -1) if federation.rule.minimum(f) <= rows), 0)
+    largest_f = next((f for f in range(max_attackers, 0, -1) if federation.rule.minimum(f) <= update_count), 0)
     setting, f = federation.tolerated
-    remedy = f"set {setting} = {most}"
-    if largest_f < most:
+    remedy = f"set {setting} = {max_attackers}"
+    if largest_f < max_attackers:
         remedy = (
-            f"of {rows} updates it withstands {largest_f or 'none'}; lower byzantine.clients or choose another rule"
+            f"of {update_count} updates it withstands {largest_f or 'none'}; "
+            "lower byzantine.clients or choose another rule"
         )
     return WarningNote(
         f"{setting} = {f} is all that {rule} is configured to tolerate, but {finding}; {remedy}", Topic.UNDEFENDED

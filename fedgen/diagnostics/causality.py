@@ -8,7 +8,7 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.data.hub import package
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
@@ -30,7 +30,8 @@ def check_causal(experiment: Experiment, model: Model, dataset: Dataset) -> None
         return
     subject = f"model.name {experiment.model.name!r}"
     remedy = 'choose a causal language model, such as "distilbert/distilgpt2"'
-    module, is_bidirectional = model.skeleton, False
+    module = model.skeleton
+    is_bidirectional = False
     if isinstance(module, LanguageModel):
         if module.is_decoder_alone:
             raise SettingError(
@@ -54,14 +55,16 @@ def check_causal(experiment: Experiment, model: Model, dataset: Dataset) -> None
 
 
 def _predicts_next_token(dataset: Dataset) -> bool:
-    """Tokens can also be tagged, as in named-entity recognition, where the model may read the whole text."""
+    """Return whether each target is the next input. If it is a tag instead, the model may read the whole text."""
     if dataset.kind != "tokens" or dataset.x.is_floating_point() or dataset.x.shape != dataset.y.shape:
         return False
     next_inputs, targets = dataset.x[:SAMPLES][:, 1:], dataset.y[:SAMPLES, :-1]
     is_scored = targets != IGNORED
     # The last target of a padded sample is not among its inputs.
     is_comparable = is_scored & (dataset.y[:SAMPLES, 1:] != IGNORED)
-    return dataset.has_answers or (bool(is_comparable.any()) and bool((next_inputs == targets)[is_comparable].all()))
+    is_next_input = (next_inputs == targets)[is_comparable]
+    are_targets_shifted_inputs = len(is_next_input) > 0 and bool(is_next_input.all())
+    return dataset.has_answers or are_targets_shifted_inputs
 
 
 @skipped_when_debugging(False)

@@ -1,6 +1,9 @@
 """Notes on the arguments that rules and attacks receive if they are functions.
 
-Most are about f, the number of Byzantine updates. `f_text` is how a message names its value.
+Most are about f, the number of Byzantine updates. fedgen has to guess which parameter of a function such as
+`rule(updates, n_byz=1)` should receive f, so the notes state the guess. It is recorded in the function's `Binding`
+(`fedgen/custom/arguments.py`), whose `further` parameters are those after the updates. `f_text` is how a message names
+the value of f.
 """
 
 from __future__ import annotations
@@ -12,8 +15,8 @@ import torch
 
 from fedgen.aggregation.function import FunctionRule
 from fedgen.basics.notes import WarningNote
-from fedgen.custom.arguments import CONVENTIONS, LIKE_F, POSITIONAL
-from fedgen.custom.callables import OwnCallable
+from fedgen.custom.arguments import CONVENTIONS, NAME_LIKE_F, POSITIONAL
+from fedgen.custom.callables import CustomCallable
 from fedgen.federation.components import Components
 
 
@@ -24,21 +27,21 @@ def function_notes(components: Components) -> Iterator[str]:
     if isinstance(rule, FunctionRule):
         function = rule.function
         yield from _second_parameter_notes(function, f"aggregation.f = {aggregation.f}")
-        yield from _kept_count_notes(function, f"aggregation.f = {aggregation.f}")
+        yield from _notes_on_names_like_f(function, f"aggregation.f = {aggregation.f}")
         yield from _gradient_notes(components, function)
         if "clients" in function.binding.supplied and any(each.name == "bucketing" for each in aggregation.wrappers):
             yield f"{function.name} gets the means of buckets, so `clients` numbers the buckets of each round"
     attack_function = getattr(attack, "function", None)
-    if isinstance(attack_function, OwnCallable):
-        yield from _receiver_notes(attack_function, "the number of attackers")
-        yield from _kept_count_notes(attack_function, "the number of attackers")
+    if isinstance(attack_function, CustomCallable):
+        yield from _notes_on_receiver_of_f(attack_function, "the number of attackers")
+        yield from _notes_on_names_like_f(attack_function, "the number of attackers")
         yield from _gradient_notes(components, attack_function)
 
 
-def _second_parameter_notes(function: OwnCallable, f_text: str) -> Iterator[str]:
+def _second_parameter_notes(function: CustomCallable, f_text: str) -> Iterator[str]:
     """Say what a rule's second parameter receives, unless its name or a setting leaves no doubt."""
     binding = function.binding
-    second = next(iter(binding.accepted.values()), None)
+    second = next(iter(binding.further.values()), None)
     if second is None or second.kind not in POSITIONAL or second.name in binding.settings:
         return
     if second.kind == second.VAR_POSITIONAL:
@@ -47,39 +50,39 @@ def _second_parameter_notes(function: OwnCallable, f_text: str) -> Iterator[str]
                 f"{function.name} takes *{second.name}, and gets {f_text} as its second argument; if that is not "
                 "meant, name its parameters or use functools.wraps"
             )
-    elif second.name == binding.second:
-        yield from _receiver_notes(function, f_text)
+    elif second.name == binding.f_parameter:
+        yield from _notes_on_receiver_of_f(function, f_text)
     elif second.name not in binding.supplied:
         yield _default_note(function, second, f_text)
 
 
-def _kept_count_notes(function: OwnCallable, f_text: str) -> Iterator[str]:
+def _notes_on_names_like_f(function: CustomCallable, f_text: str) -> Iterator[str]:
     """Name the other parameters that look like f, but keep their default."""
     binding = function.binding
     if binding.receiver_of_f or function.own_f is not None:
         return
-    for position, parameter in enumerate(binding.accepted.values()):
+    for position, parameter in enumerate(binding.further.values()):
         is_noted_as_second = function.key == CONVENTIONS["rule"].key and position == 0 and parameter.kind in POSITIONAL
         is_count = parameter.default is None or type(parameter.default) is int
         if (
             is_count
-            and LIKE_F.search(parameter.name)
+            and NAME_LIKE_F.search(parameter.name)
             and not is_noted_as_second
             and parameter.name not in binding.settings
         ):
             yield _default_note(function, parameter, f_text)
 
 
-def _default_note(function: OwnCallable, parameter: Parameter, f_text: str) -> str:
+def _default_note(function: CustomCallable, parameter: Parameter, f_text: str) -> str:
     return WarningNote(
         f"{function.name}: {parameter.name} keeps its default {parameter.default!r}; to get {f_text} instead, name it "
         f"f, and for another value, set {function.key}.{parameter.name}"
     )
 
 
-def _receiver_notes(function: OwnCallable, f_text: str) -> Iterator[str]:
+def _notes_on_receiver_of_f(function: CustomCallable, f_text: str) -> Iterator[str]:
     """Say that a parameter receives f, if it has a default or a name that suggests something else."""
-    parameter = function.binding.accepted.get(function.binding.receiver_of_f)
+    parameter = function.binding.further.get(function.binding.receiver_of_f)
     if parameter is None:
         return
     setting = f"{function.key}.{parameter.name}"
@@ -88,15 +91,15 @@ def _receiver_notes(function: OwnCallable, f_text: str) -> Iterator[str]:
             f"{function.name}: {parameter.name} gets {f_text} in place of its default {parameter.default!r}; for a "
             f"fixed value, set {setting}"
         )
-    elif not LIKE_F.search(parameter.name):
+    elif not NAME_LIKE_F.search(parameter.name):
         yield f"{function.name}: {parameter.name} gets {f_text}; for another value, set {setting}"
 
 
-def _gradient_notes(components: Components, function: OwnCallable) -> Iterator[str]:
+def _gradient_notes(components: Components, function: CustomCallable) -> Iterator[str]:
     if not function.takes_gradients:
         return
-    nothing = torch.zeros(0)
-    step = function.step_size(components.context(nothing, components.method.layout, nothing, 0))
+    placeholder = torch.zeros(0)
+    step = function.step_size(components.context(placeholder, components.method.layout, placeholder, 0))
     if step is not None:
         yield (
             f"{function.name} takes gradients, so it gets the updates divided by {-step:.4g} in the first round; the "

@@ -1,4 +1,14 @@
-"""Notes on the parts of a user's module, loss and optimiser that do not train as in a plain loop."""
+"""Notes on the parts of a user's module, loss and optimiser that do not train as in a plain loop.
+
+Most notes report what a trial step has found, which the model records:
+
+- `changed`: the buffers and frozen parameters that change in training, and are aggregated.
+- `local_statistics`: those that change, but stay with each client. `policy` decides between the two.
+- `remembers`: a plain attribute of the module that changes in training.
+- `reach`: the parameters that got no gradient (`unused`), and tensors `outside` the model that got one.
+
+`skeleton` is the model's module, perhaps without its weights.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +129,8 @@ def _trained_local_note(federation: Federation) -> str:
     """Say what happens to the trained parameters that `model.local_tensors` matches."""
     model = federation.learner.model
     names = model.policy.local_parameters(model.skeleton) if model.policy.local else []
-    if not names or federation.declared.traits.local or (model.policy.why_sent and federation.method.personal):
+    method_keeps_them = federation.declared.traits.local or (model.policy.why_sent and federation.method.personal)
+    if not names or method_keeps_them:
         return ""
     if model.policy.why_sent:
         return WarningNote(

@@ -78,6 +78,7 @@ def _reader_name(federation: Federation) -> str:
 
 
 def index_lists_note(federation: Federation) -> str:
+    """Say what the indices of a partition refer to, if the data's file also holds samples that are not for training."""
     file_positions = federation.dataset.places
     samples = len(federation.dataset.y)
     name = federation.experiment.data.partition.name

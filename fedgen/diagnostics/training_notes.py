@@ -38,8 +38,9 @@ def determinism_note(federation: Federation) -> str:
 
 
 def frozen_cache_note(federation: Federation) -> str:
+    """Say when the outputs of frozen layers are cached, and how much memory that takes."""
     frozen = federation.learner.model.frozen
-    if not frozen.calls:
+    if not frozen.calls:  # no layer is cached
         return ""
     size = frozen.size_bytes * (len(federation.dataset.y) + len(federation.dataset.test_y))
     where = "of memory" if size <= IN_MEMORY else f"in each worker, {human_bytes(IN_MEMORY)} in memory and more on disk"

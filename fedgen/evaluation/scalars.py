@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.custom.arguments import declared_by
+from fedgen.custom.wrapped_functions import declared_by
 from fedgen.evaluation.measure import Measure, declared_traits, mean
 
 

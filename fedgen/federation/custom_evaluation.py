@@ -15,9 +15,10 @@ from torch import Tensor, nn
 from fedgen.basics.lazy_samples import on_device
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.method import EvalData, Evaluator
-from fedgen.custom.arguments import declared_by
-from fedgen.custom.moving import criterion_on, cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
+from fedgen.custom.moving import criterion_on
 from fedgen.custom.tracebacks import format_exception
+from fedgen.custom.wrapped_functions import declared_by
 from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.scalars import SetScalar, find_direction

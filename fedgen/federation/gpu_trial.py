@@ -17,7 +17,7 @@ import torch
 from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.origin import is_custom
 from fedgen.custom.tracebacks import DEVICE_ADVICE
 from fedgen.engines.choose import ALONE, operations

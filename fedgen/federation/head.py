@@ -14,7 +14,8 @@ from torch import nn
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.moving import criterion_on, cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
+from fedgen.custom.moving import criterion_on
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError, suggest
 from fedgen.federation.custom_training import function_of

@@ -15,7 +15,7 @@ from torch import nn
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.compiled import refuse_compiled
-from fedgen.custom.moving import made_anywhere
+from fedgen.custom.cuda_redirection import made_anywhere
 from fedgen.custom.weight_copies import check_supported, contains_hugging_face
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import load_adapters, load_weights

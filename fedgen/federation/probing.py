@@ -16,7 +16,7 @@ from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
 from fedgen.federation.adapted_measures import adapt_measures, adapt_measures_later

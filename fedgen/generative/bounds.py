@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 
 from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.module_copy import deep_copy
-from fedgen.custom.moving import cuda_as_host
 from fedgen.generative.gan import RANGES, Output
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 

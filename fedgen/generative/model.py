@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.origin import is_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError

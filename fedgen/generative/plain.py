@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from fedgen.basics.lazy import lazy_property
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.compiled import refuse_compiled
-from fedgen.custom.moving import cuda_as_host, made_anywhere
+from fedgen.custom.cuda_redirection import cuda_as_host, made_anywhere
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Shape, one_hot

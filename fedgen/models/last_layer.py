@@ -11,7 +11,7 @@ from torch.autograd.graph import Node
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.stand_ins import fake_copy

@@ -20,7 +20,7 @@ from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.data.hub import COMMIT, display_name
 from fedgen.data.preparation import Preparation
-from fedgen.diagnostics.finetuning_notes import why_no_adapter
+from fedgen.diagnostics.peft_export import why_no_adapter
 from fedgen.errors import SettingError
 from fedgen.federation.input_trial import has_own_model
 from fedgen.federation.module_factory import build_module_factory

@@ -19,7 +19,7 @@ from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.contracts import Method
 from fedgen.contracts.intake import InputReader
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.weight_copies import has_part_of, is_of
 from fedgen.data.images import ImageInputReader
 from fedgen.data.preparation import Preparation

@@ -22,7 +22,7 @@ from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.sharded import OWN_PAGE_BYTES
 from fedgen.contracts import Broadcast
-from fedgen.diagnostics.step_memory import PassMemory, optimizer_rows
+from fedgen.diagnostics.activation_memory import PassMemory, optimizer_rows
 from fedgen.engines.choose import ALONE
 from fedgen.engines.vmap_on_gpu import recorded_bytes
 from fedgen.federation import Federation

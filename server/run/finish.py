@@ -8,7 +8,7 @@ from dataclasses import replace
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.contracts.dataset import Dataset
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.federation import Federation
 from fedgen.federation.input_trial import has_custom_networks
 from fedgen.files.atomic import Unwritable, write_json

@@ -9,8 +9,8 @@ from torch import Tensor, nn
 
 from fedgen.basics.scaling import Scaling
 from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.module_copy import deep_copy
-from fedgen.custom.moving import cuda_as_host
 from fedgen.custom.tracebacks import format_exception
 from fedgen.federation import Federation
 from fedgen.generative.gan import SampleForm

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.diagnostics.step_memory import PassMemory, memory_plan, pass_memory
+from fedgen.diagnostics.activation_memory import PassMemory, pass_memory
+from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory, gpus
 from fedgen.machine.ray_task import inherited_address

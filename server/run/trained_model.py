@@ -23,7 +23,7 @@ from fedgen.clients.evaluate import state_of
 from fedgen.contracts import Block, Samples
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import RawSamples
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.preparation import Preparation
 from fedgen.data.texts import TextInputReader

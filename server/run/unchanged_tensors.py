@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.notes import Topic, WarningNote
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.diagnostics.module_notes import list_names
 from fedgen.federation import Federation
 from fedgen.machine.device import HOST, on_host

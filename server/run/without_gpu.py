@@ -9,7 +9,7 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from fedgen.custom.moving import cuda_as_host
+from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.machine.device import has_gpu

@@ -10,7 +10,8 @@ import torch
 from pretended import GPU, PretendedGpu
 from torch import nn
 
-from fedgen.custom.moving import criterion_on, cuda_as_host, made_anywhere, to_device
+from fedgen.custom.cuda_redirection import cuda_as_host, made_anywhere
+from fedgen.custom.moving import criterion_on, to_device
 from fedgen.custom.state_tree import decode_tree, encode_tree, read_tree, write_trees
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.evaluation.losses import cross_entropy

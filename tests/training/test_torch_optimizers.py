@@ -11,7 +11,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, SettingError, resume, run
-from fedgen.diagnostics.step_memory import optimizer_rows
+from fedgen.diagnostics.activation_memory import optimizer_rows
 from fedgen.federation import Federation
 
 with torch.random.fork_rng(devices=[]):

@@ -107,7 +107,7 @@ def test_options_that_are_passed_on_count_as_a_whole(start):
 
 def test_a_study_that_recorded_whole_options_is_reused(start, monkeypatch):
     with monkeypatch.context() as earlier_version:
-        earlier_version.setattr("fedgen.custom.variables._fields_read", lambda *_: {})
+        earlier_version.setattr("fedgen.custom.variables.fields_read", lambda *_: {})
         assert f"{NAME}.OPTIONS" in next(iter(start(sweep).index.variables.values()))
     start(sweep)
     sys.modules[NAME].OPTIONS.step = 0.2

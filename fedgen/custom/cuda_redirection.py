@@ -1,0 +1,65 @@
+"""Runs custom code that was written for a GPU, such as `x.cuda()`, on the CPU, which is called the *host*."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_map
+
+from fedgen.errors import SettingError
+from fedgen.machine.device import HOST, gpus
+
+Made = TypeVar("Made")
+
+
+class _CudaAsHost(TorchFunctionMode):
+    """Runs on the host every operation that names a CUDA device, or that gets a CUDA tensor."""
+
+    def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is Tensor.cuda:
+            return args[0].cpu()
+        if func is Tensor.type and len(args) > 1 and getattr(args[1], "is_cuda", False):  # as torch.cuda.FloatTensor
+            return args[0].to(HOST, args[1].dtype)
+        if func is Tensor.to and len(args) > 1 and type(args[1]) is int:  # the number of a GPU
+            args = args[0], HOST, *args[2:]
+        if kwargs and type(kwargs.get("device")) is int:
+            kwargs = kwargs | {"device": HOST}
+        if getattr(func, "__name__", "") not in ("device", "__get__", "__set__"):  # which compute nothing
+            args, kwargs = tree_map(_without_cuda, (args, kwargs))
+        return func(*args, **(kwargs or {}))
+
+
+def _without_cuda(argument: object) -> object:
+    if isinstance(argument, Tensor):
+        return argument.cpu() if argument.is_cuda else argument
+    names_cuda = isinstance(argument, str | torch.device) and str(argument).partition(":")[0] == "cuda"
+    return HOST if names_cuda else argument
+
+
+def cuda_as_host(is_needed: bool = True) -> AbstractContextManager[object]:
+    """Return a context in which code that was written for a GPU, such as `x.cuda()`, computes on the host.
+
+    >>> with cuda_as_host():
+    ...     torch.ones(1, device="cuda:1") + nn.Linear(1, 1).cuda().bias.detach().to("cuda") * 0
+    tensor([1.])
+    """
+    return _CudaAsHost() if is_needed else nullcontext()
+
+
+def made_anywhere(make: Callable[[], Made]) -> Made:
+    """Call a function that creates a module, and again with `cuda_as_host` if it fails in a process without a GPU."""
+    rng_state = torch.get_rng_state()
+    try:
+        return make()
+    except (RuntimeError, AssertionError, SettingError) as error:  # of a CUDA build, a CPU build, and the registry
+        is_about_cuda = "CUDA" in str(error) or "NVIDIA" in str(error)
+        if not is_about_cuda or gpus():
+            raise
+    torch.set_rng_state(rng_state)
+    with cuda_as_host():
+        return make()

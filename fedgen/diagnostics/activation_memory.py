@@ -1,0 +1,117 @@
+"""The memory that the activations of a training step and of an evaluation take, for the memory report of a run.
+
+A pretrained model has a `MemoryPlan` (`step_memory.py`), from which they follow. Any other model is tried on the CPU. A
+*row* is a flat float32 copy of the trained weights.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import dataclass
+from math import prod
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.cuda_redirection import cuda_as_host
+from fedgen.data.hub import HUGE
+from fedgen.diagnostics.allocations import AllocationCounter, longest_sample, repeat_sample
+from fedgen.diagnostics.step_memory import (
+    MemoryPlan,
+    count_frozen_bytes,
+)
+from fedgen.engines.vmap_on_gpu import AsProducts
+from fedgen.evaluation.measure import BLOCK
+from fedgen.federation import Federation
+from fedgen.federation.gpu_trial import custom_model_keys
+from fedgen.federation.probing import count_parameters
+from fedgen.machine.device import HOST, computing_in
+from fedgen.machine.generator import own_global_generators
+from fedgen.models.in_parts import part_size
+from fedgen.privacy.dp_sgd import unfused_attention
+from fedgen.training.torch_optimizers import TorchOptimizer
+
+TRIAL_SAMPLES = 8
+"""The number of samples from which the activations of an evaluation are extrapolated."""
+
+
+@dataclass(frozen=True)
+class PassMemory:
+    """The bytes of the frozen weights, and of the activations in one client's step and in evaluation."""
+
+    frozen_bytes: int
+    step_bytes: int
+    evaluation_bytes: int
+
+
+def pass_memory(federation: Federation, plan: MemoryPlan | None) -> PassMemory | None:
+    """Take the activations from a pretrained model's plan, or count them in a trial. Return None if it cannot run."""
+    if plan is None:
+        is_too_slow = federation.experiment.training.on_gpu and count_parameters(federation.learner.model) >= HUGE
+        return None if is_too_slow else _try_passes(federation)
+    if plan.step_bytes is None or plan.evaluation_bytes is None:
+        return None
+    if not federation.declared.traits.gradients:
+        return PassMemory(plan.frozen_bytes, plan.step_bytes, plan.evaluation_bytes)
+    # Subtract the rows that the plan's step holds, so that only activations remain.
+    rows_per_client = 1 + 2 * optimizer_rows(federation)  # its result, and the optimiser's old and new state
+    held_rows = 3 + int(federation.experiment.training.block) * rows_per_client
+    step_bytes = plan.step_bytes - held_rows * plan.trained_bytes
+    return PassMemory(plan.frozen_bytes, max(0, step_bytes), plan.evaluation_bytes - plan.trained_bytes)
+
+
+def optimizer_rows(federation: Federation) -> int:
+    """Return the size of the optimiser's state, in models."""
+    optimizer = federation.learner.trainer.optimizer
+    if isinstance(optimizer, TorchOptimizer):  # whose state has the shapes of the parameters, not that of a probe
+        return round(sum(prod(slot.shape) for slot in optimizer.slots if slot.shape) / max(1, optimizer.layout.size))
+    probe = torch.zeros(1, 2)
+    return sum(value.shape == probe.shape for value in optimizer.state(probe).values())
+
+
+def _try_passes(federation: Federation) -> PassMemory | None:
+    """Run one step and a short evaluation on the host."""
+    model = federation.learner.model.replace(device=HOST)
+    training = federation.experiment.training
+    on_gpu = training.on_gpu
+    has_gradients = federation.declared.traits.gradients
+    x, y = longest_sample(federation.dataset.x[:TRIAL_SAMPLES], federation.dataset.y[:TRIAL_SAMPLES])
+    batch_size = min(training.micro_batch_size or training.batch_size, int(federation.counts.max()))
+    evaluation_size = min(max(len(federation.dataset.test_y), len(federation.validation)), BLOCK)
+    if x.dim() > 3 or not x.is_floating_point():  # images and tokens are evaluated in smaller batches
+        evaluation_size = min(evaluation_size, part_size(x, on_gpu))
+
+    def peak_of(module: nn.Module, samples: int, trains: bool) -> int:
+        """Return the peak bytes of a pass over so many samples, with the run's kernels and without the gradients."""
+        is_private = federation.learner.trainer.noisy is not None
+        is_vectorised = trains and (training.engine == "vmap" or is_private)  # whose backward pass keeps its graph
+        convolution_mode = AsProducts() if is_vectorised and on_gpu and not is_private else nullcontext()
+        attention_mode = unfused_attention() if is_vectorised else nullcontext()
+        weights = [*module.parameters(), *module.buffers()]
+        with (
+            AllocationCounter(weights) as allocations,
+            torch.set_grad_enabled(trains),
+            convolution_mode,
+            attention_mode,
+        ):
+            loss = model.batch_loss(module, repeat_sample(x, samples), repeat_sample(y, samples))
+            trained = [weight for weight in weights if trains and weight.requires_grad]
+            gradients: tuple[Tensor, ...] = ()
+            if trained:
+                gradients = torch.autograd.grad(loss, trained, create_graph=is_vectorised, materialize_grads=True)
+        return int(allocations.peak) - sum(gradient.nbytes for gradient in gradients)
+
+    try:
+        with (
+            own_global_generators(),
+            model.trial_module() as module,
+            computing_in(training.precision, HOST),
+            cuda_as_host(on_gpu and bool(custom_model_keys(federation.experiment))),
+        ):
+            step_bytes = peak_of(module, batch_size, has_gradients)
+            evaluation_bytes = peak_of(module.eval(), TRIAL_SAMPLES, trains=False) * evaluation_size // TRIAL_SAMPLES
+    except Exception:  # the model has no single loss, as with a GAN or a custom training loop
+        raise_if_bug()
+        return None
+    return PassMemory(count_frozen_bytes(model), max(0, step_bytes), evaluation_bytes)
