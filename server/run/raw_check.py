@@ -44,7 +44,12 @@ TOLERANCE_BF16 = 0.25
 
 @dataclass(frozen=True)
 class RawCheck:
-    """The `problem` with the raw samples, if any, and whether the module `is_repeatable` for any seed and batch."""
+    """The result of `check_raw_samples`.
+
+    Attributes:
+        problem: How the raw samples give other targets or outputs than the scored ones; "" if they do not.
+        is_repeatable: Whether the module's results depend on neither seed nor batch. Only then can they be compared.
+    """
 
     problem: str = ""
     is_repeatable: bool = False
@@ -53,6 +58,7 @@ class RawCheck:
 def check_raw_samples(federation: Federation, module: nn.Module, preparation: Preparation) -> RawCheck:
     """Pass a few test samples through the saved module, as the data set has them and as the run has scored them."""
     dataset = federation.dataset
+    # A user's data set keeps a few raw samples. For any other, only their indices are chosen here.
     raw = dataset.raw_test or RawTest(numbers=RawTest.spread(dataset.test_x))
     test_set = federation.evaluations[0]
     indices = raw.numbers.to(federation.learner.device)
@@ -68,7 +74,7 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
     if problem or not can_compare_outputs:
         return RawCheck(problem, is_repeatable)
     try:
-        raw_x = _head_inputs(federation, preparation, raw, loaded_x)
+        raw_x = _module_inputs(federation, preparation, raw, loaded_x)
     except Exception as error:
         raise_if_bug()
         return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
@@ -109,11 +115,12 @@ def _compare_targets(dataset: Dataset, raw: RawTest, loaded_y: Tensor) -> str:
     )
 
 
-def _head_inputs(federation: Federation, preparation: Preparation, raw: RawTest, loaded_x: Tensor) -> Tensor:
+def _module_inputs(federation: Federation, preparation: Preparation, raw: RawTest, loaded_x: Tensor) -> Tensor:
     """Return what the trained module gets for the raw samples: these themselves, or the outputs of a new encoder."""
     reader = preparation.intake
     if not isinstance(reader, EncodedInputReader) or raw.x is None:
-        inputs, factor = _raw_inputs(federation.dataset, raw, loaded_x), embedding_factor(preparation)
+        inputs = _raw_inputs(federation.dataset, raw, loaded_x)
+        factor = embedding_factor(preparation)  # by which the data set has scaled an encoder's outputs
         return inputs if factor == 1 else inputs / factor
     encoder = reader.module(data_folder(federation.experiment.runtime.data_dir)).to(loaded_x.device)
     with torch.no_grad(), own_global_generators():

@@ -3,6 +3,9 @@
 A custom method may never call the aggregation rule, for example. The code that applies a setting therefore marks its
 key as used (`fedgen/basics/used_settings.py`), and this module reports the keys that stay unmarked. A `NoEffect` holds
 keys, a reason and a remedy, and words a note for those of its keys that the user has set.
+
+The same record of marks also carries two findings of the workers: that `training.server` has overwritten the aggregate,
+and that training has changed a plain attribute of the module. In a remedy, {them} stands for the keys.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from fedgen.settings.idle import SettingValues
 from fedgen.tracking.record import RoundRecord
 from fedgen.training.watched import KEYS
 
-ROUNDS = 10
+ROUNDS_BEFORE_NOTE = 10
 """The number of rounds after which an unused setting is noted, unless the run is shorter."""
 
 METHOD_KEYS = ("training.method", "training.wrappers")
@@ -86,8 +89,8 @@ class UnusedSettings:
             self._trained_rounds += 1
 
         candidates: list[NoEffect] = []
-        reaches_limit = has_trained and self._trained_rounds == ROUNDS
-        ends_before_limit = is_last and 0 < self._trained_rounds < ROUNDS
+        reaches_limit = has_trained and self._trained_rounds == ROUNDS_BEFORE_NOTE
+        ends_before_limit = is_last and 0 < self._trained_rounds < ROUNDS_BEFORE_NOTE
         if reaches_limit or ends_before_limit:
             candidates += self._list_round_settings()
         # Attackers may act in any round, so only a process that has seen all rounds knows that they never did.
@@ -97,35 +100,46 @@ class UnusedSettings:
 
     def _list_round_settings(self) -> Iterator[NoEffect]:
         """Yield the settings that every round should use, and that a custom method or loop can bypass."""
-        federation, traits = self._federation, self._federation.declared.traits
-        if traits.replicated or traits.alternating or traits.own_data or traits.one_shot:
+        federation = self._federation
+        traits = federation.declared.traits
+        has_other_kind_of_round = traits.replicated or traits.alternating or traits.own_data or traits.one_shot
+        if has_other_kind_of_round:  # as SPSA, GANs and Flower apps have
             return
         is_simulated = not federation.run_info.cross_silo  # sites do not report what they use
-        names = self._name_custom_components([*METHOD_KEYS, "training.fit"])
-        if is_simulated and names:
-            # A resumed run has resolved values, which are not the user's if they are what the defaults give.
-            defaults = {"training.epochs": 1, "training.keep_optimizer": federation.run_info.gossip}
-            values = _by_dotted_key(federation.experiment)
-            keys = [key for key in KEYS.values() if key not in defaults or values[key] != defaults[key]]
-            yield self._no_effect(keys, names, "use {them} in your code")
-        names = self._name_custom_components(METHOD_KEYS)
+        custom_components = self._name_custom_components([*METHOD_KEYS, "training.fit"])
+        if is_simulated and custom_components:
+            yield self._no_effect(self._list_training_keys(), custom_components, "use {them} in your code")
+        custom_components = self._name_custom_components(METHOD_KEYS)
         is_aggregation_visible = is_simulated or not federation.run_info.gossip
-        if is_aggregation_visible and names:
+        if is_aggregation_visible and custom_components:
             rule_keys = RULE + (CENTRAL_NOISE if federation.privacy_mechanism.linear else ())
-            yield self._no_effect(rule_keys, names, "read inbox.aggregate or call inbox.derive")
-            yield self._no_effect(["federation.server_optimizer"], names, "call apply_server_optimizer")
-            yield self._no_effect(["training.compression"], names, 'send the updates in the phase "train"')
+            yield self._no_effect(rule_keys, custom_components, "read inbox.aggregate or call inbox.derive")
+            yield self._no_effect(["federation.server_optimizer"], custom_components, "call apply_server_optimizer")
+            yield self._no_effect(["training.compression"], custom_components, 'send the updates in the phase "train"')
+
+    def _list_training_keys(self) -> list[str]:
+        """Return the settings of local training whose use is recorded.
+
+        A resumed run has resolved values for two of them, which look as if the user had set them. They are left out
+        if they equal what the defaults resolve to.
+        """
+        resolved_defaults = {"training.epochs": 1, "training.keep_optimizer": self._federation.run_info.gossip}
+        values = _by_dotted_key(self._federation.experiment)
+        at_default = {key for key, default in resolved_defaults.items() if values[key] == default}
+        return [key for key in KEYS.values() if key not in at_default]
 
     def _list_attack_settings(self) -> Iterator[NoEffect]:
         """Yield the attack, if custom code can keep it from acting."""
         federation = self._federation
-        names = self._name_custom_components([*METHOD_KEYS, "training.fit", "federation.selection", ATTACK_KEY])
-        if names and federation.experiment.byzantine.clients and not federation.attack.forger():
+        custom_components = self._name_custom_components(
+            [*METHOD_KEYS, "training.fit", "federation.selection", ATTACK_KEY]
+        )
+        if custom_components and federation.experiment.byzantine.clients and not federation.attack.forger():
             why = ", as it changed no update and no sample that a client read"
-            yield NoEffect((ATTACK_KEY,), why, f"check {names} and the rounds of [byzantine]")
+            yield NoEffect((ATTACK_KEY,), why, f"check {custom_components} and the rounds of [byzantine]")
 
-    def _no_effect(self, keys: Sequence[str], names: str, remedy: str) -> NoEffect:
-        why = f" with {names} (unused in {format_count(self._trained_rounds, 'round')})"
+    def _no_effect(self, keys: Sequence[str], custom_components: str, remedy: str) -> NoEffect:
+        why = f" with {custom_components} (unused in {format_count(self._trained_rounds, 'round')})"
         return NoEffect(tuple(keys), why, f"{remedy}, or leave {{them}} out")
 
     def _name_custom_components(self, keys: Sequence[str]) -> str:

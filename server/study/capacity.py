@@ -1,4 +1,8 @@
-"""Determines how many runs of a study fit on a cluster at once, and asks an autoscaler for room for more."""
+"""Determines how many runs of a study fit on a cluster at once, and asks an autoscaler for room for more.
+
+Each run has a coordinating process on the *head*, the machine that runs the study, and workers on the cluster's nodes.
+The number of concurrent runs is limited by the head's memory, the nodes' memory, and their CPUs or GPUs.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ PROCESS_BYTES = 250_000_000
 STATE_COPIES = 4
 """The copies of its state that a coordinator may hold: the old and the new one, an aggregate and a checkpoint."""
 
-USABLE = 0.8
+USABLE_MEMORY_SHARE = 0.8
 """The fraction of the free memory that the runs may fill."""
 
 
@@ -70,13 +74,18 @@ def measure_run(experiment: Experiment) -> RunSize | None:
         cpus=experiment.training.threads,
         per_gpu=workers_per_gpu(experiment),
         node_bytes=node_bytes,
-        max_runs=max(1, int(USABLE * free_bytes / head_bytes)),
+        max_runs=max(1, int(USABLE_MEMORY_SHARE * free_bytes / head_bytes)),
     )
 
 
 @dataclass(frozen=True)
 class Capacity:
-    """The number of runs that are `fitting` on the cluster, at least 1, and of those for which room was `requested`."""
+    """The room that a cluster has for the runs of a study.
+
+    Attributes:
+        fitting: The number of runs that fit on it now; at least 1.
+        requested: The number of further runs for which the autoscaler has been asked for room.
+    """
 
     fitting: int
     requested: int
@@ -94,21 +103,23 @@ def follow_cluster(size: RunSize, unfinished: int) -> Capacity:
     connection = connect(size.address, 1)
     try:
         ray = connection.ray
-        by_workers = max(1, WorkerPlaces(ray, size.cpus, size.per_gpu).places(0) // size.workers)
+        limit_by_workers = max(1, WorkerPlaces(ray, size.cpus, size.per_gpu).places(0) // size.workers)
         cluster_bytes = sum(node.memory_bytes + node.store_bytes for node in _worker_nodes(ray))
-        by_memory = max(1, int(USABLE * cluster_bytes / size.node_bytes))
+        limit_by_memory = max(1, int(USABLE_MEMORY_SHARE * cluster_bytes / size.node_bytes))
         wanted = min(unfinished, size.max_runs)
-        requested = max(0, wanted - by_workers) if by_memory >= by_workers else 0  # else workers are idle already
+        is_short_of_memory = limit_by_memory < limit_by_workers  # then some workers are idle already
+        requested = 0 if is_short_of_memory else max(0, wanted - limit_by_workers)
         _request_room(ray, size, requested)
-        return Capacity(min(wanted, by_workers, by_memory), requested)
+        return Capacity(min(wanted, limit_by_workers, limit_by_memory), requested)
     finally:
         disconnect(connection)
 
 
 def _request_room(ray: ModuleType, size: RunSize, runs: int) -> None:
-    """Keep one placement group pending for each run. One that has got resources gives them back to the runs."""
+    """Keep one placement group pending for each of so many runs. The groups only signal demand, and are never used."""
     granted = [group for group in _REQUESTS if ray.util.placement_group_table(group).get("state") == "CREATED"]
-    # Pending groups would take the freed resources, so all pause until the next call.
+    # A granted group blocks the resources that it was meant to attract, and must be removed. Pending groups would
+    # take these resources at once, so all are removed until the next call.
     count = 0 if granted else runs
     while len(_REQUESTS) > count:
         ray.util.remove_placement_group(_REQUESTS.pop())

@@ -1,4 +1,8 @@
-"""Matches runs with a sweep's conditions, and checks that conditions and labels name settings that exist."""
+"""Matches runs with a sweep's conditions, and checks that conditions and labels name settings that exist.
+
+A *condition* is a table of settings in `sweep.when` or `sweep.skip`. A run's value of a setting comes from its `point`,
+or else from the `common` tables that all runs share. `source` names the experiment's file in messages.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,7 @@ def check_conditions(sweep: Sweep, common: Tables, experiments: Iterable[Experim
             is_varied = any(_look_up(point, NOTHING, key) is not ABSENT for point in _varied_points(sweep))
             is_in_a_run = any(get(table, key, ABSENT) is not ABSENT for table in tables)
             if not is_varied and not is_in_a_run:
-                known = {path for table in tables for path in _paths(table)}
+                known = {path for table in tables for path in _dotted_keys(table)}
                 raise _unknown_setting(f"{source}: sweep.{name}", key, known)
 
 
@@ -72,7 +76,7 @@ def check_labels(sweep: Sweep, common: Tables, experiments: Iterable[Experiment]
         return
     tables = [common, *_varied_points(sweep), *(experiment.model_dump() for experiment in experiments)]
     suffixes: set[str] = set()
-    for path in {path for table in tables for path in _paths(table)}:
+    for path in {path for table in tables for path in _dotted_keys(table)}:
         names = path.split(".")
         suffixes.update(".".join(names[start:]) for start in range(len(names)))
     for label_path in sweep.labels:
@@ -88,13 +92,14 @@ def _unknown_setting(where: str, key: str, known: Iterable[str]) -> SettingError
 
 
 def _varied_points(sweep: Sweep) -> Iterator[Point]:
+    """Yield every assignment that the sweep makes, each as a point by itself."""
     for table in (sweep.grid, *sweep.zip):
         yield from ({key: value} for key, values in table.items() for value in values)
     yield from (*sweep.list, *(rule.set for rule in sweep.when))
 
 
-def _paths(table: Tables, above: str = "") -> Iterator[str]:
+def _dotted_keys(table: Tables, prefix: str = "") -> Iterator[str]:
     for key, value in table.items():
-        yield f"{above}{key}"
+        yield f"{prefix}{key}"
         if isinstance(value, Mapping):
-            yield from _paths(value, f"{above}{key}.")
+            yield from _dotted_keys(value, f"{prefix}{key}.")

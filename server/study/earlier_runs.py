@@ -1,4 +1,8 @@
-"""Reads what the runs of a study's earlier commands have finished, and with which versions they began."""
+"""Reads what the runs of a study's earlier commands have finished, and with which versions they began.
+
+`folder` is that of the study. The name of a run's own folder ends in the id with which it was first planned. That id
+covers the number of rounds, so a run that is continued for more rounds has a name that does not end in its id.
+"""
 
 from __future__ import annotations
 
@@ -31,19 +35,23 @@ def begun_folders(index: Index) -> list[Path]:
 
 def is_done(folder: Path, run: Planned) -> bool:
     """Return whether a run has all of its rounds, or has stopped early as its experiment specifies."""
-    home = folder / file_names.RUNS / run.name
+    run_folder = folder / file_names.RUNS / run.name
     try:
-        state = read_object(home / file_names.RESULT).get("state")
+        state = read_object(run_folder / file_names.RESULT).get("state")
     except SettingError:
         return False
-    ended = state in ("completed", "degraded")
-    return ended and (run.name.endswith(run.id) or _planned_rounds(home) >= run.experiment.federation.rounds)
+    if state not in ("completed", "degraded"):
+        return False
+    has_original_rounds = run.name.endswith(run.id)
+    return has_original_rounds or _planned_rounds(run_folder) >= run.experiment.federation.rounds
 
 
 def was_continued(folder: Path, run: Planned) -> bool:
     """Return whether a run was selected and continued beyond the requested rounds, and so has completed them."""
-    home = folder / file_names.RUNS / run.name
-    return (home / file_names.RESOLVED).is_file() and _planned_rounds(home) > run.experiment.federation.rounds
+    run_folder = folder / file_names.RUNS / run.name
+    return (run_folder / file_names.RESOLVED).is_file() and _planned_rounds(
+        run_folder
+    ) > run.experiment.federation.rounds
 
 
 def legacy_notes(folder: Path, runs: Sequence[Planned]) -> list[str]:
@@ -58,16 +66,18 @@ def legacy_notes(folder: Path, runs: Sequence[Planned]) -> list[str]:
 
 
 def _calls_function(experiment: Experiment) -> bool:
+    """Return whether the rule or the attack is a function of the user's."""
     chosen = {"rule": experiment.aggregation.rule.name, "attack": experiment.byzantine.attack.name}
     classes = [registry.declared_class(kind, name) for kind, name in chosen.items() if ":" in name]
     return any(issubclass(each, FunctionRule | FunctionAttack) for each in classes)
 
 
 def _began_as_legacy(folder: Path, run: Planned) -> bool:
+    """Return whether a run began with `aggregation.legacy_arguments`, although the study does not set that."""
     path = folder / file_names.RUNS / run.name / file_names.RESOLVED
     if run.experiment.aggregation.legacy_arguments or not path.is_file():
         return False
-    return bool(get(tomllib.loads(path.read_text("utf-8")), LEGACY, True))
+    return bool(get(tomllib.loads(path.read_text("utf-8")), LEGACY, True))  # versions without the key behaved so
 
 
 def with_rounds(run: Planned, rounds: int) -> Planned:
@@ -82,18 +92,30 @@ def _planned_rounds(folder: Path) -> int:
 
 
 def revisions_of(index: Index, runs: Sequence[Planned], resizings: dict[str, Table]) -> dict[str, str]:
-    """Return {model or data set of the Hub: commit} for all runs of a study, keeping those with which it began."""
-    revisions: dict[str, str] = {}
-    for folder in begun_folders(index):
-        environment = read_object(folder / file_names.ENVIRONMENT)
-        revisions |= {model["name"]: model["revision"] for model in get(environment, "pretrained.models", [])}
-        if name := get(environment, "hub_dataset.name"):
-            revisions[f"{DATASETS}{name}"] = get(environment, "hub_dataset.revision")
-    for run in runs:
+    """Return {model or data set of the Hub: commit} for all runs of a study, keeping those with which it began.
+
+    `resizings` is the cache of `pin_revisions`.
+    """
+    revisions = _read_revisions(index)
+    for run in runs:  # the others get the newest commit
         source = hub_dataset(run.experiment)
         if source and not source.params.get("revision") and f"{DATASETS}{source.name}" not in revisions:
             revisions[f"{DATASETS}{source.name}"] = dataset_revision(source.name, None)
-        if not any(choice.params.get("revision") for choice in (run.experiment.model, run.experiment.data.dataset)):
+        is_pinned = run.experiment.model.params.get("revision") or run.experiment.data.dataset.params.get("revision")
+        if not is_pinned:
             for model in named_in(pin_revisions(run.experiment, revisions, resizings)):
                 revisions.setdefault(model.name, model.revision)
+    return revisions
+
+
+def _read_revisions(index: Index) -> dict[str, str]:
+    """Return the commits that the stored runs have used."""
+    revisions: dict[str, str] = {}
+    for folder in begun_folders(index):
+        environment = read_object(folder / file_names.ENVIRONMENT)
+        for model in get(environment, "pretrained.models", []):
+            revisions[model["name"]] = model["revision"]
+        dataset_name = get(environment, "hub_dataset.name")
+        if dataset_name:
+            revisions[f"{DATASETS}{dataset_name}"] = get(environment, "hub_dataset.revision")
     return revisions

@@ -1,4 +1,13 @@
-"""Builds a study's index, which lists the runs of this command and of earlier ones in the same folder."""
+"""Builds a study's index, which lists the runs of this command and of earlier ones in the same folder.
+
+The index is stored as study.json. These of its fields describe the runs:
+
+- `base`: the *decisive* settings of the first run, which are all that may affect a result.
+- `runs`: each run's *point*, the settings that the sweep gives it.
+- `unlike`: all settings in which a run differs from `base`, including defaults.
+- `asked`: the runs that the last command has asked for.
+- `longer`: the runs that were continued for more rounds, by their new ids.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +23,17 @@ from fedgen.server.compare.labels import labels_of
 from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.matching import ROUNDS, changed_common_settings
+from fedgen.server.study.common_settings import changed_common_settings
+from fedgen.server.study.matching import ROUNDS
 from fedgen.server.study.plan import Planned
 from fedgen.server.study.table import Sweep
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.record import strict
 
 
-def build_index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
+def build_index(folder: Path, runs: Sequence[Planned], sweep: Sweep) -> Index:
     """Build the index, including earlier commands' runs. Raises SettingError if their common settings differ."""
-    new = _index_of_runs(folder, runs, table)
+    new = _index_of_runs(folder, runs, sweep)
     if not (folder / file_names.STUDY).exists():
         run_folder.choose(folder, new.name)  # refuses the folder of a run
         return new
@@ -32,8 +42,8 @@ def build_index(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
     return _merge(stored, new, runs)
 
 
-def _index_of_runs(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index:
-    """The index has the first run's settings as its `base`, and each run's differences from them as `unlike`."""
+def _index_of_runs(folder: Path, runs: Sequence[Planned], sweep: Sweep) -> Index:
+    """Build the index of this command's runs alone."""
     settings = {run.name: decisive(run.experiment.model_dump(mode="json")) for run in runs}
     base: Table = settings[runs[0].name]
     points: dict[str, Any] = {run.name: strict(dict(run.point)) for run in runs}
@@ -41,17 +51,17 @@ def _index_of_runs(folder: Path, runs: Sequence[Planned], table: Sweep) -> Index
         folder=folder,
         name=runs[0].experiment.experiment.name,
         base=base,
-        axes=table.axes,
+        axes=sweep.axes,
         runs=points,
-        select=None if table.select is None else table.select.model_dump(mode="json"),
+        select=None if sweep.select is None else sweep.select.model_dump(mode="json"),
         asked=tuple(points),
-        unlike={name: changed_settings(base, of_run) for name, of_run in settings.items()},
-        rows=table.sides.rows,
-        columns=table.sides.columns,
-        labels=table.labels,
-        metrics=table.metrics,
-        against=table.against,
-        target=table.target,
+        unlike={name: changed_settings(base, run_settings) for name, run_settings in settings.items()},
+        rows=sweep.sides.rows,
+        columns=sweep.sides.columns,
+        labels=sweep.labels,
+        metrics=sweep.metrics,
+        against=sweep.against,
+        target=sweep.target,
         other_labels={run.name: run.other_labels for run in runs if run.other_labels},
     )
 

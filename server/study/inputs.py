@@ -30,18 +30,25 @@ def tables_from(experiment: Experiment | str | Path) -> tuple[Table, str, list[s
 
 
 def _explicit_tables(experiment: Experiment) -> Table:
-    """Return the tables of an experiment without defaults, so that another component brings its own."""
-    default = Experiment(model={"name": experiment.model.name}).model_dump()
+    """Return only the settings of an experiment that differ from their defaults, as a user would write them.
+
+    A sweep that varies a component, such as the method, then gets the defaults of each alternative.
+    """
+    defaults = Experiment(model={"name": experiment.model.name}).model_dump()
     tables = deepcopy(experiment.model_dump())
-    changed = {}
+    explicit = {}
     for name, table in tables.items():
-        changed[name] = {key: value for key, value in table.items() if key == "name" or value != default[name].get(key)}
-    if "device" in experiment.training.model_fields_set:  # only the default gets a warning about an idle GPU
-        changed["training"]["device"] = experiment.training.device
+        explicit[name] = {
+            key: value for key, value in table.items() if key == "name" or value != defaults[name].get(key)
+        }
+    # An explicit "cpu" equals the default, but turns off the warning about an idle GPU.
+    if "device" in experiment.training.model_fields_set:
+        explicit["training"]["device"] = experiment.training.device
+    # The default optimiser depends on the method, so compare it with the one that this method suggests.
     suggested = with_optimizer({"method": experiment.training.method}, experiment.model)
     if experiment.training.optimizer != TrainingSection.model_validate(suggested).optimizer:
-        changed["training"]["optimizer"] = tables["training"]["optimizer"]  # even if it is another method's default
-    return experiment.old.restored(changed, {})
+        explicit["training"]["optimizer"] = tables["training"]["optimizer"]
+    return experiment.old.restored(explicit, changed={})  # under the deprecated keys, if the user wrote those
 
 
 def with_study_defaults(tables: Table) -> Table:
@@ -59,12 +66,15 @@ def with_study_defaults(tables: Table) -> Table:
 
 
 def values_by_name(table: object, held: list[Held], key: str = "") -> object:
-    """Apply `by_name` to each of the values in {dotted key: values}, or in a list of such tables."""
+    """Replace the Python objects in {dotted key: list of values}, or in a list of such tables, by their names.
+
+    Objects without an import path are added to `held`. `key` is the dotted key of `table` in recursive calls.
+    """
     if isinstance(table, Mapping):
         return {name: values_by_name(each, held, f"{key}.{name}" if key else name) for name, each in table.items()}
     if not isinstance(table, list | tuple):
         return table
-    if not key:
+    if not key:  # a list of tables, as `zip` takes
         return [values_by_name(each, held) for each in table]
     names = [by_name(value, held, key) for value in table]
     if key.startswith("data"):

@@ -1,7 +1,12 @@
 """Finds the stored run of a study that has the settings of a planned one, whichever version has stored it.
 
 A run's id is a hash of its settings. Versions differ in the settings that they know and in their defaults, so the same
-experiment can have several ids. A *switch* is a setting that some of these ids leave out, and is compared directly.
+experiment can have several ids. `StoredRuns.match` therefore takes three steps:
+
+1. The planned runs get the defaults with which the study began.
+2. The *candidates* of a planned run are the stored runs with an id that any version would give it.
+3. An id may leave out the settings that were added in later versions. These *versioned* settings are compared directly,
+   after *completing* the stored run: each setting that it lacks gets the value that its version implied.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ from fedgen.basics.json_types import Table
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.notes import WarningNote
 from fedgen.files.keys import put
-from fedgen.server.compare.differences import decisive, key_of
+from fedgen.server.compare.differences import decisive
 from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, Index, StoredRun
@@ -38,25 +43,30 @@ READING_SETTINGS = frozenset({"data.dataset.reading", "data.dataset.empty"})
 
 @dataclass(frozen=True)
 class _StoredSettings:
-    """What a run's version knew: the declared settings that were `absent`, and its `earlier_defaults`.
+    """How the settings of a stored run depend on its version.
 
-    `switches` has the completed values of the settings that the run's id may not reflect.
+    Attributes:
+        absent: The dotted keys that the version did not have.
+        earlier_defaults: The settings for which it had another default.
+        versioned: {dotted key: completed value} of the versioned settings.
     """
 
     absent: frozenset[str]
     earlier_defaults: set[str]
-    switches: Mapping[str, object]
+    versioned: Mapping[str, object]
 
-    def differences(self, switches: Mapping[str, object]) -> set[str]:
-        return set(changed_settings(self.switches, switches))
+    def differences(self, versioned: Mapping[str, object]) -> set[str]:
+        return set(changed_settings(self.versioned, versioned))
 
 
-def _switches_of(tables: Tables) -> dict[str, object]:
+def _versioned_settings(tables: Tables) -> dict[str, object]:
+    """Return {dotted key: value} of the settings that were added later, or whose values an id does not distinguish."""
     declared = {each.path: each.value for each in completion.declared_settings(tables) if each.history.since}
     return confused_settings(tables) | declared
 
 
-def _nested(settings: Mapping[str, object]) -> Table:
+def nest_settings(settings: Mapping[str, object]) -> Table:
+    """Convert {dotted key: value} to nested tables, without the values that are None."""
     tables: Table = {}
     for path, value in settings.items():
         if value is not None:
@@ -69,7 +79,7 @@ class StoredRuns:
 
     def __init__(self, folder: Path) -> None:
         exists = (folder / file_names.STUDY).exists()
-        self._index = Index.read(folder) if exists else Index(folder, "", {}, (), {})
+        self._index = Index.read(folder) if exists else Index(folder, name="", base={}, axes=(), runs={})
         self._runs = {name: self._read(name) for name in self._index.runs}
 
     def _read(self, name: str) -> _StoredSettings:
@@ -78,11 +88,13 @@ class StoredRuns:
         try:
             tables = old_formats.tables(tomllib.loads((folder / file_names.EXPERIMENT).read_text("utf-8")))
         except (OSError, ValueError):  # it has not begun, so it has no defaults to keep
-            tables = _nested({**index.base, **index.unlike.get(name, {})})
+            tables = nest_settings({**index.base, **index.unlike.get(name, {})})
             defaults = set()
         else:
             defaults = completion.earlier_defaults(tables, StoredRun(folder).environment.get(CHANGED_DEFAULTS, ()))
-        return _StoredSettings(completion.absent_settings(tables), defaults, _switches_of(completion.complete(tables)))
+        return _StoredSettings(
+            completion.absent_settings(tables), defaults, _versioned_settings(completion.complete(tables))
+        )
 
     @lazy_property
     def _earlier_defaults(self) -> set[str]:
@@ -96,8 +108,9 @@ class StoredRuns:
     def _names_by_id(self) -> Mapping[str, list[str]]:
         names = defaultdict(list)
         for name in self._runs:
-            names[name.rpartition("-")[2]].append(name)
-        for run_id, name in self._index.longer.items():
+            _, _, run_id = name.rpartition("-")
+            names[run_id].append(name)
+        for run_id, name in self._index.longer.items():  # runs that were continued, and have another id now
             if name in self._runs:
                 names[run_id].append(name)
         return names
@@ -109,10 +122,11 @@ class StoredRuns:
         tables = experiment.model_dump()
         earlier = completion.with_earlier_defaults(tables, self._earlier_defaults, [*decisive(point)])
         changed = {name: table for name, table in earlier.items() if table != tables[name]}
-        # `replace` would also complete the nested components of an unchanged model, and so change the identity.
-        return experiment.replace(**changed).model_copy(
-            update={} if "model" in changed else {"model": experiment.model}
-        )
+        result = experiment.replace(**changed)
+        if "model" in changed:
+            return result
+        # `replace` also completes the nested components of an unchanged model, which would change the id.
+        return result.model_copy(update={"model": experiment.model})
 
     def match(self, runs: Sequence[Planned]) -> list[Planned]:
         """Give runs the study's defaults, and the names of their stored runs, which may have fewer rounds.
@@ -122,60 +136,65 @@ class StoredRuns:
         """
         if not self._runs:
             return list(runs)
-        runs = [self._with_defaults(run) for run in runs]
-        lengths = self._continuable_lengths(runs)
+        runs = [self._with_study_defaults(run) for run in runs]
+        round_counts = self._continuable_round_counts(runs)
         exact, approximate = [], []
         for number, run in enumerate(runs):
-            switches = _switches_of(run.experiment.model_dump())
-            for name in self._candidates(run, lengths):
-                differences = self._runs[name].differences(switches)
+            versioned = _versioned_settings(run.experiment.model_dump())
+            for name in self._candidates(run, round_counts):
+                differences = self._runs[name].differences(versioned)
                 if not differences:
                     exact.append((number, name))
                 elif differences <= self._runs[name].absent | READING_SETTINGS:
                     approximate.append((number, name))
+        # Each stored run serves at most one planned run, and exact matches choose first.
         names: dict[int, str] = {}
         for number, name in [*exact, *approximate]:
             if name not in names.values():
                 names.setdefault(number, name)
         return [replace(run, name=names.get(number, run.name)) for number, run in enumerate(runs)]
 
-    def _continuable_lengths(self, runs: Sequence[Planned]) -> list[int]:
-        """Return the stored runs' numbers of rounds; none if the study compares these, so that each run must stay."""
+    def _continuable_round_counts(self, runs: Sequence[Planned]) -> list[int]:
+        """Return the numbers of rounds of the stored runs that may be continued. None may if the rounds vary."""
         points = [*self._index.runs.values(), *(run.point for run in runs)]
         if any(ROUNDS in point for point in points):
             return []
-        lengths = {settings.get(ROUNDS) for settings in (self._index.base, *self._index.unlike.values())}
-        return [length for length in lengths if isinstance(length, int)]
+        round_counts = {settings.get(ROUNDS) for settings in (self._index.base, *self._index.unlike.values())}
+        return [round_count for round_count in round_counts if isinstance(round_count, int)]
 
-    def _with_defaults(self, run: Planned) -> Planned:
+    def _with_study_defaults(self, run: Planned) -> Planned:
         experiment = self.with_defaults(run.experiment, run.point)
         run_id = id_of(experiment, experiment.federation.rounds)
         return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
 
-    def _candidates(self, run: Planned, lengths: Sequence[int]) -> Iterator[str]:
+    def _candidates(self, run: Planned, round_counts: Sequence[int]) -> Iterator[str]:
         """Yield the stored runs with an id that any version gives these settings, the longest first."""
         tables = run.experiment.model_dump()
         identities = {run.experiment.identity}
         for absent in self._absent_sets:
             identities.update(stored_identities(tables, absent))
         rounds = run.experiment.federation.rounds
-        shorter = [length for length in lengths if length < rounds]
-        for length in sorted([rounds, *shorter], reverse=True):
+        shorter = [round_count for round_count in round_counts if round_count < rounds]
+        for round_count in sorted([rounds, *shorter], reverse=True):
             for identity in sorted(identities):
-                yield from self._names_by_id.get(short_id(identity, length), ())
+                yield from self._names_by_id.get(short_id(identity, round_count), ())
 
     def warnings(self, asked: Sequence[Planned], matched: Sequence[Planned]) -> list[WarningNote]:
         """Warn of each setting in which the result of `match` keeps the behaviour of an earlier version."""
         counts = Counter[str]()
         for asked_run, run in zip(asked, matched, strict=True):
-            kept: Table = {}
+            earlier_values: Table = {}
             if run.id != asked_run.id:
-                kept |= changed_settings(_declared_values(asked_run.experiment), _declared_values(run.experiment))
+                earlier_values |= changed_settings(
+                    _declared_values(asked_run.experiment), _declared_values(run.experiment)
+                )
             stored = self._runs.get(run.name)
             if stored and (self._index.folder / file_names.RUNS / run.name).is_dir():
-                differences = stored.differences(_switches_of(run.experiment.model_dump()))
-                kept |= {path: stored.switches.get(path) for path in sorted(differences - {LEGACY, *READING_SETTINGS})}
-            counts.update(f"{path} = {format_value(value)}" for path, value in kept.items())
+                differences = stored.differences(_versioned_settings(run.experiment.model_dump()))
+                earlier_values |= {
+                    path: stored.versioned.get(path) for path in sorted(differences - {LEGACY, *READING_SETTINGS})
+                }
+            counts.update(f"{path} = {format_value(value)}" for path, value in earlier_values.items())
         return [
             WarningNote(
                 f"an earlier version began this study, so {count} of its {len(matched)} runs keep {setting}; write "
@@ -188,21 +207,3 @@ class StoredRuns:
 def _declared_values(experiment: Experiment) -> dict[str, object]:
     tables = completion.with_equivalent_defaults(experiment.model_dump())
     return {setting.path: setting.value for setting in completion.declared_settings(tables)}
-
-
-def changed_common_settings(stored: Mapping[str, object], experiment: Experiment) -> dict[str, tuple[object, object]]:
-    """Compare `Index.base` with a study's first run. Return {dotted key: (stored value, new value)}."""
-    old_tables = completion.with_equivalent_defaults(_nested(stored))
-    new_tables = completion.with_equivalent_defaults(experiment.model_dump(mode="json"))
-    old, completed = decisive(old_tables), decisive(completion.complete(old_tables))
-    new = decisive(new_tables)
-    new_as_stored = decisive(completion.without_earlier_values(new_tables, completion.absent_settings(old_tables)))
-    hashed = decisive(experiment.decisive)
-    follows_others = completion.defaults_that_follow(old_tables, new_tables)
-    changes = {}
-    for key in changed_settings(completed, new):
-        is_neutral_addition = key not in stored and key not in hashed
-        is_as_stored = key_of(old.get(key)) == key_of(new_as_stored.get(key))
-        if not (is_neutral_addition or is_as_stored or key in follows_others):
-            changes[key] = (completed.get(key), new.get(key))
-    return changes

@@ -1,4 +1,7 @@
-"""Reads and changes the table [sweep] as it was written, before it is validated."""
+"""Reads and changes the table [sweep] as it was written, before it is validated.
+
+Keys may still have deprecated names here, so they are compared through `new_path`, which gives the current name.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,11 @@ def settings_of(sweep: Mapping[str, object]) -> Iterator[str]:
 def override_sweep(
     tables: Mapping[str, Any], values: Mapping[str, Sequence[object]], seeds: int | Sequence[int] | None = None
 ) -> Table:
-    """Apply `--set` and `--seeds` to a file's tables: a single value is set, and several vary (except in [sweep])."""
+    """Apply `--set` and `--seeds` to the tables of a file, and return the new tables.
+
+    `values` is {dotted key: its values}. A key with one value is fixed, and one with several joins the grid. A key of
+    [sweep] itself, such as sweep.metrics, takes several values as a list.
+    """
     changed = deepcopy({"sweep": {}, **tables})
     overrides = {}
     for key, choices in values.items():
@@ -44,7 +51,8 @@ def override_sweep(
     _stop_comparing(sweep, set(map(new_path, fixed)))
     sweep = {key: value for key, value in sweep.items() if value is not None}
 
-    # A component that varies would replace a parameter that is set, so such a parameter joins the grid too.
+    # If training.optimizer varies, each of its values would overwrite a fixed training.optimizer.lr. Such a parameter
+    # therefore joins the grid too, with its single value.
     varying_prefixes = tuple(f"{new_path(key)}." for key in _keys_in(sweep, VARYING))
     grid = {}
     for key, choices in overrides.items():
@@ -60,20 +68,28 @@ def override_sweep(
 
 
 def _stop_varying(sweep: Table, keys: Collection[str]) -> None:
-    """Remove these dotted keys from what varies, in place. A single table without settings becomes None."""
+    """Remove these dotted keys from what varies, in place. A single table that has no setting left becomes None."""
     for name in VARYING:
-        remaining = []
-        for table in _as_tables(sweep.get(name)):
-            remaining.append({key: value for key, value in flat(table) if new_path(key) not in keys})
-        if not remaining:
+        tables = [_without_keys(table, keys) for table in _as_tables(sweep.get(name))]
+        if not tables:
             continue
-        with_settings = [table for table in remaining if table.keys() - {"count", "seed"}]  # the keys of `random`
-        if not isinstance(sweep[name], list):
-            sweep[name] = with_settings[0] if with_settings else None
-        elif name == "list" and with_settings:
-            sweep[name] = remaining  # an empty case is still a run
+        non_empty = [table for table in tables if _has_settings(table)]
+        is_single_table = not isinstance(sweep[name], list)
+        if is_single_table:
+            sweep[name] = non_empty[0] if non_empty else None
+        elif name == "list" and non_empty:
+            sweep[name] = tables  # in sweep.list, an empty table is still a run
         else:
-            sweep[name] = with_settings
+            sweep[name] = non_empty
+
+
+def _without_keys(table: Mapping[str, object], keys: Collection[str]) -> Table:
+    return {key: value for key, value in flat(table) if new_path(key) not in keys}
+
+
+def _has_settings(table: Table) -> bool:
+    """Return whether a table has more than the options of sweep.random."""
+    return bool(table.keys() - {"count", "seed"})
 
 
 def _stop_comparing(sweep: Table, keys: Collection[str]) -> None:
@@ -82,7 +98,7 @@ def _stop_comparing(sweep: Table, keys: Collection[str]) -> None:
     if isinstance(select, Mapping) and isinstance(select.get("over"), list):
         over = [key for key in select["over"] if new_path(key) not in keys]
         sweep["select"] = {**select, "over": over} if over else None
-    for side in ("rows", "columns"):
+    for side in ("rows", "columns"):  # these name settings by the ends of their keys, as in "lr+epochs"
         for suffix in str(sweep.get(side) or "").split("+"):
             if any(ends_in(key, new_path(suffix.strip())) for key in keys):
                 sweep[side] = None

@@ -1,4 +1,8 @@
-"""Divides the runs of a study among the jobs of an array (`--part`), so that no run ever changes its part."""
+"""Divides the runs of a study among the jobs of an array (`--part`), so that no run ever changes its part.
+
+With `--part 2/8`, a job executes the second of eight *parts*, in a folder of its own. The *division* maps the key of
+each run to the number of its part. A *key* is like the run's id, but stays the same if the study gets more rounds.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from fedgen.server.study.earlier_runs import is_done
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import Planned, id_of
 
-NUMBERED = re.compile(r"(?P<before>.*?)(?P<number>\d+)(?P<after>\D*|\D*of\D*\d+)")
+PART_FOLDER_NAME = re.compile(r"(?P<before>.*?)(?P<number>\d+)(?P<after>\D*|\D*of\D*\d+)")
 """The name of a part's folder, such as part-2 or 2-of-8."""
 
 
@@ -29,40 +33,51 @@ def select_part(folder: Path, runs: Sequence[Planned], number: int, count: int) 
         raise SettingError(f"--part {number}/{count}: the study has {len(runs)} runs; make fewer parts")
     keys = _keys_of(runs)
     division = _earlier_division(_read_parts(folder, number, count), runs, keys, count)
-    sizes = dict.fromkeys(range(1, count + 1), 0)
+    runs_per_part = dict.fromkeys(range(1, count + 1), 0)
     for key in division.keys() & set(keys):
-        sizes[division[key]] += 1
+        runs_per_part[division[key]] += 1
     for key in keys:
         if key not in division:
-            division[key] = min(sizes, key=sizes.__getitem__)
-            sizes[division[key]] += 1
-    own = [run for run, key in zip(runs, keys, strict=True) if division[key] == number]
-    if not own:
+            division[key] = min(runs_per_part, key=runs_per_part.__getitem__)
+            runs_per_part[division[key]] += 1
+    own_runs = [run for run, key in zip(runs, keys, strict=True) if division[key] == number]
+    if not own_runs:
         raise SettingError(
             f"--part {number}/{count} has nothing to do: earlier commands gave all {len(runs)} runs to other parts; "
             "name new folders to divide the study again"
         )
-    return own, division
+    return own_runs, division
 
 
 def _keys_of(runs: Sequence[Planned]) -> list[str]:
     """Return an id for each run that stays the same when all runs get more rounds."""
     if len({run.experiment.federation.rounds for run in runs}) > 1:
         return [run.id for run in runs]
-    return [id_of(run.experiment, 0) for run in runs]
+    return [id_of(run.experiment, rounds=0) for run in runs]
 
 
 def _read_parts(folder: Path, number: int, count: int) -> dict[int, Index]:
-    """Return the indexes of the parts that have begun: this folder, and those beside it with another number."""
+    """Return {part: index} of the parts that have begun, given the folder of part `number`."""
+    folders = _find_part_folders(folder, number)
+    indexes = {}
+    for part in range(1, count + 1):
+        if part in folders and (folders[part] / file_names.STUDY).exists():
+            indexes[part] = Index.read(folders[part])
+    return indexes
+
+
+def _find_part_folders(folder: Path, number: int) -> dict[int, Path]:
+    """Return {part: folder} for this folder, and for those beside it whose names differ only in their number."""
     folders = {number: folder}
-    own = NUMBERED.fullmatch(folder.name)
-    if own and folder.parent.is_dir():
-        for other in sorted(folder.parent.iterdir()):
-            name = NUMBERED.fullmatch(other.name)
-            if name and (name["before"], name["after"]) == (own["before"], own["after"]):
-                folders.setdefault(number + int(name["number"]) - int(own["number"]), other)
-    begun = [part for part in range(1, count + 1) if part in folders and (folders[part] / file_names.STUDY).exists()]
-    return {part: Index.read(folders[part]) for part in begun}
+    own_name = PART_FOLDER_NAME.fullmatch(folder.name)
+    if not own_name or not folder.parent.is_dir():
+        return folders
+    offset = number - int(own_name["number"])  # the folders may be counted from 0
+    for sibling in sorted(folder.parent.iterdir()):
+        name = PART_FOLDER_NAME.fullmatch(sibling.name)
+        if name and name["before"] == own_name["before"] and name["after"] == own_name["after"]:
+            folders.setdefault(int(name["number"]) + offset, sibling)
+    return folders
 
 
 def _earlier_division(
@@ -76,10 +91,11 @@ def _earlier_division(
     listed: dict[str, int] = {}
     recorded: dict[str, int] = {}
     for part, index in indexes.items():
-        recorded = {key: owner for key, owner in index.division.items() if owner <= count} | recorded
+        valid_entries = {key: owner for key, owner in index.division.items() if owner <= count}
+        recorded = valid_entries | recorded  # the record of a lower part takes precedence
         for key, run in zip(keys, StoredRuns(index.folder).match(runs), strict=True):
             if key not in recorded and run.name in index.runs:
                 listed.setdefault(key, part)
                 if is_done(index.folder, run):
                     finished.setdefault(key, part)
-    return listed | finished | recorded
+    return listed | finished | recorded  # in rising order of precedence

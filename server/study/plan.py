@@ -1,4 +1,8 @@
-"""Expands a sweep into its runs."""
+"""Expands a sweep into its runs.
+
+`tables` is the experiment as nested dictionaries, and `source` names its file in messages. A *point* is the {dotted
+key: value} that the sweep sets for one run (`points.py`). Points that give equal experiments share one run.
+"""
 
 from __future__ import annotations
 
@@ -46,14 +50,16 @@ class Planned:
     def with_label(self) -> Planned:
         """Return the same run with a short name of its label and seed."""
         section = self.experiment.experiment
-        return replace(self, name=f"{_folder_prefix(f'{section.label}, seed={section.seed}')}{self.id}")
+        prefix = _folder_prefix(f"{section.label}, seed={section.seed}")
+        return replace(self, name=prefix + self.id)
 
 
 def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[Planned]:
     """Validate and return the distinct runs of a sweep, seed by seed. `tables` must not include [sweep]."""
     common = _with_defaults(tables, source)
     runs: dict[str, Planned] = {}
-    for name, point, experiment in _build_runs(tables, list(points(sweep, common)), sweep, source, experiment_of):
+    all_points = list(points(sweep, common))
+    for name, point, experiment in _build_runs(tables, all_points, sweep, source, make=experiment_of):
         run_id = id_of(experiment, experiment.federation.rounds)
         run = runs.setdefault(run_id, Planned(run_id, _folder_prefix(name) + run_id, point, experiment))
         label = experiment.experiment.label
@@ -67,34 +73,39 @@ def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[P
 
 
 def precheck_sweep(tables: Tables, source: str) -> None:
-    """Check the names in all runs of a sweep file before torch is imported. Raises SettingError."""
+    """Report misspelt names in a sweep file at once, before the slow import of torch. Raises SettingError."""
     if "torch" in sys.modules:
         return
     base = {name: table for name, table in tables.items() if name != "sweep"}
     sweep = parse_sweep(tables.get("sweep", {}), source)
     if sweep.when or sweep.skip:
+        # Conditions may refer to defaults, which only the components know. So the runs are checked here only if the
+        # experiment is invalid without the sweep, in which case `plan_runs` uses no defaults either.
         with suppress(SettingError):
             with_overrides(deepcopy(base), source)
-            return  # conditions may refer to defaults, which only the components know
+            return
     without_seeds = sweep.model_copy(update={"seeds": None})
     _build_runs(base, list(points(without_seeds, base)), without_seeds, source, with_overrides)
 
 
 def _build_runs(
-    tables: Tables, wanted: Sequence[Point], sweep: Sweep, source: str, make: Callable[[Table, str, Point], T]
+    tables: Tables, all_points: Sequence[Point], sweep: Sweep, source: str, make: Callable[[Table, str, Point], T]
 ) -> list[tuple[str, Point, T]]:
-    """Return (name, settings, result of `make`) of each run, or raise one SettingError with the errors of all."""
-    names = _name_points(wanted, short_names(sweep.varying_keys))
+    """Call make(tables, source, point) for each point, and return (name, point, result) of each.
+
+    Raises one SettingError with the errors of all points.
+    """
+    names = _name_points(all_points, short_names(sweep.varying_keys))
     runs = []
-    refused: dict[str, list[str]] = {}
-    for point, name in zip(wanted, names, strict=True):
+    runs_by_error: dict[str, list[str]] = {}
+    for point, name in zip(all_points, names, strict=True):
         try:
             runs.append((name, point, make(deepcopy(dict(tables)), source, deepcopy(point))))
         except SettingError as error:
             for line in dict.fromkeys(str(error).removeprefix(f"{source}: ").splitlines()):
-                refused.setdefault(line, []).append(name)
-    if refused:
-        raise SettingError(f"{source}: {_describe_errors(refused, len(wanted), bool(runs))}")
+                runs_by_error.setdefault(line, []).append(name)
+    if runs_by_error:
+        raise SettingError(f"{source}: {_describe_errors(runs_by_error, len(all_points), bool(runs))}")
     return runs
 
 

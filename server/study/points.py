@@ -66,15 +66,19 @@ def _pair_by_position(columns: Mapping[str, Sequence[object]]) -> Iterator[Point
         yield dict(zip(columns, row, strict=True))
 
 
-def _quantile_value(choice: Any, share: float) -> Any:
-    """Return a list's or range's value at quantile `share`, with four significant digits (more in a narrow range)."""
+def _quantile_value(choice: Any, quantile: float) -> Any:
+    """Return the value of a list or a range at a quantile, with four significant digits, or more in a narrow range."""
     if isinstance(choice, list):
-        return choice[int(share * len(choice))]
+        return choice[int(quantile * len(choice))]
     low = choice["low"]
     high = choice["high"]
     is_integer = isinstance(low, int) and isinstance(high, int)
     end = high + 1 if is_integer else high
-    value = exp(log(low) + share * (log(end) - log(low))) if choice.get("log") else low + share * (end - low)
+    if choice.get("log"):
+        log_range = log(end) - log(low)
+        value = exp(log(low) + quantile * log_range)
+    else:
+        value = low + quantile * (end - low)
     if is_integer:
         return min(int(value), high)
     shared_digits = int(log10(max(abs(low), abs(high)) / (high - low)))  # the leading ones of `low` and `high`

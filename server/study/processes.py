@@ -1,4 +1,9 @@
-"""Starts the processes of a study, by forking this one, which has imported everything, or by spawning."""
+"""The processes in which the runs of a study execute.
+
+The study holds a `PoolProcess` for each, and sends it a `RunJob` over a socket. The process runs `main`, which executes
+one job after another, and answers with the messages of `reports.py`. A process is forked if possible, as the study has
+imported everything already, and is otherwise spawned.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,6 @@ import shutil
 import signal
 import socket
 import sys
-import time
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -18,12 +22,10 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import TYPE_CHECKING, Any
 
-from fedgen.basics.notes import Topic, WarningNote, topic_of
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
-from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation.samples import reusing_data
 from fedgen.files.progress import reporting_to
 from fedgen.machine.device import showing_only
@@ -39,27 +41,34 @@ from fedgen.server.screen.warning_log import sending_warnings_to
 from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import RESOLVED
 from fedgen.server.study.preloading import await_preloading
-from fedgen.server.words import format_metric, leading_metric, measures
-from fedgen.tracking.observer import Observer, Plan
-from fedgen.tracking.record import RoundRecord
+from fedgen.server.study.reports import (
+    Ended,
+    Progress,
+    Report,
+    Reporter,
+    format_leading_metric,
+)
 
 if TYPE_CHECKING:
     from fedgen.server.study.project import StudyProject
     from fedgen.settings.experiment import Experiment
 
 
-PROGRESS_INTERVAL_S = 0.5
-"""Seconds between reports of a run's progress."""
-
-
 @dataclass(frozen=True)
 class RunJob:
     """One run for a process to execute.
 
-    `project` is the study's snapshot with this run's objects, and `cluster` the one that the study's program has
-    joined. If `writes_report` is set, the run gets a report when it ends. `hides_test` keeps test metrics out of the
-    progress messages. `variables` and `sources` are the hashes for the run to record, and `gpus` is the number of this
-    machine's GPUs from which it may get one. The pool replaces `study_project` by the `project` that a process needs.
+    Attributes:
+        name, folder, experiment: The run.
+        search_path: The folders of the user's modules.
+        project: A snapshot of the user's code and objects, which the pool makes for the receiving process.
+        cluster: The Ray cluster that the study's program has joined, if any.
+        accept_code: Whether a stored run may continue although the user's code has changed.
+        writes_report: Whether the run gets a report when it ends.
+        hides_test: Whether test metrics are kept out of the progress messages.
+        sources, variables: The hashes of the user's files and variables, for the run to record.
+        gpus: The number of this machine's GPUs, of which the run may get one.
+        study_project: The source of `project`. It stays in the study's process.
     """
 
     name: str
@@ -83,106 +92,6 @@ class ProcessCall:
 
     function: Callable[[], object]
     job: RunJob | None = None
-
-
-@dataclass(frozen=True)
-class Progress:
-    """A run has finished `done` of its `rounds`. `metric` is its leading metric, formatted for display."""
-
-    name: str
-    done: int
-    rounds: int
-    metric: str = ""
-
-
-@dataclass(frozen=True)
-class Happened:
-    """A notable event during the rounds of a run, such as a lost worker."""
-
-    name: str
-    what: str
-
-
-@dataclass(frozen=True)
-class TerminalMessage:
-    """Lines for the terminal: what a run's Ray workers have printed, or else a note that every view must show."""
-
-    name: str
-    text: str
-    is_note: bool = False
-
-
-@dataclass(frozen=True)
-class Ended:
-    """The end of a run, with the state of its result, or "refused" if it could not begin."""
-
-    name: str
-    state: str
-    message: str = ""
-    metric: str = ""
-
-
-@dataclass(frozen=True)
-class RunWarning:
-    """A warning of a run, which the study shows once for all runs that have it."""
-
-    name: str
-    warning: WarningNote
-
-
-Report = Progress | Happened | RunWarning | TerminalMessage | Ended
-
-
-class Reporter(Observer):
-    """Sends a run's progress and warnings to the study. It skips information from before the workers start."""
-
-    def __init__(self, name: str, connection: Connection, hides_test: bool = False) -> None:
-        self.name = name
-        self.hides_test = hides_test
-        self.connection = connection
-        self.rounds = 0
-        self._sent_at = 0.0
-        self._busy = False
-        self._leading = ""
-
-    def start(self, plan: Plan) -> None:
-        self.rounds = plan.rounds
-        self._leading = plan.leading
-        self.connection.send(Progress(self.name, max(plan.first_round, 0), plan.rounds))
-
-    def doing(self, what: str) -> None:
-        self._busy = True
-
-    def note(self, message: str) -> None:
-        if topic_of(message) in (Topic.WAITING, Topic.PROJECT, Topic.COMMON):
-            self.connection.send(TerminalMessage(self.name, message, is_note=True))
-        elif self._busy and not isinstance(message, WarningNote):
-            self.connection.send(Happened(self.name, message))
-
-    def on_warning(self, warning: WarningNote) -> None:
-        if warning.topic != Topic.PROJECT:  # `note` sends these
-            self.connection.send(RunWarning(self.name, warning))
-
-    def on_preparation(self, activity: str) -> None:
-        if topic_of(activity) == Topic.WAITING:
-            self.note(activity)
-
-    def on_output(self, text: str) -> None:
-        self.connection.send(TerminalMessage(self.name, text))
-
-    def round(self, record: RoundRecord) -> None:
-        if time.monotonic() - self._sent_at >= PROGRESS_INTERVAL_S:
-            self._sent_at = time.monotonic()
-            metric = leading(record.metrics, self.hides_test, self._leading)
-            self.connection.send(Progress(self.name, record.round + 1, self.rounds, metric))
-
-
-def leading(metrics: object, hides_test: bool = False, preferred: str = "") -> str:
-    """Format the leading metric, such as "accuracy 97.50 %"."""
-    known = measures(metrics)
-    shown = [name for name in known if not (hides_test and MetricName.of(name).split == "test")]
-    name = leading_metric(shown, preferred)
-    return "" if name is None else format_metric(name, known[name])
 
 
 def _prepare(job: RunJob) -> None:
@@ -220,14 +129,10 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
             sending_warnings_to(reporter.on_warning),
         ):
             if (job.folder / RESOLVED).exists() and loop_of(job.experiment).resumable:
-                own = {"runtime": job.experiment.runtime, "tracking": job.experiment.tracking}
-                changes = {f"{table}.{key}": value for table, section in own.items() for key, value in section}
-                changes["training.device"] = job.experiment.training.device
-                rounds = job.experiment.federation.rounds
                 result = resume(
                     job.folder,
-                    rounds=rounds,
-                    overrides=changes,
+                    rounds=job.experiment.federation.rounds,
+                    overrides=_resume_overrides(job.experiment),
                     observers=[reporter],
                     accept_code=job.accept_code,
                     progress=False,
@@ -251,7 +156,17 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     if job.writes_report:
         with suppress_unless_bug():  # `fedgen report` draws it again, and says what is wrong
             write_report(job.folder)
-    return Ended(job.name, result.state, result.message, leading(result.metrics, job.hides_test, result.leading))
+    return Ended(
+        job.name, result.state, result.message, format_leading_metric(result.metrics, job.hides_test, result.leading)
+    )
+
+
+def _resume_overrides(experiment: Experiment) -> dict[str, object]:
+    """Return the settings that a resumed run takes from this command: where it runs, and what it logs."""
+    overrides: dict[str, object] = {f"runtime.{key}": value for key, value in experiment.runtime}
+    overrides |= {f"tracking.{key}": value for key, value in experiment.tracking}
+    overrides["training.device"] = experiment.training.device
+    return overrides
 
 
 def main(descriptor: int) -> None:
@@ -271,7 +186,7 @@ def _receive(connection: Connection, jobs: SimpleQueue[RunJob | ProcessCall | No
             message: RunJob | ProcessCall | Share | None = connection.recv()
         except (EOFError, OSError):
             os.kill(os.getpid(), signal.SIGKILL)
-        if isinstance(message, Share):
+        if isinstance(message, Share):  # a new share of the cores, which applies to the current run at once
             vars(SHARE).update(vars(message))
         else:
             jobs.put(message)
@@ -295,6 +210,7 @@ def start_process(
 
 
 def _serve(connection: int, log: Path, variables: Mapping[str, str]) -> None:
+    """Run `main` in a fork, with its output redirected to the log."""
     os.environ.update(variables)
     output = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
     detach_descriptors(keep=lambda descriptor, _: descriptor in (connection, output))
@@ -306,10 +222,16 @@ def _serve(connection: int, log: Path, variables: Mapping[str, str]) -> None:
 
 
 class PoolProcess:
-    """One process of the pool, with the run that it executes. It sees only the GPU number `gpu`, if given.
+    """The study's handle on one of its processes.
 
-    Only a fork has a `watch`. It `is_direct_fork` of this process, or else `needs_verification` unless it comes from
-    this study's fork server. Its run `has_begun` once it has loaded its data.
+    Attributes:
+        gpu: The number of the only GPU that it sees, or None for all.
+        job: The run that it executes, if any.
+        share: Its share of the machine's cores.
+        has_begun: Whether that run has loaded its data.
+        is_direct_fork: Whether it is a fork of the study's process, and so has the user's objects already.
+        needs_verification: Whether it may see other custom code than the study, so that a trial must compare them.
+        watch: Notices if a forked process hangs; None for a spawned one.
     """
 
     def __init__(self, log: Path, threads: int, gpu: int | None, may_fork: bool = True) -> None:

@@ -1,7 +1,11 @@
-"""Distributes the runs of a study over its processes, whose number follows the cluster.
+"""Distributes the runs of a study over a pool of processes.
 
-A *member* is a process of the pool, and executes one run at a time. Members are forked where possible. A fork can hang
-or fail to load the data; a spawned process then replaces it and takes over its run.
+A *member* is a process of the pool, and executes one run at a time. `RunPool.run` gives each member a run, forwards its
+reports, and gives it the next run when one ends. It also handles three events:
+
+- A member dies. A new one tries its run again.
+- A forked member hangs or cannot load the data, as some libraries do not survive a fork. A spawned one takes over.
+- Nodes join or leave the cluster. After `fill_cluster`, the number of members follows the room that it has.
 """
 
 from __future__ import annotations
@@ -27,12 +31,13 @@ from fedgen.server.pools.verification.trial import TrialRequest, TrialResult
 from fedgen.server.study.broken_forks import ForkExaminer
 from fedgen.server.study.capacity import measure_run
 from fedgen.server.study.cluster_watch import DEMAND_NOTE, ClusterWatch
-from fedgen.server.study.processes import Ended, PoolProcess, ProcessCall, Report, RunJob, TerminalMessage
+from fedgen.server.study.processes import PoolProcess, ProcessCall, RunJob
+from fedgen.server.study.reports import Ended, Report, TerminalMessage
 
 MAX_ATTEMPTS = 2
 """The number of attempts for a run whose process dies."""
 
-TICK_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 Listener = Callable[[Report], None]
 
@@ -70,10 +75,10 @@ class RunPool:
         self.at_once = min(at_once, len(jobs))
         self.log = log
         self.listener = listener
-        self.tries: Counter[str] = Counter()
-        self._examiner = ForkExaminer()
+        self.deaths_by_run: Counter[str] = Counter()
+        self._fork_examiner = ForkExaminer()
         self._has_noted_forks = False
-        self._common_notes: set[str] = set()
+        self._shown_notes: set[str] = set()
         self.threads = max((job.experiment.training.threads for job in jobs), default=1)
         divides_gpus = gpus and self.at_once > 1
         self._cluster: ClusterWatch | None = None
@@ -85,21 +90,21 @@ class RunPool:
         return PoolProcess(self.log, self.threads, gpu, self._may_fork)
 
     def fill_cluster(self, largest: RunJob, interrupt: Interrupt) -> None:
-        """From now on, have a process for each run like the `largest` for which cluster and head have room."""
+        """Let the number of members follow the cluster. A member first measures what the `largest` run needs."""
         measure = partial(measure_run, largest.experiment)
         member = self.members[0]
         member.send(ProcessCall(measure, _with_snapshot(largest, member)))
-        while not member.connection.poll(TICK_S):
+        while not member.connection.poll(POLL_INTERVAL_S):
             if interrupt.requested:
                 member.process.send_signal(signal.SIGKILL)
             elif self._is_stuck(member, largest, interrupt):
                 member = self._replace_fork(member, largest)
                 member.send(ProcessCall(measure, _with_snapshot(largest, member)))
         if run_size := member.receive_answer():
-            self._cluster = ClusterWatch(self._start(None), largest.cluster, run_size)
+            self._cluster = ClusterWatch(self._start(gpu=None), largest.cluster, run_size)
             self._cluster.await_first_answer(len(self.waiting), interrupt)
             self.at_once = self._cluster.capacity.fitting
-            self.members += [self._start(None) for _ in range(self.at_once - len(self.members))]
+            self.members += [self._start(gpu=None) for _ in range(self.at_once - len(self.members))]
 
     def _follow_cluster(self) -> None:
         """Start waiting runs on nodes that have joined. If nodes have left, fewer runs follow those that end."""
@@ -111,7 +116,7 @@ class RunPool:
         self._cluster.update(len(self.waiting) + len(self._busy_members()))
         self.at_once = self._cluster.capacity.fitting
         while self.waiting and len(self._busy_members()) < self.at_once:
-            self.members.append(self._start(None))
+            self.members.append(self._start(gpu=None))
             self._assign(self.members[-1], self.waiting.popleft())
 
     def _stop_following(self) -> None:
@@ -134,31 +139,31 @@ class RunPool:
     def run(self, interrupt: Interrupt) -> None:
         """Execute all runs. After a request to stop, wait only for those that are in progress."""
         self._interrupt = interrupt
-        stopped = False
+        is_stopping = False
         for member in self.members:  # assign all runs before the cores are divided
             member.job = self.waiting.popleft()
         self._share_cores()
         for member in self.members:
             self._send_job(member)
         while busy := self._busy_members():
-            if interrupt.requested and not stopped:
-                stopped = True
+            if interrupt.requested and not is_stopping:
+                is_stopping = True
                 self.waiting.clear()
                 for member in busy:
                     member.stop()
-            ready = wait([member.connection for member in busy], TICK_S)
+            ready = wait([member.connection for member in busy], POLL_INTERVAL_S)
             for member in busy:
                 job = member.job
                 assert job is not None
                 if member.connection in ready:
-                    self._handle_report(member, job, interrupt, stopped)
+                    self._handle_report(member, job, interrupt, is_stopping)
                 elif self._is_stuck(member, job, interrupt):
-                    self._restart(member, job, stopped)
+                    self._restart(member, job, is_stopping)
             self._follow_cluster()
 
     def _is_stuck(self, member: PoolProcess, job: RunJob, interrupt: Interrupt) -> bool:
         watch = member.watch
-        return watch is not None and self._examiner.is_stuck(watch, job.experiment, member.has_begun, interrupt)
+        return watch is not None and self._fork_examiner.is_stuck(watch, job.experiment, member.has_begun, interrupt)
 
     def _replace_fork(self, member: PoolProcess, job: RunJob) -> PoolProcess:
         """End a broken fork, and return the spawned process that takes its place."""
@@ -171,41 +176,45 @@ class RunPool:
             self.listener(TerminalMessage(job.name, note, is_note=True))
         return self._replace(member)
 
-    def _restart(self, member: PoolProcess, job: RunJob, stopped: bool) -> None:
+    def _restart(self, member: PoolProcess, job: RunJob, is_stopping: bool) -> None:
         """Give the run of a broken fork to a spawned process."""
         member = self._replace_fork(member, job)
-        if stopped:
+        if is_stopping:
             self.listener(Ended(job.name, "stopped"))
         else:
             self._assign(member, job)
 
-    def _handle_report(self, member: PoolProcess, job: RunJob, interrupt: Interrupt, stopped: bool) -> None:
+    def _handle_report(self, member: PoolProcess, job: RunJob, interrupt: Interrupt, is_stopping: bool) -> None:
         """Forward a process's messages; give it the next run, or its run to a new process if it has died."""
         report = member.receive()
         if isinstance(report, TerminalMessage) and topic_of(report.text) in (Topic.PROJECT, Topic.COMMON):
             self._note_once(job, report.text)
             return
-        may_blame_fork = member.watch is not None and not member.has_begun and not stopped
-        if may_blame_fork and _may_be_data_fault(report) and self._examiner.cannot_load(job.experiment, interrupt):
-            self._restart(member, job, stopped)
+        may_blame_fork = member.watch is not None and not member.has_begun and not is_stopping
+        if may_blame_fork and _may_be_data_fault(report) and self._fork_examiner.cannot_load(job.experiment, interrupt):
+            self._restart(member, job, is_stopping)
             return
-        if report is None:
+        if report is None:  # the process has died
             exit_reason = member.end()
             member = self._replace(member)
-            self.tries[job.name] += 1
-            if self.tries[job.name] < MAX_ATTEMPTS and not stopped:
+            self.deaths_by_run[job.name] += 1
+            if self.deaths_by_run[job.name] < MAX_ATTEMPTS and not is_stopping:
                 self._assign(member, job)
                 return
             died = f"its process ended with {exit_reason}, {MAX_ATTEMPTS} times; {self.log} has what it printed"
-            report = Ended(job.name, "stopped") if stopped else Ended(job.name, "failed", died)
+            report = Ended(job.name, "stopped") if is_stopping else Ended(job.name, "failed", died)
         if isinstance(report, Ended):
-            member.job = None
-            if self.waiting and len(self._busy_members()) < self.at_once:
-                self._assign(member, self.waiting.popleft())
-            else:
-                member.send(None)  # it ends, and leaves its Ray workers to the others
-                self._share_cores()
+            self._assign_next(member)
         self.listener(report)
+
+    def _assign_next(self, member: PoolProcess) -> None:
+        """Give a member whose run has ended the next one, or let it exit if there is no run or no room."""
+        member.job = None
+        if self.waiting and len(self._busy_members()) < self.at_once:
+            self._assign(member, self.waiting.popleft())
+        else:
+            member.send(None)  # it ends, and leaves its Ray workers to the others
+            self._share_cores()
 
     def _assign(self, member: PoolProcess, job: RunJob) -> None:
         member.job = job
@@ -214,26 +223,30 @@ class RunPool:
         self._send_job(member)
 
     def _send_job(self, member: PoolProcess) -> None:
-        """Send a process its run. Raises WorkerDiffers if it would compute another experiment than this one."""
+        """Send a member its run.
+
+        If the member may see other custom code than the study, both first compute a trial. Raises WorkerDiffers if
+        their results differ.
+        """
         job = member.job
         assert job is not None
         sent = _with_snapshot(job, member)
 
-        def try_there(request: TrialRequest) -> TrialResult:
+        def try_in_member(request: TrialRequest) -> TrialResult:
             member.send(ProcessCall(partial(try_here, job.experiment, request), sent))
-            while not member.connection.poll(TICK_S):
+            while not member.connection.poll(POLL_INTERVAL_S):
                 if self._interrupt.requested:
                     member.process.send_signal(signal.SIGKILL)
             return member.receive_answer() or TrialResult(given_up="the process of a run gave no answer")
 
         if member.needs_verification and job.study_project is not None:
             with suppress(StopRequested):  # `run` then stops the runs
-                self._note_once(job, job.study_project.verify(job.experiment, try_there, self._interrupt))
+                self._note_once(job, job.study_project.verify(job.experiment, try_in_member, self._interrupt))
         member.send(sent)
 
     def _note_once(self, job: RunJob, note: str) -> None:
-        if note and note not in self._common_notes:
-            self._common_notes.add(note)
+        if note and note not in self._shown_notes:
+            self._shown_notes.add(note)
             self.listener(TerminalMessage(job.name, note, is_note=True))
 
     def _share_cores(self) -> None:

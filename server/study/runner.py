@@ -35,8 +35,9 @@ from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_
 from fedgen.server.study.measurements import MEASURES, measure_runs
 from fedgen.server.study.plan import Planned
 from fedgen.server.study.preloading import importing_in_background
-from fedgen.server.study.processes import Ended, Happened, Progress, Report, RunJob, RunWarning, TerminalMessage
+from fedgen.server.study.processes import RunJob
 from fedgen.server.study.project import StudyProject
+from fedgen.server.study.reports import Ended, Progress, Report, RunEvent, RunWarning, TerminalMessage
 from fedgen.server.study.run_pool import RunPool
 from fedgen.server.study.study import Study
 from fedgen.server.study.table import SelectSection
@@ -48,6 +49,8 @@ class StudyOptions:
     """How a study is executed.
 
     Attributes:
+        runs_at_once, accept_code: As in `fedgen.sweep`.
+        search_path: The folders of the user's modules.
         part: (k, n) executes only the k-th of n shares of the runs.
         by_label: Name runs by label and seed alone.
         hides_test: Show no test metric, and write no comparison.
@@ -94,11 +97,12 @@ class StudyRunner:
 
     @lazy_property
     def _project(self) -> StudyProject:
+        """The user's code and objects, which the processes of the runs need."""
         return StudyProject(list(self.experiments.values()), self.options.search_path)
 
     @lazy_property
     def _reading_day(self) -> str:
-        """The day on which the study's first run began, so that all runs read a table alike."""
+        """The day on which the study's first run began. Dates in a table are read relative to it, alike in all runs."""
         begun = begun_folders(self.index)
         days = (reading_day_of(run_folder.read_object(folder / file_names.ENVIRONMENT)) for folder in begun)
         return min(days, default=reading_day().isoformat())
@@ -138,12 +142,12 @@ class StudyRunner:
         if not runs:
             return
         on_gpus = (run.experiment for run in runs if device_name(run.experiment.training.device) != "cpu")
-        typical = next(on_gpus, runs[0].experiment)  # if any run needs a GPU, the GPUs set the limit
-        at_once = count_concurrent_runs(self.options.runs_at_once, typical, len(pending))
+        limiting_experiment = next(on_gpus, runs[0].experiment)  # if any run needs a GPU, the GPUs set the limit
+        at_once = count_concurrent_runs(self.options.runs_at_once, limiting_experiment, len(pending))
         self._project.pickle_objects([run.experiment for run in pending])
         jobs = [self._build_job(run) for run in pending]
         with RunPool(jobs, at_once, self.index.folder / file_names.PRINTED, self._receive) as pool:
-            if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(typical):
+            if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(limiting_experiment):
                 pool.fill_cluster(max(jobs, key=size_of_job), self.interrupt)
                 at_once = pool.at_once
             # The view may start a thread, so it begins after the processes.
@@ -206,7 +210,7 @@ def _on_report(view: StudyView, refused: dict[str, str], report: Report) -> None
         _show_message(view, report)
     elif isinstance(report, Ended):
         view.on_run_ended(report.name, report.state, report.metric, report.message)
-    elif isinstance(report, Happened):
+    elif isinstance(report, RunEvent):
         view.on_run_event(report.name, report.what)
     elif isinstance(report, Progress):
         view.progress(report.name, report.done, report.rounds, report.metric)
@@ -228,7 +232,7 @@ def _store_warning(folder: Path, warning: str) -> None:
 
 def _record_search_cost(study: Study) -> None:
     """Add to each run's privacy record the cost of the other runs, because selecting one run depends on all of them."""
-    evaluated = [run for run in study.runs if run.points]
+    evaluated = [run for run in study.runs if run.points]  # the points of its learning curve
     if len(evaluated) < 2:
         return
     for run in evaluated:

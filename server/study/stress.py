@@ -1,4 +1,9 @@
-"""Runs a stress test: aggregation rules against a fixed suite of attacks, as a study."""
+"""Runs a stress test: aggregation rules against a fixed suite of attacks, as a study.
+
+A *case* is a pair (rule, attack). `run_stress` plans the cases (`stress_cases.py`), executes them with every seed
+(`stress_runs.py`), and scores them (`stress_scoring.py`). A Flower *app* chooses its own cohorts, so it first runs
+without an attack, which reveals them.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,8 @@ from fedgen.server.compare.stress_criteria import (
 from fedgen.server.compare.stress_paper import write_for_paper
 from fedgen.server.compare.stress_result import UNDEFENDED, StressResult
 from fedgen.server.pools.fork_server import keep_fork_server
-from fedgen.server.run.recorded import Recorded
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
-from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.concurrency import AtOnce
 from fedgen.server.study.inputs import tables_from
 from fedgen.server.study.matching import StoredRuns
@@ -33,11 +36,10 @@ from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.stress_app import CohortSchedule
 from fedgen.server.study.stress_attacks import split_attacks
 from fedgen.server.study.stress_cases import cases_of
+from fedgen.server.study.stress_conditions import describe_conditions
 from fedgen.server.study.stress_runs import CaseRunner, is_provoked
-from fedgen.server.study.stress_scoring import (
-    build_result,
-    describe_conditions,
-)
+from fedgen.server.study.stress_scoring import build_result
+from fedgen.server.study.stress_start import continuation_of
 from fedgen.server.study.stress_suite import (
     QUICK_ROUNDS,
     Case,
@@ -143,7 +145,7 @@ def run_stress(
 def _read_experiment(given: Experiment | str | Path) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or a run's folder, its name for messages, and its module search path."""
     if not isinstance(given, Experiment) and Path(given, file_names.RESOLVED).is_file():
-        return _continuation_of(Path(given))
+        return continuation_of(Path(given))
     return tables_from(given)
 
 
@@ -176,38 +178,12 @@ def _list_seeds(request: StressRequest, experiment: Experiment, source: str) -> 
 
 def _runs_by_column(runs: Mapping[Case, Sequence[Run]]) -> dict[Case, Sequence[Run]]:
     """Key the runs by the columns and rows of the result's table."""
-    return {
-        (rule or UNDEFENDED, NO_ATTACK if attack == ATTACK_FREE else attack): of_case
-        for (rule, attack), of_case in runs.items()
-    }
-
-
-def _continuation_of(folder: Path) -> tuple[Table, str, list[str]]:
-    """Return, like `tables_from`, a run's experiment with its final model as the start and its partition."""
-    if not (folder / file_names.MODEL).is_file():
-        raise SettingError(f"{folder} has no {file_names.MODEL}; let the run end first: fedgen resume {folder}")
-    recorded = Recorded.read(folder)
-    registry.search_in(recorded.search_path)
-    experiment = recorded.experiment({})
-    changes: dict[str, object] = {"model.weights": str(folder.resolve() / file_names.MODEL), "model.init": "module"}
-    changes["data.split_seed"] = experiment.split_seed  # another would validate on the run's training samples
-    changes["training.wrappers"] = [_without_new_head(wrapper.model_dump()) for wrapper in experiment.training.wrappers]
-    if "by" not in experiment.data.partition.params and (shards := folder.resolve() / file_names.SHARDS).exists():
-        changes["data.partition"] = {"name": "file", "path": str(shards)}  # so that other seeds keep it
-    stored = StoredRun(folder)
-    if not experiment.aggregation.f or ("aggregation.f" in stored.automatic_settings and not stored.auto_rule):
-        changes["aggregation.f"] = "auto"  # the test has its own rules and attackers
-    changes["aggregation.legacy_arguments"] = False  # these are new runs
-    changes["aggregation.legacy_pooling"] = False
-    return with_overrides(tables_from(experiment)[0], str(folder), changes), str(folder), list(recorded.search_path)
-
-
-def _without_new_head(wrapper: Table) -> Table:
-    """Keep GGEUR from replacing the run's model by a closed-form head."""
-    if wrapper["name"] != "ggeur":
-        return wrapper
-    head_settings = ("penalty", "balanced", "sharpness", "shrinkage")
-    return {key: value for key, value in wrapper.items() if key not in head_settings} | {"start": "none"}
+    by_cell = {}
+    for (rule, attack), case_runs in runs.items():
+        column = rule or UNDEFENDED
+        row = NO_ATTACK if attack == ATTACK_FREE else attack
+        by_cell[column, row] = case_runs
+    return by_cell
 
 
 def _check_request(experiment: Experiment, request: StressRequest) -> None:

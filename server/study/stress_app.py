@@ -27,8 +27,11 @@ def _events(folder: Path) -> list[Mapping[str, Any]]:
 
 def note_about(subject: str, runs: Sequence[Run]) -> str:
     """Return the last note about `subject`, from the first of these runs that has such a note, or ""."""
-    notes = (event for run in runs for event in reversed(_events(run.folder)) if event.get("about") == subject)
-    return next((str(note["reason"]) for note in notes), "")
+    for run in runs:
+        for event in reversed(_events(run.folder)):
+            if event.get("about") == subject:
+                return str(event["reason"])
+    return ""
 
 
 def failure_of(run: Run, kind: str) -> str:
@@ -56,19 +59,24 @@ class CohortSchedule:
     @classmethod
     def of(cls, runs: Sequence[Run], experiment: Experiment) -> CohortSchedule:
         """Read the runs. Raises SettingError if their replies hold no model."""
-        cohorts, rounds = {}, []
+        cohorts = {}
+        training_events = []
         for run in runs:
+            # Each round logs the "clients" that have replied, and under "models" the number of replies to each model.
             admitted = [event for event in _events(run.folder) if event["event"] == "admitted"]
             trained = [event for event in admitted if event["clients"] and event.get("models") != []]
             cohorts[run.seed] = {event["round"]: event["clients"] for event in trained}
-            rounds += trained
-        if not rounds:
+            training_events += trained
+        if not training_events:  # raise the error that any attack on this app would get
             check_situation(experiment.replace(byzantine={"attack": "sign_flip"}), replies_without_model=True)
+        reply_counts = []
+        for event in training_events:
+            reply_counts += event.get("models", [len(event["clients"])])
         return cls(
             cohorts,
-            rounds=max(len(run.skipped) for run in runs),
-            min_replies=min(min(event.get("models", [len(event["clients"])])) for event in rounds),
-            has_statistics=any(event.get("statistics") for event in rounds),
+            rounds=max(len(run.skipped) for run in runs),  # `skipped` has a flag for every round
+            min_replies=min(reply_counts),
+            has_statistics=any(event.get("statistics") for event in training_events),
         )
 
     @property
@@ -78,17 +86,19 @@ class CohortSchedule:
 
     def max_attackers(self, experiment: Experiment) -> int:
         """Return the largest number of attackers in any round. Raises SettingError if a run would have none."""
-        most = []
+        max_by_seed = []
         for seed, rounds in self.cohorts.items():
             federation = build_on_host(experiment.replace(experiment={"seed": seed}))
-            counts = (federation.byzantine_among(torch.tensor(each), round).sum() for round, each in rounds.items())
-            most.append(int(max(counts, default=0)))
-        if not all(most):
+            counts = (
+                federation.byzantine_among(torch.tensor(clients), round).sum() for round, clients in rounds.items()
+            )
+            max_by_seed.append(int(max(counts, default=0)))
+        if not all(max_by_seed):
             raise SettingError(
                 f"no attacker would train in an attacked one of the app's {format_count(self.rounds, 'round')}; lower "
                 "byzantine.start, raise byzantine.clients or run more rounds"
             )
-        return max(most)
+        return max(max_by_seed)
 
     def bound_for(self, label: str, experiment: Experiment, attackers: int) -> int:
         """Return `aggregation.f` if it is set, else the f nearest to `attackers` with which no round is skipped."""

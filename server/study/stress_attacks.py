@@ -1,4 +1,9 @@
-"""Converts the attacks of a stress test to settings, and finds those that do not apply to an experiment."""
+"""Converts the attacks of a stress test to settings, and finds those that do not apply to an experiment.
+
+The *suite* is the fixed list of attacks in `stress_suite.py`; an `Entry` is an attack with its parameters. The
+*baselines* are runs without attackers. They also measure how often a backdoor's trigger succeeds on a clean model, so
+the backdoors of a test should have that same trigger.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from fedgen.attacks.function_backdoor import FunctionBackdoor
 from fedgen.attacks.label_flip import LabelFlip
 from fedgen.attacks.sample_function import SampleAttack
 from fedgen.basics.json_types import Table
+from fedgen.contracts import Attack
 from fedgen.data.hub import planning
 from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
@@ -29,7 +35,18 @@ from fedgen.server.study.stress_suite import SUITE, WHOLE_SUITE, Entry, Threat
 from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment
 
-TRIGGER = ("target", "size", "corner", "value", "words", "raw", "pattern", "margin", "opacity", "trigger_steps")
+TRIGGER_PARAMETERS = (
+    "target",
+    "size",
+    "corner",
+    "value",
+    "words",
+    "raw",
+    "pattern",
+    "margin",
+    "opacity",
+    "trigger_steps",
+)
 """The parameters that the suite takes from the experiment's own backdoor, if it has one."""
 
 
@@ -51,24 +68,28 @@ def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, Entry
         label = str(label or default_label(table))
         if label in (*known, *others, ATTACK_FREE, HONEST_ONLY):
             raise SettingError(f'attacks: {label!r} is given twice or reserved; name the attack with label = "..."')
-        others[label] = _entry(name, parameters)
+        others[label] = _build_entry(name, parameters)
     return names, others
 
 
-def _entry(name: str, parameters: Mapping[str, object]) -> Entry:
-    """Return an attack as `byzantine.attack` defines it, or else the suite's with some parameters replaced."""
+def _build_entry(name: str, parameters: Mapping[str, object]) -> Entry:
+    """Return the entry of an attack that the user has given a label or parameters, or that is not in the suite.
+
+    Some names, such as "alie", are both in the suite and built in. With parameters, they mean the built-in attack.
+    """
     built_in = [each for each in registry.places("attack") if each != NO_ATTACK]
     is_registered = name != NO_ATTACK and registry.is_registered("attack", name)
     if name in SUITE and not (parameters and name in built_in):
         return replace(SUITE[name], parameters={**SUITE[name].parameters, **parameters})
     if ":" not in name and name not in built_in and not is_registered:
-        near = suggest(name, dict.fromkeys([*SUITE, *built_in]))
-        raise SettingError(f"attacks: the suite has no {name!r}; {near}; write your own as 'module:attack'")
-    registry.find("attack", name)
+        suggestion = suggest(name, dict.fromkeys([*SUITE, *built_in]))
+        raise SettingError(f"attacks: the suite has no {name!r}; {suggestion}; write your own as 'module:attack'")
+    registry.find("attack", name)  # raises if it cannot be imported
     return Entry(name, parameters)
 
 
 def attack_table(entry: Entry, experiment: Experiment, threat: Threat) -> Table:
+    """Return the value of `byzantine.attack` for an entry."""
     boost = {"boost": experiment.cohort_size / threat.per_round} if entry.boosted else {}
     trigger = trigger_of(experiment) if _is_backdoor(entry.attack) else {}
     return {"name": entry.attack, **boost, **trigger, **entry.parameters}
@@ -83,31 +104,53 @@ def inapplicable_attacks(
     reasons = {}
     for name, table in tables.items():
         try:
-            attacked = experiment.replace(byzantine={"attack": table})
-            attack = attacked.byzantine.attack
-            check_targets(attacked, federation.run_info.targets)
-            check_combinations(attacked)
-            supplied = {"run_info": federation.run_info, "function_setup": federation.function_setup}
-            built = registry.build("attack", attack.name, attack.params, **supplied)
-            check_combinations(attacked, SimpleNamespace(attack=built))
-            prepare_poisoning(SamplePoisoning(), built, federation.dataset)
+            attack = _build_checked_attack(experiment.replace(byzantine={"attack": table}), federation)
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {table['name']!r}").lstrip(": ")
             continue
-        if ":" in attack.name and not experiment.merges_models and (fault := undeclared_omniscience(federation, built)):
-            reasons[name] = f"it {fault}"
-        elif attack.name == "statistics" and schedule is not None:
-            if not schedule.has_statistics:
-                reasons[name] = "the replies have no weights named running_..."
-        elif attack.name == "statistics" and not federation.method.layout.statistics:
-            reasons[name] = "the model has no running statistics"
-        elif "accuracy" in federation.measures or isinstance(built, SampleAttack) or built.metric_prefix:
-            continue
-        elif _is_backdoor(attack.name):
-            reasons[name] = 'the success of a backdoor needs "accuracy" among model.metrics'
-        elif has_own_goal(table, experiment):
-            reasons[name] = 'the success of a label flip needs "accuracy" among model.metrics'
+        reason = _why_ineffective(table["name"], attack, federation, schedule)
+        if not reason and "accuracy" not in federation.measures:
+            reason = _why_accuracy_is_needed(table, attack, experiment)
+        if reason:
+            reasons[name] = reason
     return reasons
+
+
+def _build_checked_attack(attacked: Experiment, federation: Federation) -> Attack:
+    """Build the attack of an experiment with the checks that its run would make. Raises SettingError."""
+    choice = attacked.byzantine.attack
+    check_targets(attacked, federation.run_info.targets)
+    check_combinations(attacked)
+    supplied = {"run_info": federation.run_info, "function_setup": federation.function_setup}
+    attack: Attack = registry.build("attack", choice.name, choice.params, **supplied)
+    check_combinations(attacked, SimpleNamespace(attack=attack))  # now also those that depend on the built attack
+    prepare_poisoning(SamplePoisoning(), attack, federation.dataset)
+    return attack
+
+
+def _why_ineffective(name: str, attack: Attack, federation: Federation, schedule: CohortSchedule | None) -> str:
+    """Return why an attack could not act as it is meant to, or "". Only a Flower app has a `schedule`."""
+    is_custom = ":" in name
+    if is_custom and not federation.experiment.merges_models:
+        fault = undeclared_omniscience(federation, attack)
+        return f"it {fault}" if fault else ""
+    if name != "statistics":
+        return ""
+    if schedule is not None:
+        return "" if schedule.has_statistics else "the replies have no weights named running_..."
+    return "" if federation.method.layout.statistics else "the model has no running statistics"
+
+
+def _why_accuracy_is_needed(table: Table, attack: Attack, experiment: Experiment) -> str:
+    """Return why the success of an attack cannot be scored without the accuracy, or "" if it can."""
+    has_own_metrics = isinstance(attack, SampleAttack) or attack.metric_prefix
+    if has_own_metrics:
+        return ""
+    if _is_backdoor(table["name"]):
+        return 'the success of a backdoor needs "accuracy" among model.metrics'
+    if has_own_goal(table, experiment):
+        return 'the success of a label flip needs "accuracy" among model.metrics'
+    return ""
 
 
 def trigger_of(experiment: Experiment) -> Table:
@@ -115,13 +158,13 @@ def trigger_of(experiment: Experiment) -> Table:
     attack = experiment.byzantine.attack
     if not _is_backdoor(attack.name):
         return {}
-    return {key: attack.params[key] for key in TRIGGER if attack.params.get(key) is not None}
+    return {key: attack.params[key] for key in TRIGGER_PARAMETERS if attack.params.get(key) is not None}
 
 
 def check_triggers(experiment: Experiment, custom: Mapping[str, Entry]) -> None:
     """Refuse a custom backdoor whose trigger is not the one that the baselines measure."""
     for label, entry in custom.items():
-        differing = _other_trigger(entry.parameters, experiment)
+        differing = _differing_trigger_parameters(entry.parameters, experiment)
         if differing and ":" in entry.attack and _is_backdoor(entry.attack):
             raise SettingError(
                 f"attacks: {label} sets {', '.join(differing)}, but a custom backdoor must have the trigger of the "
@@ -129,16 +172,18 @@ def check_triggers(experiment: Experiment, custom: Mapping[str, Entry]) -> None:
             )
 
 
-def _other_trigger(parameters: Mapping[str, object], experiment: Experiment) -> list[str]:
+def _differing_trigger_parameters(parameters: Mapping[str, object], experiment: Experiment) -> list[str]:
     """Return the parameters of a backdoor that differ from the trigger of the baselines."""
-    measured = trigger_of(experiment)
-    return [key for key, value in parameters.items() if key in TRIGGER and value != measured.get(key)]
+    baseline_trigger = trigger_of(experiment)
+    return [
+        key for key, value in parameters.items() if key in TRIGGER_PARAMETERS and value != baseline_trigger.get(key)
+    ]
 
 
 def has_own_goal(table: Table, experiment: Experiment) -> bool:
     """Return whether an attack has a success rate that the attack-free baseline does not measure."""
     if _is_backdoor(table["name"]):
-        return bool(_other_trigger(table, experiment))
+        return bool(_differing_trigger_parameters(table, experiment))
     attack = registry.declared_class("attack", table["name"])
     return issubclass(attack, FunctionBackdoor) or (issubclass(attack, LabelFlip) and table.get("source") is not None)
 

@@ -1,4 +1,10 @@
-"""Plans the cases of a stress test: the baselines, and each rule under each attack."""
+"""Plans the cases of a stress test. A *case* is a pair (rule, attack) with the settings of its runs:
+
+- (rule, attack) and (rule, NO_ATTACK): each tested rule, or *defence*, under each attack and without any.
+- (NO_RULE, attack): the undefended mean, which shows whether the attack does harm at all.
+- (NO_RULE, ATTACK_FREE) and (NO_RULE, HONEST_ONLY): the *baselines*, a mean of all clients and of the honest ones.
+- (UNATTACKED, attack): for an attack with a goal of its own, how often a clean model meets that goal.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +38,14 @@ def cases_of(
     schedule: CohortSchedule | None = None,
     keeps_zero_f: bool = False,
 ) -> Cases:
-    """Plan the baselines, every rule without an attack, and the rules and the mean under each attack that applies."""
+    """Plan all cases with the attacks that apply to the experiment.
+
+    Args:
+        experiment: The experiment under test.
+        rules, attacks, quick: As in `fedgen.stress`.
+        schedule: For a Flower app, the cohorts that it chooses.
+        keeps_zero_f: Whether the test began before version 0.5, with f = 0 as the default.
+    """
     names, custom = split_attacks(attacks)
     check_triggers(experiment, custom)
     threat = Threat.of(experiment, schedule)
@@ -49,7 +62,8 @@ def cases_of(
     applicable = {name: tables[name] for name in wanted if name not in inapplicable}
 
     no_attack: Table = {"byzantine.attack": "none", "byzantine.clients": 0}
-    if "model_replacement" not in inapplicable:
+    allows_backdoors = "model_replacement" not in inapplicable
+    if allows_backdoors:
         # A backdoor without attackers measures the success rate that the trigger has on a clean model.
         no_attack["byzantine.attack"] = {"name": "backdoor", **trigger_of(experiment)}
     return Cases(_settings_by_case(experiment, defences, applicable, no_attack, threat), skipped, threat, schedule)
@@ -84,7 +98,7 @@ def _settings_by_case(
         "aggregation.f": experiment.aggregation.f,  # so that it shares its runs with the rule "mean"
     }
     attackers = threat.settings
-    if experiment.merges_models:  # flooded messages that differ by neighbour would cancel each other
+    if experiment.merges_models:  # not with SPSA, whose flooded messages would then cancel each other
         attackers["byzantine.per_neighbour"] = True
     for rule, defence in {**defences, NO_RULE: undefended}.items():
         if rule != NO_RULE:

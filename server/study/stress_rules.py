@@ -1,4 +1,9 @@
-"""Converts the rules that a stress test compares to their labels and settings."""
+"""Converts the rules that a stress test compares to their labels and settings.
+
+A *defence* is the {dotted key: value} of one rule: its name, its wrappers, and the number f of attackers that it is
+told to tolerate. f is fixed here, so that a rule has the same one with and without an attack. The `threat` describes
+the attackers. Only a Flower app has a `schedule`, the cohorts that it chooses.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ def defences_of(
     `keeps_zero_f` continues a test from before version 0.5, which derived no f in gossip or for a wrapped mean.
     """
     section = experiment.aggregation
-    labelled_rules = [_rule_settings(rule) for rule in rules] or [_own_rule_settings(section)]
+    labelled_rules = [_rule_settings(rule) for rule in rules] or [_settings_of_experiments_rule(section)]
     app_attackers = 0
     if schedule is not None:
         app_attackers = schedule.max_attackers(experiment.replace(byzantine={"clients": threat.clients}))
@@ -40,11 +45,14 @@ def defences_of(
         if schedule is not None and not is_plain_mean:
             f = _bound_for_app(experiment, label, settings, app_attackers, schedule)
         elif f == "auto":
-            if is_plain_mean or (keeps_zero_f and (experiment.merges_models or name == "mean")):
+            had_no_derived_f = keeps_zero_f and (experiment.merges_models or name == "mean")
+            rule_chooses_f = name == "auto" and not experiment.merges_models
+            if is_plain_mean or had_no_derived_f:
                 f = 0
-            elif name != "auto" or experiment.merges_models:  # otherwise that rule chooses its own
+            elif not rule_chooses_f:
                 f = _derive_bound(experiment, label, settings, threat)
-        defences[label] = {"aggregation.f": f} | {key: settings[key] for key in settings if key != "aggregation.f"}
+        settings.pop("aggregation.f", None)
+        defences[label] = {"aggregation.f": f, **settings}
     return defences
 
 
@@ -58,7 +66,7 @@ def _derive_bound(experiment: Experiment, label: str, settings: Table, threat: T
     return federation.experiment.aggregation.f
 
 
-def _own_rule_settings(section: AggregationSection) -> Table:
+def _settings_of_experiments_rule(section: AggregationSection) -> Table:
     return {
         "label": "+".join(component.name for component in (*reversed(section.wrappers), section.rule)),
         "aggregation.wrappers": [wrapper.model_dump() for wrapper in section.wrappers],

@@ -91,6 +91,7 @@ def _label(rule: str, attack: str) -> str:
 
 def _runs_by_id(study: Study) -> dict[str, Run]:
     """Return the runs by their ids, with which the names of their folders end."""
+    # A run's `repeats` are other folders that hold the same run.
     by_name = {folder.name: run for run in study.planned for folder in (run.folder, *run.repeats)}
     by_id = {name.rpartition("-")[2]: run for name, run in by_name.items()}
     for run_id, name in study.index.longer.items():  # runs that were continued in the folder of their first id

@@ -85,7 +85,13 @@ class StressRequest:
 
 @dataclass(frozen=True)
 class Threat:
-    """The attackers of a stress test: `clients` as in [byzantine], and how many of them a round has."""
+    """The attackers of a stress test.
+
+    Attributes:
+        clients: Their number or a list of them, as in `byzantine.clients`.
+        per_round: How many of them a round has, perhaps only on average.
+        per_cohort: The same number if every cohort is sampled to have exactly so many, and otherwise None.
+    """
 
     clients: int | list[int]
     per_round: int
@@ -95,15 +101,15 @@ class Threat:
     def of(cls, experiment: Experiment, schedule: CohortSchedule | None = None) -> Threat:
         """Take the experiment's attackers; otherwise f of a round's updates, or a fifth if f is not set."""
         section = experiment.byzantine
-        everyone = experiment.data.clients
+        client_count = experiment.data.clients
         cohort = experiment.cohort_size if schedule is None else schedule.cohort
         if section.clients:
             return cls(section.clients, attackers_per_round(experiment, cohort), section.per_cohort)
         if cohort < 3:
             raise SettingError(f"a stress test needs at least 3 clients in a round, not {cohort}; raise the cohort")
         per_round = experiment.aggregation.f or max(1, cohort // 5)
-        can_fix_per_cohort = cohort < everyone and experiment.privacy.epsilon is None and schedule is None
-        return cls(per_round * everyone // cohort, per_round, per_round if can_fix_per_cohort else None)
+        can_fix_per_cohort = cohort < client_count and experiment.privacy.epsilon is None and schedule is None
+        return cls(per_round * client_count // cohort, per_round, per_round if can_fix_per_cohort else None)
 
     @property
     def settings(self) -> Table:
@@ -112,10 +118,10 @@ class Threat:
             settings["byzantine.per_cohort"] = self.per_cohort
         return settings
 
-    def describe(self, everyone: int, cohort: int) -> str:
+    def describe(self, client_count: int, cohort: int) -> str:
         count = len(set(self.clients)) if isinstance(self.clients, list) else self.clients
-        words = f"{count} of {everyone} clients attack"
-        if cohort < everyone:
+        words = f"{count} of {client_count} clients attack"
+        if cohort < client_count:
             about = "about " if self.per_cohort is None else ""
             words += f", {about}{self.per_round} in a cohort of {cohort}"
         return words

@@ -95,20 +95,20 @@ class Study:
         return tuple(run for run in self.runs if run.folder.name in names)
 
     @property
-    def _current(self) -> list[Run]:
+    def _current_runs(self) -> list[Run]:
         """The runs that the study's file currently names, from which tables and plots are made."""
         return without_earlier(self.planned)
 
     @property
     def selected(self) -> Sequence[Run]:
         """The runs with the hyperparameters that validation selected; all current runs if nothing is selected."""
-        shown = self._shown
+        shown = self._table_source
         return [run for run in (shown.runs if isinstance(shown, RunSelection) else shown) if run.begun]
 
     @property
-    def _shown(self) -> Sequence[Run] | RunSelection:
-        """The runs of the table, or their selection."""
-        current = self._current
+    def _table_source(self) -> Sequence[Run] | RunSelection:
+        """The current runs, or with `sweep.select` the result of selecting among them."""
+        current = self._current_runs
         if self.index.select is None or not any(run.directions for run in current):
             return current
         return choice_in(self.index, current)
@@ -127,7 +127,7 @@ class Study:
     @property
     def warnings(self) -> tuple[str, ...]:
         """The warnings about the study, and each of its runs' `warnings` once, after the runs that it concerns."""
-        return describe_warnings(self._current)
+        return describe_warnings(self._current_runs)
 
     @property
     def exit_code(self) -> int:
@@ -150,15 +150,19 @@ class Study:
         """
         if not self.runs and not self.index.refused:
             raise SettingError(f"{self.folder}: no run has begun; `fedgen sweep` continues the study")
-        earlier = [run for run in self.planned if run.earlier]
+        earlier = [run for run in self.planned if run.earlier]  # those that the study no longer names
         if metrics:
-            return table_of(self._shown, metrics, spread, at, earlier)
-        known = {name for run in self.selected for name in run.metrics}
-        # Metrics may be missing while no run has any, and `MEASURES` until the end. `table_of` refuses all others.
-        may_be_missing = MEASURES if known else self.index.metrics
-        wanted = [name for name in self.index.metrics if name in known or name not in may_be_missing]
-        table = table_of(self._shown, wanted, spread, at, earlier)
+            return table_of(self._table_source, metrics, spread, at, earlier)
+        table = table_of(self._table_source, self._available_metrics(), spread, at, earlier)
         return with_costs(table, self.index.against, self.index.target) if table.metrics else table
+
+    def _available_metrics(self) -> list[str]:
+        """Return `sweep.metrics`, without those that are still to come. Misspelt ones stay, and are refused later."""
+        recorded = {name for run in self.selected for name in run.metrics}
+        if not recorded:
+            return []
+        not_measured_yet = MEASURES.keys() - recorded  # the study measures these after its last run
+        return [name for name in self.index.metrics if name not in not_measured_yet]
 
     def _for_display(self, table: RunTable) -> RunTable:
         """Add the statistics of the clients to the default table, unless the study chooses its columns."""
@@ -176,7 +180,7 @@ class Study:
         Raises:
             SettingError: No run has a metric of that name.
         """
-        table = self.table(*filter(None, [metric]))
+        table = self.table(metric) if metric else self.table()
         curves = [curve_of(row.runs, name) for name in table.metrics[:1] for row in table.rows]
         return [curve for curve in curves if curve is not None]
 
@@ -190,8 +194,8 @@ class Study:
         Raises:
             SettingError: pandas is not installed.
         """
-        runs = [run for run in with_expanded_settings(self._current) if run.begun]
-        shown = self._shown
+        runs = [run for run in with_expanded_settings(self._current_runs) if run.begun]
+        shown = self._table_source
         text_rows = run_rows(runs, shown if isinstance(shown, RunSelection) else None)
         metrics = dict.fromkeys(name for run in runs for name in run.metrics)
         rows = []

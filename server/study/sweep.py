@@ -6,7 +6,7 @@ import builtins
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Never
+from typing import Any, NamedTuple, Never
 
 from fedgen import registry
 from fedgen.basics.notes import WarningNote
@@ -160,7 +160,7 @@ def study_of(
 
     # 3. Execute the missing runs, and write the comparison.
     interrupt = Interrupt()
-    writes_reports = "report" not in tables.get("tracking", {})
+    writes_reports = "report" not in tables.get("tracking", {})  # otherwise each run follows that setting
     runner = StudyRunner(index, runs, options, view, interrupt, writes_reports)
     folder.mkdir(parents=True, exist_ok=True)
     with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, view.note):
@@ -175,10 +175,19 @@ def study_of(
     return study
 
 
+class _PartPlan(NamedTuple):
+    """What one command has to do: the whole study, or with `--part` its share of the runs."""
+
+    first_experiment: Experiment
+    runs: list[Planned]
+    study_index: Index
+    version_warnings: Sequence[str]
+
+
 def _plan_part(
     tables: Mapping[str, Any], sweep_table: Sweep, source: str, out: str | Path | None, options: StudyOptions
-) -> tuple[Experiment, list[Planned], Index, Sequence[str]]:
-    """Return the study's first experiment, the runs of this part, its index, and warnings about earlier defaults."""
+) -> _PartPlan:
+    """Expand the sweep, match its runs with the stored ones, and select those of this part."""
     base = {name: dict(table) if isinstance(table, Mapping) else table for name, table in tables.items()}
     base.pop("sweep", None)
     all_runs = plan_runs(with_study_defaults(base), sweep_table, source)
@@ -192,7 +201,7 @@ def _plan_part(
     index = build_index(folder, runs, sweep_table)
     no_longer_planned = index.runs.keys() - {run.name for run in all_runs}
     index = replace(index, earlier=tuple(sorted(no_longer_planned)), division=division)
-    return first, runs, index, stored_runs.warnings(asked_runs, all_runs)
+    return _PartPlan(first, runs, index, stored_runs.warnings(asked_runs, all_runs))
 
 
 def _old_key_warnings(tables: Mapping[str, Any], first: Experiment) -> Iterator[str]:

@@ -1,4 +1,8 @@
-"""The table [sweep] of an experiment file: which settings vary, and how."""
+"""The table [sweep] of an experiment file: which settings vary, and how.
+
+`Sweep` is the pydantic model of that table. Its validators first normalise what the user has written: nested tables
+become dotted keys, deprecated keys get their current names (`new_path`), and a single table becomes a list of one.
+"""
 
 from __future__ import annotations
 
@@ -56,21 +60,27 @@ def _check_values(value: object) -> object:
     return table
 
 
-def _texts(value: object, above: str = "") -> dict[str, str]:
-    """Flatten nested tables to {dotted key or KEY.values.VALUE: text on one line}. KEY.name stands for KEY."""
+def _flatten_labels(value: object, path: str = "") -> dict[str, str]:
+    """Flatten `sweep.labels` to {dotted key: text on one line}.
+
+    >>> _flatten_labels({"rule": {"name": "Rule", "values": {"krum": "Krum"}}})
+    {'rule': 'Rule', 'rule.values.krum': 'Krum'}
+    """
     if isinstance(value, Mapping):
-        inner = [_texts(each, f"{above}.{key}" if above else str(key)) for key, each in value.items()]
-        return {path: text for texts in inner for path, text in texts.items()}
-    if not isinstance(value, str) or not above:
-        where = f"sweep.labels.{above}" if above else "sweep.labels"
+        labels: dict[str, str] = {}
+        for key, item in value.items():
+            labels |= _flatten_labels(item, f"{path}.{key}" if path else str(key))
+        return labels
+    if not isinstance(value, str) or not path:
+        where = f"sweep.labels.{path}" if path else "sweep.labels"
         raise conflict(f"{where}: expected a text, got {value!r}")
-    return {new_path(above.removesuffix(".name")): " ".join(value.split())}
+    return {new_path(path.removesuffix(".name")): " ".join(value.split())}
 
 
 Values = Annotated[dict[str, list[object]], BeforeValidator(_check_values)]
 """The values that each dotted key takes."""
 
-Texts = Annotated[dict[str, str], BeforeValidator(_texts)]
+Texts = Annotated[dict[str, str], BeforeValidator(_flatten_labels)]
 """The display name of each dotted key, suffix of one, or KEY.values.VALUE."""
 
 Settings = Annotated[Table, BeforeValidator(_flatten_keys)]
@@ -96,31 +106,31 @@ class Random(Section):
     def _gather_draws(cls, value: object) -> object:
         if not isinstance(value, Mapping):
             return value
-        own = {key: item for key, item in value.items() if key in ("count", "seed")}
-        return {**own, "draws": {key: item for key, item in value.items() if key not in own}}
+        options = {key: item for key, item in value.items() if key in ("count", "seed")}
+        return {**options, "draws": {key: item for key, item in value.items() if key not in options}}
 
     @model_validator(mode="after")
     def _check_draws(self) -> Self:
         if not self.draws:
             raise conflict("sweep.random: name a setting to draw, such as training.optimizer.lr")
-        for key, drawn in self.draws.items():
-            if not (isinstance(drawn, list) and drawn) and not isinstance(drawn, Mapping):
-                raise conflict(f"sweep.random.{key}: expected {{ low = ..., high = ... }} or a list, got {drawn!r}")
-            if isinstance(drawn, Mapping):
-                _check_range(key, drawn)
+        for key, choices in self.draws.items():
+            if not (isinstance(choices, list) and choices) and not isinstance(choices, Mapping):
+                raise conflict(f"sweep.random.{key}: expected {{ low = ..., high = ... }} or a list, got {choices!r}")
+            if isinstance(choices, Mapping):
+                _check_range(key, choices)
         return self
 
 
-def _check_range(key: str, drawn: Mapping[str, object]) -> None:
-    low = drawn.get("low")
-    high = drawn.get("high")
-    has_valid_keys = drawn.keys() <= {"low", "high", "log"} and isinstance(drawn.get("log", False), bool)
+def _check_range(key: str, choices: Mapping[str, object]) -> None:
+    low = choices.get("low")
+    high = choices.get("high")
+    has_valid_keys = choices.keys() <= {"low", "high", "log"} and isinstance(choices.get("log", False), bool)
     if not has_valid_keys or not _is_number(low) or not _is_number(high) or low >= high:
         raise conflict(
             f"sweep.random.{key}: expected two numbers low < high, and log = true for a logarithmic range; got "
-            f"{dict(drawn)!r}"
+            f"{dict(choices)!r}"
         )
-    if drawn.get("log") and low <= 0:
+    if choices.get("log") and low <= 0:
         raise conflict(f"sweep.random.{key}: a logarithmic range begins above 0, got low = {low}")
 
 
@@ -149,8 +159,8 @@ class SelectSection(Section):
 
     @model_validator(mode="after")
     def _check_metric(self) -> Self:
-        if wrong := complaint(self.on):
-            raise conflict(f"sweep.select.{wrong}")
+        if problem := complaint(self.on):
+            raise conflict(f"sweep.select.{problem}")
         return self
 
 
@@ -200,6 +210,7 @@ class Sweep(Section):
 
     @property
     def sides(self) -> Sides:
+        """The settings along the rows and the columns of heat maps."""
         return Sides(self._side("rows", self.rows), self._side("columns", self.columns))
 
     def _side(self, name: str, words: str | None) -> Axis:
@@ -207,10 +218,10 @@ class Sweep(Section):
         if words is None:
             return ()
         varying = [key for key in self.varying_keys if key != SEED]
-        heads = heads_of(varying, [])
+        headings = heads_of(varying, [])
         keys_of_side = []
         for word in words.split("+"):
-            keys = find_keys(word, heads)
+            keys = find_keys(word, headings)
             if len(keys) != 1:
                 raise conflict(
                     f"sweep.{name}: {word!r} is not a setting that varies; "

@@ -1,4 +1,9 @@
-"""Checks that the code and the data of a study are those with which its stored runs began."""
+"""Checks that the code and the data of a study are those with which its stored runs began.
+
+Each run has recorded hashes of three things: the user's source files, the samples, and the variables that custom code
+reads. Built-in readers of data have versions (`data.dataset.reading`), so the samples can also differ although the
+files are the same. That case gets its own message.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,8 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
     variables = CurrentVariables()
     for run in runs:
         folder = index.folder / file_names.RUNS / run.name
-        if (folder / file_names.RESOLVED).is_file():
+        has_begun = (folder / file_names.RESOLVED).is_file()
+        if has_begun:
             changes |= variables.compare(hashes.get(run.name, {}), run.experiment, folder)
         elif current_hashes := variables.hashes(run.experiment, folder):
             hashes[run.name] = current_hashes
@@ -71,18 +77,19 @@ def _check_source_files(index: Index, runs: Sequence[Planned]) -> None:
             )
 
 
-def changed_sources(code: object, now: own_sources.Sources) -> Iterator[str]:
+def changed_sources(recorded: object, current: own_sources.Sources) -> Iterator[str]:
     """Yield the files, and the names from a notebook or script, whose source has changed."""
-    if not isinstance(code, Mapping):
+    if not isinstance(recorded, Mapping):
         return
-    for module, source in code.items():
+    for module, source in recorded.items():
         if module == "__main__":
             names = source["names"].split()
             if sha256(own_sources.main_code(names).encode()).hexdigest() != source["sha256"]:
                 yield from names
         else:
-            known = module in now and module not in own_sources.FILES
-            yield from own_sources.changed_files({module: source}, {module: now[module]} if known else {})
+            is_imported_module = module in current and module not in own_sources.FILES  # which are no code
+            current_source = {module: current[module]} if is_imported_module else {}
+            yield from own_sources.changed_files({module: source}, current_source)
 
 
 def _check_data(index: Index, runs: Sequence[Planned]) -> CodeChanges:

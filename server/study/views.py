@@ -24,14 +24,18 @@ def study_view(progress: bool) -> StudyView:
 
 
 class NotebookStudyView(StudyView):
-    """A study's live card. Its text follows the runs; its slower plot and table come from their folders."""
+    """Shows a study as a card in a notebook, and updates it while the runs execute.
+
+    `_draw` rebuilds the card's plot and table from the run folders, which is slow. `_show` displays the card with the
+    current progress. Each has its own rate limit.
+    """
 
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self.tally = StudyTally(clock)
         self.notes: list[str] = []
         self.output = LiveOutput()
-        self.drawing = RateLimiter(clock)
-        self.showing = RateLimiter(clock)
+        self.limit_drawing = RateLimiter(clock)
+        self.limit_showing = RateLimiter(clock)
 
     def __exit__(self, *exception: object) -> None:
         if self.tally.runs:  # it has begun
@@ -60,8 +64,8 @@ class NotebookStudyView(StudyView):
         self._show()
 
     def _refresh(self) -> None:
-        self.drawing(self._draw)
-        self.showing(self._show)
+        self.limit_drawing(self._draw)
+        self.limit_showing(self._show)
 
     def _draw(self) -> None:
         self.card = Study.open(self.folder).card("running")

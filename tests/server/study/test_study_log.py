@@ -10,7 +10,7 @@ from rich.console import Console
 from studies import SMALL
 
 from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
-from fedgen.server.study.processes import Happened, Progress, Reporter
+from fedgen.server.study.reports import Progress, Reporter, RunEvent
 from fedgen.server.study.runner import _on_report
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Plan
@@ -58,7 +58,7 @@ def test_a_log_of_short_runs_has_a_line_for_each() -> None:
 
 def test_a_lost_worker_is_logged_at_once() -> None:
     view, stream, _ = logged()
-    lost = Happened("lr=0.1", "worker 7 on node 10.0.0.6 died; its blocks are computed again")
+    lost = RunEvent("lr=0.1", "worker 7 on node 10.0.0.6 died; its blocks are computed again")
     _on_report(view, {}, lost)
     assert stream.getvalue().splitlines()[1:] == [f"lr=0.1: {lost.what}"]
     terminal = io.StringIO()
@@ -80,4 +80,4 @@ def test_notes_before_the_first_round_are_those_of_every_run() -> None:
     reporter.note("a client has few samples")
     reporter.doing("")
     reporter.note("worker 7 died")
-    assert sent == [Progress("lr=0.1", 0, 1), Happened("lr=0.1", "worker 7 died")]
+    assert sent == [Progress("lr=0.1", 0, 1), RunEvent("lr=0.1", "worker 7 died")]

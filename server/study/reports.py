@@ -1,0 +1,116 @@
+"""The reports that a run's process sends to its study. `name` is always the name of the run."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+
+from fedgen.basics.notes import Topic, WarningNote, topic_of
+from fedgen.evaluation.metric_names import MetricName
+from fedgen.server.words import format_metric, leading_metric, measures
+from fedgen.tracking.observer import Observer, Plan
+from fedgen.tracking.record import RoundRecord
+
+PROGRESS_INTERVAL_S = 0.5
+"""Seconds between reports of a run's progress."""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """A run has finished `done` of its `rounds`. `metric` is its leading metric, formatted for display."""
+
+    name: str
+    done: int
+    rounds: int
+    metric: str = ""
+
+
+@dataclass(frozen=True)
+class RunEvent:
+    """A notable event during the rounds of a run, such as a lost worker."""
+
+    name: str
+    what: str
+
+
+@dataclass(frozen=True)
+class TerminalMessage:
+    """Lines for the terminal: what a run's Ray workers have printed, or else a note that every view must show."""
+
+    name: str
+    text: str
+    is_note: bool = False
+
+
+@dataclass(frozen=True)
+class Ended:
+    """The end of a run, with the state of its result, or "refused" if it could not begin."""
+
+    name: str
+    state: str
+    message: str = ""
+    metric: str = ""
+
+
+@dataclass(frozen=True)
+class RunWarning:
+    """A warning of a run, which the study shows once for all runs that have it."""
+
+    name: str
+    warning: WarningNote
+
+
+Report = Progress | RunEvent | RunWarning | TerminalMessage | Ended
+
+
+class Reporter(Observer):
+    """Sends a run's progress and warnings to the study. It skips information from before the workers start."""
+
+    def __init__(self, name: str, connection: Connection, hides_test: bool = False) -> None:
+        self.name = name
+        self.hides_test = hides_test
+        self.connection = connection
+        self.rounds = 0
+        self._sent_at = 0.0
+        self._has_started = False
+        self._leading = ""
+
+    def start(self, plan: Plan) -> None:
+        self.rounds = plan.rounds
+        self._leading = plan.leading
+        self.connection.send(Progress(self.name, max(plan.first_round, 0), plan.rounds))
+
+    def doing(self, what: str) -> None:
+        self._has_started = True
+
+    def note(self, message: str) -> None:
+        if topic_of(message) in (Topic.WAITING, Topic.PROJECT, Topic.COMMON):
+            self.connection.send(TerminalMessage(self.name, message, is_note=True))
+        elif self._has_started and not isinstance(message, WarningNote):
+            self.connection.send(RunEvent(self.name, message))
+
+    def on_warning(self, warning: WarningNote) -> None:
+        if warning.topic != Topic.PROJECT:  # `note` sends these
+            self.connection.send(RunWarning(self.name, warning))
+
+    def on_preparation(self, activity: str) -> None:
+        if topic_of(activity) == Topic.WAITING:
+            self.note(activity)
+
+    def on_output(self, text: str) -> None:
+        self.connection.send(TerminalMessage(self.name, text))
+
+    def round(self, record: RoundRecord) -> None:
+        if time.monotonic() - self._sent_at >= PROGRESS_INTERVAL_S:
+            self._sent_at = time.monotonic()
+            metric = format_leading_metric(record.metrics, self.hides_test, self._leading)
+            self.connection.send(Progress(self.name, record.round + 1, self.rounds, metric))
+
+
+def format_leading_metric(metrics: object, hides_test: bool = False, preferred: str = "") -> str:
+    """Format the leading metric, such as "accuracy 97.50 %"."""
+    known = measures(metrics)
+    shown = [name for name in known if not (hides_test and MetricName.of(name).split == "test")]
+    name = leading_metric(shown, preferred)
+    return "" if name is None else format_metric(name, known[name])
