@@ -173,7 +173,7 @@ class Gossip(Loop):
         run_state = session.run_state
         state = run_state.state
         counted = counted_participants(session.federation, replace(run_state, round=run_state.round + 1))
-        by_peer = evaluate_all_peers(session, state, counted) | assess_peers(session, state, ())
+        by_peer = evaluate_all_peers(session, state, counted) | run_method_evaluator_on_peers(session, state, ())
         return summarise_peers(session, state, by_peer, counted, ())
 
     def final_model(self, federation: Components, run_state: RunState) -> Tensor:
