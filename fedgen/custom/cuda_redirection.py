@@ -45,7 +45,7 @@ def cuda_as_host(is_needed: bool = True) -> AbstractContextManager[object]:
     """Return a context in which code that was written for a GPU, such as `x.cuda()`, computes on the host.
 
     >>> with cuda_as_host():
-    ...     torch.ones(1, device="cuda:1") + nn.Linear(1, 1).cuda().bias.detach().to("cuda") * 0
+    ...     torch.ones(1, device="cuda:1") + torch.nn.Linear(1, 1).cuda().bias.detach().to("cuda") * 0
     tensor([1.])
     """
     return _CudaAsHost() if is_needed else nullcontext()
