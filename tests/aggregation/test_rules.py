@@ -26,7 +26,7 @@ from fedgen.errors import SettingError
 from fedgen.parameters import Array
 from fedgen.streams import Streams
 
-Reference = Callable[[Array, int], Array]
+Reference = Callable[..., Array]
 
 
 def krum_scores(rows: Array, f: int) -> list[tuple[float, float, float]]:
@@ -44,9 +44,9 @@ def krum(rows: Array, f: int) -> Array:
     return np.asarray(rows[min(range(len(rows)), key=scores.__getitem__)])
 
 
-def multi_krum(rows: Array, f: int) -> Array:
+def multi_krum(rows: Array, f: int, select: int | None = None) -> Array:
     scores = krum_scores(rows, f)
-    best = sorted(range(len(rows)), key=scores.__getitem__)[: len(rows) - f - 2]
+    best = sorted(range(len(rows)), key=scores.__getitem__)[: select or len(rows) - f - 2]
     return np.asarray(rows[best].mean(0))
 
 
@@ -183,13 +183,16 @@ def foolsgold(rows: Array, f: int) -> Array:
     return np.asarray(share @ rows / share.sum())
 
 
-def centred_clipping(rows: Array, f: int) -> Array:
+def centred_clipping(rows: Array, f: int, radius: float | None = None, iterations: int = 1) -> Array:
     centre = geometric_median(rows, f)
-    lengths = np.linalg.norm(rows - centre, axis=1)
-    return np.asarray(centre + ((rows - centre) * np.minimum(1, np.median(lengths) / lengths)[:, None]).mean(0))
+    for _ in range(iterations):
+        lengths = np.linalg.norm(rows - centre, axis=1)
+        factors = np.minimum(1, (radius or np.median(lengths)) / lengths)
+        centre = centre + ((rows - centre) * factors[:, None]).mean(0)
+    return centre
 
 
-def voices(rows: Array, f: int, radius: float = 1.0) -> Array:
+def voices(rows: Array, f: int, radius: float = 1.0, far: float = 8.0) -> Array:
     median = middle = geometric_median(rows, f)
     reach = np.median(np.linalg.norm(rows - median, axis=1))
     for _ in range(2):
@@ -198,7 +201,7 @@ def voices(rows: Array, f: int, radius: float = 1.0) -> Array:
         apart = apart / np.maximum(lengths, 1e-3 * np.median(lengths))[:, None]
         alike = np.square((apart @ apart.T).clip(0, 1))
         np.fill_diagonal(alike, 1)
-        heard = np.where(lengths > 8 * np.median(lengths), 0, 1 / alike.sum(1))
+        heard = np.where(lengths > far * np.median(lengths), 0, 1 / alike.sum(1))
         middle = geometric_median(rows, f, heard, radius * max(0, 1 - 2.5 * f / len(rows)) * reach)
     step = middle - median
     return np.asarray(median + step * min(1, reach / max(float(np.linalg.norm(step)), 1e-300)))
@@ -262,6 +265,63 @@ def test_rules_match_their_reference_implementations(name: str, f: int, spare: i
     tolerance = 1e-3 if name in SLOW_REFERENCES else 1e-9
     result = rule(rows, f=f, root=own_update(rows), model=np.zeros(d)).aggregate
     np.testing.assert_allclose(result, REFERENCES[name](rows, f), rtol=tolerance, atol=tolerance)
+
+
+def unequal_rows(n: int) -> Array:
+    return np.asarray(rows_of(n, 60, seed=n, attackers=2) * np.linspace(0.5, 1.5, n)[:, None])
+
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    "multi_krum": {"select": 3},
+    "centred_clipping": {"radius": 7.5, "iterations": 3},
+    "voices": {"radius": 0.6, "far": 1.4},
+    "auto": {"far": 2.5},
+    "robust_lr": {"threshold": 5},
+    "flame": {"noise": 0.2},
+    "alignins": {"top": 0.45, "cosine_radius": 1.4, "sign_radius": 0.7},
+    "signguard": {"lower": 0.8, "upper": 1.2, "share": 0.6},
+}
+
+
+@pytest.mark.parametrize("n", [11, 14])
+@pytest.mark.parametrize("name", OPTIONS)
+def test_rules_follow_their_numerical_options(name: str, n: int) -> None:
+    rows = unequal_rows(n)
+    rule = registry.build("rule", name, OPTIONS[name])
+    model = {"model": np.linspace(-1, 2, 60)} if rule.uses_model else {}
+    expected = REFERENCES[name](rows, 2, **model, **OPTIONS[name])
+    np.testing.assert_allclose(rule(rows, f=2, **model).aggregate, expected, atol=1e-7)
+
+
+def test_dnc_rounds_its_share_of_f_up() -> None:
+    rows = unequal_rows(11)
+    rule = registry.build("rule", "dnc", {"share": 1.4, "steps": 2})
+    np.testing.assert_allclose(rule(rows, f=3).aggregate, dnc(rows, 5, steps=2), atol=1e-9)
+
+
+def test_the_geometric_median_is_smoothed_by_a_share_of_the_lowest_decile_of_distances() -> None:
+    rows = unequal_rows(11)
+    decile = sorted(np.linalg.norm(a - b) for a, b in combinations(rows, 2))[5]
+    expected = geometric_median(rows, 0, radius=0.4 * decile)
+    np.testing.assert_allclose(GeometricMedian(smoothing=0.4)(rows).aggregate, expected, atol=1e-7)
+
+
+def test_each_rule_needs_the_updates_that_its_source_states() -> None:
+    f = 5
+    unusual = {
+        "mean": 1,
+        "foolsgold": 1,
+        "fltrust": f + 1,
+        "krum": 2 * f + 3,
+        "multi_krum": 2 * f + 3,
+        "bulyan": 4 * f + 3,
+    }
+    found = {name: registry.build("rule", name, {}).minimum(f) for name in REFERENCES}
+    assert found == dict.fromkeys(REFERENCES, 2 * f + 1) | unusual
+    assert registry.build("rule", "multi_krum", {"select": 9}).minimum(f) == 9 + f + 2
+    for inner, buckets in {"mean": 2 * f + 1, "krum": 2 * f + 3}.items():
+        rule = registry.build("rule_wrapper", "bucketing", {"size": 3}, inner=registry.build("rule", inner, {}))
+        assert rule.minimum(f) == 3 * (buckets - 1) + 1
 
 
 @given(st.integers(1, 20), st.integers(1, 30), st.integers(0, 999))

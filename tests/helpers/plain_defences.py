@@ -23,27 +23,29 @@ def flame(rows, f, model=0.0, noise=0.001):
     return clipped_mean(rows, kept, bound) + noise * bound * normal
 
 
-def robust_lr(rows, f):
-    return np.array([column.mean() * (1 if abs(np.sign(column).sum()) >= f + 1 else -1) for column in rows.T])
+def robust_lr(rows, f, threshold=None):
+    threshold = threshold or f + 1
+    return np.array([column.mean() * (1 if abs(np.sign(column).sum()) >= threshold else -1) for column in rows.T])
 
 
-def alignins(rows, f, model=None):
+def alignins(rows, f, model=None, top=0.3, cosine_radius=1.0, sign_radius=1.0):
     majority = np.sign(np.sign(rows).sum(0))
-    tops = np.argsort(-np.abs(rows))[:, : max(1, int(0.3 * rows.shape[1]))]
-    mpsa = np.array([np.mean(np.sign(row[top]) == majority[top]) for row, top in zip(rows, tops, strict=True)])
+    tops = np.argsort(-np.abs(rows))[:, : max(1, int(top * rows.shape[1]))]
+    mpsa = np.array([np.mean(np.sign(row[at]) == majority[at]) for row, at in zip(rows, tops, strict=True)])
     norms = np.linalg.norm(rows, axis=1)
     tda = 0 * norms if model is None else rows @ model / norms / np.linalg.norm(model)
-    kept = [i for i in range(len(rows)) if all(abs(x[i] - np.median(x)) <= x.std() + 1e-12 for x in (tda, mpsa))]
+    radii = (tda, cosine_radius), (mpsa, sign_radius)
+    kept = [i for i in range(len(rows)) if all(abs(x[i] - np.median(x)) <= r * x.std() + 1e-12 for x, r in radii)]
     return clipped_mean(rows, kept, sorted(norms[kept])[(len(kept) - 1) // 2] if kept else 0)
 
 
-def signguard(rows, f):
+def signguard(rows, f, lower=0.1, upper=3.0, share=0.1):
     from sklearn.cluster import MeanShift, estimate_bandwidth
 
     norms = np.linalg.norm(rows, axis=1)
-    kept = np.flatnonzero((norms >= 0.1 * np.median(norms)) & (norms <= 3 * np.median(norms)))
+    kept = np.flatnonzero((norms >= lower * np.median(norms)) & (norms <= upper * np.median(norms)))
     if len(rows) >= 4:
-        width = max(1, int(0.1 * rows.shape[1]))
+        width = max(1, int(share * rows.shape[1]))
         first = Streams(0).seed_for("signguard") % (rows.shape[1] - width + 1)
         signs = np.sign(rows[:, first : first + width])
         counts = np.stack([(signs == sign).sum(1) for sign in (1, 0, -1)], axis=1)
