@@ -25,7 +25,7 @@ def draw_updates(n, d, seed):
     iterations=st.sampled_from([1, 2, 5]),
     seed=st.integers(0, 999),
 )
-@settings(max_examples=60)
+@settings(max_examples=100)
 def test_the_gram_form_equals_the_singular_value_form(n, d, form, length, iterations, seed):
     updates = draw_updates(n, d, seed)
     parameters = {"form": form, "length": length, "iterations": iterations}
@@ -40,7 +40,7 @@ def test_the_gram_form_equals_the_singular_value_form(n, d, form, length, iterat
     pairs=st.sampled_from(["paper", "code"]),
     seed=st.integers(0, 99),
 )
-@settings(max_examples=40)
+@settings(max_examples=100)
 def test_the_two_forms_also_agree_with_pairwise_regularisation(n, d, regularisation, pairs, seed):
     updates = draw_updates(n, d, seed)
     parameters = {"regularisation": regularisation, "pairs": pairs, "iterations": 1}

@@ -58,7 +58,7 @@ def _multiplied_by(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @needs_kernels
 @given(st.integers(1, 30), st.integers(0, 5_000), st.booleans(), st.integers(0, 10_000))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_kernels_multiply_as_closely_as_numpy(n: int, d: int, centred: bool, seed: int) -> None:
     draw = np.random.default_rng(seed)
     rows = draw.standard_normal((n, d + 3)).astype(np.float32)[:, 2 : 2 + d]

@@ -326,6 +326,7 @@ def test_each_rule_needs_the_updates_that_its_source_states() -> None:
 
 @given(st.integers(1, 20), st.integers(1, 30), st.integers(0, 999))
 @example(4, 1, 0)
+@settings(max_examples=100)
 def test_the_geometric_median_has_the_least_sum_of_distances(n: int, d: int, seed: int) -> None:
     """The rows' directions from it cancel, or, at a row, those of the others are no longer than 1."""
     rows = rows_of(n, d, seed, attackers=n // 3)
@@ -418,6 +419,7 @@ def test_attackers_in_different_directions_do_not_evade_dnc() -> None:
 
 
 @given(st.integers(3, 11), st.integers(1, 5), st.integers(0, 999))
+@settings(max_examples=100)
 def test_minimum_diameter_is_exact(n: int, f: int, seed: int) -> None:
     rows = rows_of(n, 3, seed)
     f = min(f, (n - 1) // 2)

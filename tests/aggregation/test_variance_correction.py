@@ -145,6 +145,7 @@ def correct_by_formula(models: Tensor, senders: list[int], receiver: int, self_w
     self_weight=st.floats(0.0, 0.9, allow_subnormal=False),
     offset=st.floats(-2, 2, allow_subnormal=False),
 )
+@settings(max_examples=100)
 def test_the_policy_paper_equals_the_published_formula(seed: int, self_weight: float, offset: float) -> None:
     models = independent_models(6, seed) * torch.linspace(0.5, 2.0, 6)[:, None] + offset
     graph = build_network({"name": "k_regular", "degree": 3}, 6).graph(0)
@@ -185,6 +186,7 @@ def test_batched_correction_equals_correcting_each_inbox_alone(
 
 
 @given(st.integers(0, 1000))
+@settings(max_examples=100)
 def test_variances_from_sliced_updates_equal_those_of_whole_models(seed: int) -> None:
     rows, reference = independent_models(3, seed), independent_models(1, seed + 1)[0]
     whole = torch.from_numpy(measure_variances(reference + rows, LAYOUT))

@@ -310,7 +310,7 @@ def test_cutout_erases_a_square_of_its_size() -> None:
 # Spectral norm.
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.integers(1, 40), st.integers(1, 40), st.integers(0, 100))
 def test_the_spectral_norm_estimate_is_a_close_lower_bound(outer: int, inner: int, seed: int) -> None:
     weight = torch.randn(outer, inner, generator=torch.Generator().manual_seed(seed))

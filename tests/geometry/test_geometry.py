@@ -57,6 +57,7 @@ partitions = st.tuples(st.integers(1, 40), st.integers(1, 9), st.integers(1, 4),
 
 
 @given(partitions)
+@settings(max_examples=100)
 def test_pooled_statistics_are_those_of_all_samples(case: tuple[int, int, int, int, int]) -> None:
     """Any partition and order: participants without samples, classes with none or one, both forms of a scatter."""
     count, features, classes, clients, seed = case
@@ -195,7 +196,7 @@ def test_the_sum_of_uploads_decodes_to_the_pooled_statistics() -> None:
 
 
 @given(partitions, st.sampled_from([0.0, 10.0, 100.0, 1e4]))
-@settings(max_examples=40)
+@settings(max_examples=100)
 def test_sums_lose_precision_with_the_offset_but_merged_statistics_do_not(
     case: tuple[int, int, int, int, int], offset: float
 ) -> None:

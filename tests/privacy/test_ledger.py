@@ -24,7 +24,7 @@ DELTA = 1e-5
 
 
 @given(st.lists(st.floats(0.5, 50), min_size=1, max_size=5), st.integers(1, 9))
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_gaussian_releases_compose_to_one_gaussian_release(multipliers: list[float], times: int) -> None:
     entries = [PrivacyCost("a mean", each, times=times) for each in multipliers]
     one = 1 / sqrt(times * sum(each**-2 for each in multipliers))

@@ -56,7 +56,7 @@ def test_the_accountant_has_the_figures_of_dp_accounting(multiplier: float, delt
 
 
 @given(st.floats(0.1, 1e3), st.floats(1e-6, 0.4))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_epsilon_and_delta_lie_on_the_gaussian_privacy_curve(multiplier: float, delta: float) -> None:
     """Balle and Wang's delta at that epsilon, by plain normal laws where these still have digits."""
     spent = epsilon(multiplier, delta)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file
 from simulated_cluster import simulate
@@ -40,6 +40,7 @@ def plain_sum(distribution, start, steps, directions, units):
 
 
 @given(st.sampled_from(["signs", "normal"]), st.sampled_from([100, HALF_WIDTH]), st.integers(1, 3), st.integers(0, 99))
+@settings(max_examples=100)
 def test_any_order_gives_the_exact_sum_even_beyond_the_limit(distribution, largest, replicas, seed):
     random = np.random.default_rng(seed)
     steps, directions, units = (

@@ -76,6 +76,7 @@ def test_the_default_encoding_depends_on_shared_and_older_files_keep_their_ident
     st.sampled_from(["log8", "sign", "float32"]),
     st.lists(st.floats(width=32, allow_subnormal=False), min_size=1, max_size=8),
 )
+@settings(max_examples=100)
 def test_quantised_derivatives_are_finite_and_survive_a_second_quantisation(recipes, code, values):
     recipe = recipes[code]
     numbers = encode(recipe, torch.tensor([values]))

@@ -61,7 +61,7 @@ def test_measuring_restores_the_weights_exactly_and_gives_the_directional_deriva
         np.testing.assert_allclose(numbers, directions @ gradient, rtol=1e-3, atol=1e-3)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(
     st.lists(st.integers(0, 7), unique=True, min_size=1, max_size=8).map(sorted),
     st.sampled_from(["int8", "int4", "sign", "log8", "float32"]),
@@ -122,7 +122,7 @@ def test_the_grid_bounds_weights_and_has_no_negative_zero() -> None:
     assert NORMAL_VALUES.std() == pytest.approx(1, abs=1e-3)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.sampled_from(sorted(CODES)), st.integers(-40, 40), st.integers(0, 17), st.integers(0, 99))
 def test_codes_survive_packing_and_preserve_the_derivatives(name: str, level: int, count: int, seed: int) -> None:
     code = CODES[name]

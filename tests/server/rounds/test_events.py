@@ -110,6 +110,7 @@ def test_every_peer_trains_at_its_own_pace_and_merges_once_all_neighbours_have_s
 
 
 @given(seed=st.integers(0, 10_000), ticks=st.integers(1, 12))
+@settings(max_examples=100)
 def test_only_the_latest_message_of_each_sender_stays_in_the_inbox(seed: int, ticks: int) -> None:
     generator = np.random.default_rng(seed)
     now = _tick_state(generator, deliveries=60, ticks=12)
@@ -126,6 +127,7 @@ def test_only_the_latest_message_of_each_sender_stays_in_the_inbox(seed: int, ti
 
 
 @given(seed=st.integers(0, 10_000))
+@settings(max_examples=100)
 def test_removing_deliveries_frees_their_unreferenced_messages(seed: int) -> None:
     generator = np.random.default_rng(seed)
     now = _tick_state(generator, deliveries=30, ticks=5)

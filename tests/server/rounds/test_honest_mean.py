@@ -24,7 +24,7 @@ def draws(seed: int, *shape: int) -> torch.Tensor:
 
 
 @given(n=st.integers(2, 6), d=st.integers(1, 90), width=st.sampled_from([1, 7, 64]), seed=st.integers(0, 99))
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_distance_and_cosine_in_slices_are_those_of_whole_rows(n: int, d: int, width: int, seed: int) -> None:
     rows, aggregate, weights = draws(seed, n, d), draws(seed + 1, d), draws(seed + 2, n).abs().double() + 0.1
     byzantine = torch.arange(n) < n // 2
