@@ -37,7 +37,7 @@ def test_a_run_with_flag_equals_the_plain_loop(options, run_in):
 
 
 @pytest.mark.parametrize("rule", ["mean", "median"])
-@pytest.mark.parametrize("options", [{"policy": "paper"}, {"tolerance": 0.03, "limit": 1.08}], ids=["paper", "auto"])
+@pytest.mark.parametrize("options", [{"policy": "paper"}, {"tolerance": 0.015, "limit": 1.02}], ids=["paper", "auto"])
 def test_a_run_with_variance_correction_equals_the_plain_loop(options, rule, run_in):
     aggregation = {"rule": rule, "f": int(rule == "median"), "wrappers": [{"name": "variance_correction", **options}]}
     aggregation["weights"] = "samples" if rule == "mean" else "equal"
@@ -56,7 +56,7 @@ def test_a_run_with_variance_correction_equals_the_plain_loop(options, rule, run
             if "policy" in options:
                 target = np.mean(variances[others]) if rule == "mean" else np.median(variances[others])
             else:
-                target = np.median(variances[[peer, *others]]).clip(variances[peer] / 1.08, variances[peer] * 1.08)
+                target = np.median(variances[[peer, *others]]).clip(variances[peer] / 1.02, variances[peer] * 1.02)
             postponed[peer] *= np.sqrt(target / weights.var())
             if max(postponed[peer], 1 / postponed[peer]) > 1 + options.get("tolerance", 0):
                 weights[:] = (weights - weights.mean()) * postponed[peer] + weights.mean()

@@ -95,7 +95,7 @@ def train_three_clients(**method: object) -> tuple[Federation, ServerGen, Tensor
 
 def test_the_servers_step_equals_autograd_on_the_weighted_client_losses() -> None:
     """The loss is the sum of n_k / n times that against client k's discriminator, on labels from its distribution."""
-    federation, method, state, rows, weights = train_three_clients(generator_steps=1, ema=0.0)
+    federation, method, state, rows, weights = train_three_clients(generator_steps=1, generator_batch=40, ema=0.0)
     new = method.server_update(state, build_inbox(method, rows, weights), 0)
     model = federation.learner.model
     uniform = federation.streams.uniform("labels.0", 0, torch.arange(3), method.generator_batch)

@@ -45,6 +45,7 @@ def test_the_moving_average_warms_up_to_its_decay_and_is_what_generates():
     assert_close(state["model"], model)
 
 
+@pytest.mark.extra
 def test_a_client_sends_its_size_its_labels_and_laplace_noise_from_its_own_stream():
     plain, noisy = train(build()), train(build(noise=0.25))
     noise = (noisy.rows - plain.rows)[:, :-3]
@@ -54,6 +55,7 @@ def test_a_client_sends_its_size_its_labels_and_laplace_noise_from_its_own_strea
     assert_close(noisy.rows[:, -3:] + 1 / 3, CLASS_COUNTS[COHORT] / SIZES[COHORT, None])
 
 
+@pytest.mark.extra
 def test_each_network_takes_its_number_of_steps_at_its_rate():
     """The gradients are clipped to almost nothing, so each step multiplies the weights by 1 - rate * decay."""
     method = {"name": "fedsyn", "discriminator_steps": 3, "generator_lr": 0.2, "discriminator_lr": 0.05}
@@ -79,6 +81,7 @@ def test_a_network_that_is_not_sent_trains_alike_and_continues_at_its_client(sen
     assert_close(train(frozen, update.client_state).client_state["own_network"], update.client_state["own_network"])
 
 
+@pytest.mark.extra
 def test_servergen_takes_its_steps_at_its_rate_and_averages_after_each():
     federation = build("servergen", generator_steps=3, generator_lr=0.07, ema=0.38)
     update = train(federation)

@@ -6,6 +6,7 @@ import torch
 from small_runs import CLASS_COUNTS, CLIENTS, DATA, assert_close, final_state, small_experiment
 
 from fedgen.federation import Federation
+from fedgen.geometry.statistics import statistics_of
 
 MINIMUM_COUNT = 3
 IS_SENT = CLASS_COUNTS >= MINIMUM_COUNT
@@ -79,7 +80,7 @@ def test_the_bound_limits_counts_norms_and_variances_by_their_lower_medians(stat
     def typical(measure):
         return median([median([measure(x) for sender, _, x in UPLOADS if sender == k]) for k in range(CLIENTS)])
 
-    bound = 1.2
+    bound = 1.1
     typical_norm = typical(lambda x: np.linalg.norm(x.mean(0)))
     typical_variance = typical(lambda x: x.var(0).sum())
     sizes = (CLASS_COUNTS * IS_SENT).sum(1)
@@ -112,6 +113,16 @@ def test_the_ridge_head_follows_its_penalty_and_sharpness(balanced, state_with):
 def test_the_lda_head_follows_its_shrinkage(state_with):
     weight = MEANS @ np.linalg.inv(WITHIN + 0.7 * WITHIN.trace() / 4 * np.eye(4))
     assert_head(state_with(start="lda", shrinkage=0.7), weight, np.log(COUNTS) - (weight * MEANS).sum(1) / 2)
+
+
+def test_a_private_head_adds_twice_the_spectral_norm_of_the_noise_to_the_scatter():
+    options = {"start": "lda", "shrinkage": 0.0, "upload": "second_moment", "epsilon": 2.5, "clip": 1.5}
+    method = Federation(ggeur_experiment(**options)).method
+    budget_share = 0.7 / np.linalg.norm([0.2, 0.7, 0.7])
+    deviation = method.planned(-1)[0].multiplier * 1.5**2 / budget_share
+    spectral_norm = 2 * deviation * np.sqrt(4)
+    expected = MEANS @ np.linalg.inv(WITHIN + 2 * spectral_norm / len(Y) * np.eye(4))
+    assert_close(method.fit_head(statistics_of(X, Y, 3).with_shared()).weight, expected)
 
 
 def test_the_nearest_mean_head_has_the_means_of_the_normalised_samples(state_with):

@@ -218,7 +218,10 @@ def build_for_table(tmp_path):
 def test_an_extreme_row_costs_what_a_question_charges(ask, columns, sums, build_for_table):
     federation = build_for_table({"name": "question", "ask": ask, "columns": columns}, sums)
     broadcast = federation.method.broadcast(federation.method.initial_state(0), -1)
-    measured, charged = measure_shift(federation, broadcast, *EXTREME_ROWS, -1)
+    x, y = EXTREME_ROWS
+    change = send(federation, broadcast, x, y, -1) - send(federation, broadcast, x[:1], y[:1], -1)
+    assert_close(change.norm(), federation.method.summary.sensitivity)
+    measured, charged = measure_shift(federation, broadcast, x, y, -1)
     assert measured == pytest.approx(charged, rel=0.08)
     assert_meets_target(charged * (SENDERS / (SECURE_MINIMUM if sums else CLIENTS)) ** 0.5)
 
@@ -238,6 +241,23 @@ def test_an_extreme_row_costs_what_each_exchange_of_marginals_charges(sums, buil
             rows = method.client_update(broadcast, federation.block(clients, broadcast.start, {}, round)).rows
             state = method.server_update(state, SimpleNamespace(clients=clients, aggregate=rows.sum(0)), round)
     assert_meets_target(shift_of([cost for round in rounds for cost in method.planned(round)]))
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("name", ["ggeur", "question", "marginals"])
+def test_a_row_that_the_server_sees_alone_has_the_full_noise(name, build_for_table):
+    x, y = EXTREME_ROWS
+    if name == "ggeur":
+        training = {"wrappers": [{"name": name, "clip": CLIP, "upload": "second_moment", **TARGET}]}
+        federation = Federation(small_experiment(training=training, privacy=REPEATABLE))
+        x = 1e6 * torch.eye(4)[:2]
+    else:
+        federation = build_for_table({"name": name, "noise": "each"} if name == "marginals" else {"name": name}, None)
+    method = replace(federation.method, run_info=replace(federation.run_info, cross_silo=True))
+    site = SimpleNamespace(method=method, block=federation.block)
+    round = -method.setup_rounds
+    of_the_sum, charged = measure_shift(site, method.broadcast(method.initial_state(0), round), x, y, round)
+    assert of_the_sum * SENDERS**0.5 == pytest.approx(charged, rel=0.08)
 
 
 # The ledger
