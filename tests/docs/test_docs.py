@@ -55,6 +55,7 @@ LANGUAGES = {"console", "json", "python", "sh", "text", "toml"}
 FOLDERS = ("benchmarks", "clients", "deploy", "docs", "examples", "fedgen", "server", "tests")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 TABLE = re.compile(r"(<!-- begin table .*?-->\n).*?(<!-- end table -->)", re.DOTALL)
+PAPER_TITLE = re.compile(r"(?<=, )[A-Z][^,.\n]{20,}, (?=\[arXiv|NeurIPS|NDSS)")
 
 
 def fence_problems(text: str) -> list[str]:
@@ -176,7 +177,7 @@ def combination_tables() -> str:
             lines.append(f"| {first} | {' and '.join(others)}{new} | {row.reason} | {remedy} |")
         lines.append("")
     lines += ["## Declared by components", "", "| component | needs | refuses |", "| --- | --- | --- |"]
-    for kind in ("partition", "method", "wrapper", "release", "attack", "loss", "metric"):
+    for kind in ("partition", "method", "wrapper", "release", "attack"):
         for name, member in registry.members(kind).items():
             kinds = ORDINARY if kind == "release" else target_types(kind, name, member)
             needs = [] if set(kinds) >= set(ORDINARY) else [f"{' or '.join(kinds)} as targets"]
@@ -189,12 +190,64 @@ def combination_tables() -> str:
     return "\n".join(lines) + "\n"
 
 
+def without_repeated_parameters(table: str) -> str:
+    """Replace the rows that a component shares with an earlier one by a row that names them, if there are several."""
+    header, *components = re.split(r"\n(?=\| `)", table)
+    lines = [header]
+    described: dict[str, list[str]] = {}
+    for component in components:
+        summary, *rows = component.split("\n")
+        lines.append(summary)
+        for source, source_rows in described.items():
+            shared = [row for row in rows if row in source_rows]
+            if len(shared) > 1:
+                lines.append(f"| | {', '.join(map(row_name, shared))} | | | as for {source} |")
+                rows = [row for row in rows if row not in shared]
+        lines += rows
+        described[row_name(summary)] = rows
+    return "\n".join(lines)
+
+
+def row_name(row: str) -> str:
+    """Return the first cell of a table's row that is not empty."""
+    return row.lstrip("| ").partition(" |")[0]
+
+
+def configuration_tables() -> str:
+    """The tables of `fedgen schema --markdown`, in which shared parameters are described once."""
+    return "\n\n".join(map(without_repeated_parameters, key_table().split("\n\n")))
+
+
+def unexplained_historical_table() -> str:
+    """The settings for earlier runs, without those that the sections on the versions already explain.
+
+    The rows of `reading` stay, because its values differ between the readers.
+    """
+    sections = TABLE.sub("", (ROOT / "docs/upgrading.md").read_text())
+    explained = set(re.findall(r"(\w+) = ", sections)) - {"reading"}
+    rows = historical_table().splitlines(keepends=True)
+    return "".join(row for row in rows if row.split("|")[2].strip(" `") not in explained)
+
+
+def reference_lists() -> str:
+    """The sources of the components. A paper that is cited again keeps its authors, link and year."""
+    cited: set[str] = set()
+
+    def first_mention(title: re.Match[str]) -> str:
+        if title[0] in cited:
+            return ""
+        cited.add(title[0])
+        return title[0]
+
+    return PAPER_TITLE.sub(first_mention, source_lists())
+
+
 TABLES = {
     ROOT / "docs/reference/combinations.md": combination_tables,
-    ROOT / "docs/reference/configuration.md": key_table,
+    ROOT / "docs/reference/configuration.md": configuration_tables,
     ROOT / "docs/reference/python.md": name_table,
-    ROOT / "docs/references.md": source_lists,
-    ROOT / "docs/upgrading.md": historical_table,
+    ROOT / "docs/references.md": reference_lists,
+    ROOT / "docs/upgrading.md": unexplained_historical_table,
 }
 """Documents with a table of what the code has."""
 
@@ -289,6 +342,20 @@ def test_the_call_chain_of_a_round_names_functions_that_exist() -> None:
     for call, file in map(str.split, chain.text.splitlines()):
         for name in call.split("."):
             assert re.search(rf"\b(def|class) {name}\b", (ROOT / file).read_text()), call
+
+
+@pytest.mark.parametrize("kind", ["loss", "metric"])
+def test_the_table_of_targets_lists_every_loss_and_metric(kind: str) -> None:
+    """The text below the table names the further kinds of targets that three of them take."""
+    further = {
+        "absolute_error": {"classes", "labels"},
+        "mean_squared_error": {"classes", "labels"},
+        "binary_cross_entropy": {"classes", "masks"},
+    }
+    table = (ROOT / "docs/reference/data.md").read_text().partition("## Targets\n\n")[2].partition("\n\n")[0]
+    for name, member in registry.members(kind).items():
+        listed = {row.split("`")[1] for row in table.splitlines() if f"`{name}`" in row}
+        assert listed | further.get(name, set()) == set(target_types(kind, name, member)), name
 
 
 def test_json_object_has_the_fields_of_a_result() -> None:
@@ -498,6 +565,14 @@ def test_python_blocks_share_a_namespace_and_fail_on_errors_and_warnings(tmp_pat
     assert execute("x.md", "```python\na = 1\n```\n\n```python\nassert a == 1\n```\n", tmp_path).returncode == 0
     assert 'File "x.md", line 4' in execute("x.md", "\n\n```python\nraise ValueError\n```\n", tmp_path).stderr
     assert execute("x.md", "```python\nimport warnings\nwarnings.warn('x')\n```\n", tmp_path).returncode != 0
+
+
+def test_only_equal_parameters_are_described_once() -> None:
+    shared = ["| | `x` | number | `1` | width |", "| | `y` | number | `2` | height |"]
+    first = ["header", "| `a` | | | | First. |", *shared, "| | `z` | number | `3` | depth |"]
+    second, other_default = "| `b` | | | | Second. |", "| | `z` | number | `4` | depth |"
+    table = without_repeated_parameters("\n".join([*first, second, *shared, other_default]))
+    assert table.splitlines() == [*first, second, "| | `x`, `y` | | | as for `a` |", other_default]
 
 
 def test_a_stale_table_is_found() -> None:
