@@ -212,7 +212,8 @@ def hold_modules_again(tables: object) -> list[Held]:
     """
     held: list[Held] = []
     for _, reference in references_in(tables):
-        if existing := lookup(reference):
+        existing = lookup(reference)
+        if existing:
             held.append(existing)
         elif (module := _GIVEN_MODULES.get(reference)) is not None:
             _hold(module, held)

@@ -185,6 +185,7 @@ def is_data(value: object) -> bool:
 
 def __getattr__(name: str) -> Callable[..., Any]:
     """Let pickle find the functions of `Held.maker`."""
-    if (held := lookup(name)) is None:
+    held = lookup(name)
+    if held is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return held.maker

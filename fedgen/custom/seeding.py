@@ -86,7 +86,8 @@ def seeded(kind: str, *key: object) -> Iterator[None]:
 
     Inside a call of the same kind, such as that of a wrapper, the random numbers continue instead of repeating.
     """
-    if (active := _ACTIVE.get()) is not None and active.kind == kind:
+    active = _ACTIVE.get()
+    if active is not None and active.kind == kind:
         yield
         return
     description = repr([kind, *map(_identify, key)])
@@ -194,7 +195,8 @@ class SeededChunks:
 
 def seed_chunks(function: Callable[[Tensor, slice], Tensor]) -> Callable[[Tensor, slice], Tensor]:
     """Seed a custom function that a hook passes to `Rows.map`, which calls it after the hook has returned."""
-    if (active := _ACTIVE.get()) is None:
+    active = _ACTIVE.get()
+    if active is None:
         return function
     parts = function, *getattr(function, "__dict__", {}).values()  # a built-in object may wrap a custom function
     if not any(callable(component) and is_custom(component) for component in parts):

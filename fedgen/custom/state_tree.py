@@ -104,7 +104,8 @@ def decode_tree(data: bytes, device: torch.device = HOST) -> dict[Any, Any]:
     def load_tensor(location: list[Any]) -> Tensor:
         dtype_name, offset, *shape = location
         dtype = getattr(torch, dtype_name)
-        if not (size := prod(shape) * dtype.itemsize):
+        size = prod(shape) * dtype.itemsize
+        if not size:
             return torch.empty(shape, dtype=dtype, device=device)
         return as_tensor(payload[offset : offset + size]).view(dtype).view(shape).to(device)
 

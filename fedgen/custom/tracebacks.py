@@ -159,7 +159,8 @@ def _find_user_error(error: BaseException | None) -> BaseException | None:
 
 
 def print_user_frames(error: BaseException) -> None:
-    if trace := trace_of(error):
+    trace = trace_of(error)
+    if trace:
         print(trace.user, end="", file=sys.stderr)
 
 
@@ -191,7 +192,8 @@ def showing_user_frames() -> Iterator[None]:
     try:
         yield
     except FedgenError as error:
-        if (trace := trace_of(error)) and trace.user:
+        trace = trace_of(error)
+        if trace and trace.user:
             error.user_traceback = trace.user
             if _find_user_error(error) is None:
                 keep_trace(error)

@@ -15,10 +15,10 @@ from fedgen.machine.generator import own_global_generators, seed_global_generato
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
 
-HONEST = 6
+HONEST_ROWS = 6
 """The number of honest updates in the trial. The attacker's row follows them."""
 
-MOST_COLUMNS = 1 << 22
+MAX_COLUMNS = 1 << 22
 """A model with more parameters is replaced by a small one in the trial."""
 
 
@@ -37,22 +37,24 @@ def undeclared_omniscience(components: Components, attack: Attack) -> str:
 @skipped_when_debugging(False)
 def _reads_honest_updates(attack: Attack, rule: Rule, layout: Layout, round: int) -> bool:
     """Return whether what an attacker sends changes with the honest rows beside it. False if the trial fails."""
-    layout = layout if layout.size <= MOST_COLUMNS else Layout({"weight": (8, 8)})
-    byzantine = torch.arange(HONEST + 1) == HONEST
+    layout = layout if layout.size <= MAX_COLUMNS else Layout({"weight": (8, 8)})
+    byzantine = torch.arange(HONEST_ROWS + 1) == HONEST_ROWS
 
     def run_attack(seed: int) -> Tensor:
         """Return the attack on honest rows that depend on the seed. All other random numbers are fixed."""
         seed_global_generators(seed)
-        rows = seed * torch.randn(HONEST + 1, layout.size) + seed
+        rows = seed * torch.randn(HONEST_ROWS + 1, layout.size) + seed
         seed_global_generators(0)
-        rows[HONEST] = torch.randn(layout.size)
+        rows[HONEST_ROWS] = torch.randn(layout.size)
         context = Context.of_rows(rows, 1, layout, round=round)
-        attack_context = AttackContext(byzantine, torch.ones(HONEST + 1).double(), context, rule)
-        return deepcopy(attack).corrupt(LocalRows(rows), attack_context)[0].collect()[HONEST].nan_to_num()
+        attack_context = AttackContext(byzantine, torch.ones(HONEST_ROWS + 1).double(), context, rule)
+        return deepcopy(attack).corrupt(LocalRows(rows), attack_context)[0].collect()[HONEST_ROWS].nan_to_num()
 
     try:
         with own_global_generators():
-            first, repeated, with_other_rows = run_attack(1), run_attack(1), run_attack(2)
+            first = run_attack(1)
+            repeated = run_attack(1)
+            with_other_rows = run_attack(2)
     except Exception:  # the run reports what is wrong with the attack
         raise_if_bug()
         return False

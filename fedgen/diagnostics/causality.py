@@ -58,7 +58,8 @@ def _predicts_next_token(dataset: Dataset) -> bool:
     """Return whether each target is the next input. If it is a tag instead, the model may read the whole text."""
     if dataset.kind != "tokens" or dataset.x.is_floating_point() or dataset.x.shape != dataset.y.shape:
         return False
-    next_inputs, targets = dataset.x[:SAMPLES][:, 1:], dataset.y[:SAMPLES, :-1]
+    next_inputs = dataset.x[:SAMPLES][:, 1:]
+    targets = dataset.y[:SAMPLES, :-1]
     is_scored = targets != IGNORED
     # The last target of a padded sample is not among its inputs.
     is_comparable = is_scored & (dataset.y[:SAMPLES, 1:] != IGNORED)

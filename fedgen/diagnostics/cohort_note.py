@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.settings.conditions import has_privacy
 
@@ -12,7 +13,8 @@ SMALL_COHORT = 5
 
 def small_cohort_note(federation: Federation) -> str:
     experiment = federation.unresolved
-    section, clients = experiment.federation, experiment.data.clients
+    section = experiment.federation
+    clients = experiment.data.clients
     is_default_used = section.has_default_cohort and section.rounds > 0 and not section.concurrency
     if not is_default_used or experiment.concurrency >= min(SMALL_COHORT, clients):
         return ""
@@ -27,9 +29,10 @@ def small_cohort_note(federation: Federation) -> str:
 
 def idle_selection_note(federation: Federation) -> str:
     experiment = federation.unresolved
-    section, clients = experiment.federation, experiment.data.clients
+    section = experiment.federation
+    clients = experiment.data.clients
     name = section.selection.name
-    is_custom = ":" in name  # it may select fewer clients than the cohort has
+    is_custom = names_custom_code(name)  # it may select fewer clients than the cohort has
     if name == "uniform" or is_custom or not section.has_default_cohort or section.cohort != 1.0:
         return ""
     return WarningNote(

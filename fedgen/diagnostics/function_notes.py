@@ -22,7 +22,8 @@ from fedgen.federation.components import Components
 
 def function_notes(components: Components) -> Iterator[str]:
     """Yield the notes on arguments whose value a function's author may not expect."""
-    rule, attack = components.inner_rule, components.attack
+    rule = components.inner_rule
+    attack = components.attack
     aggregation = components.experiment.aggregation
     if isinstance(rule, FunctionRule):
         function = rule.function

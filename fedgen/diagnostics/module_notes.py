@@ -183,7 +183,8 @@ def _boost_note(federation: Federation) -> str:
 
 def _initial_statistics_note(federation: Federation) -> str:
     """Name the BatchNorm layers that have measured nothing, and never will under a method without gradients."""
-    model, traits = federation.learner.model, federation.declared.traits
+    model = federation.learner.model
+    traits = federation.declared.traits
     if traits.gradients or not traits.predicts or isinstance(model, SavedModel):
         return ""
     names = [path for path, part in model.skeleton.named_modules() if _has_initial_statistics(part)]
@@ -231,7 +232,8 @@ def _fit_parameters_note(federation: Federation) -> str:
 
 def _weight_decay_note(federation: Federation) -> str:
     """torch's optimisers skip parameters without a gradient, whereas fedgen's take that gradient as zero."""
-    experiment, names = federation.experiment, federation.learner.model.reach.unused
+    experiment = federation.experiment
+    names = federation.learner.model.reach.unused
     optimizer = federation.learner.trainer.optimizer
     skips = isinstance(optimizer, TorchOptimizer) and optimizer.skips_unused
     if experiment.training.fit or not names or skips or not getattr(optimizer, "weight_decay", 0):
@@ -260,7 +262,8 @@ def _parameter_groups_note(federation: Federation) -> str:
 
 
 def _fit_targets_note(federation: Federation) -> str:
-    dataset, training = federation.dataset, federation.experiment.training
+    dataset = federation.dataset
+    training = federation.experiment.training
     if not training.fit or training.compute_loss or dataset.given_y is None or dataset.raw_test is None:
         return ""
     _, y = federation.learner.model.batch_of(dataset.y[:1], dataset.y[:1])
@@ -297,7 +300,8 @@ def _metrics_note(federation: Federation) -> str:
 
 def _lightning_note(federation: Federation) -> str:
     """Name the methods of a LightningModule that fedgen's own loop does not call."""
-    experiment, module = federation.experiment, federation.learner.model.skeleton
+    experiment = federation.experiment
+    module = federation.learner.model.skeleton
     if experiment.training.fit or federation.declared.traits.own_data:
         return ""
     remedies = {}

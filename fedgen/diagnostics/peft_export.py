@@ -46,7 +46,8 @@ def why_no_adapter(section: ModelSection) -> str:
 
 def why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:
     """Return why peft could not reproduce the run's adapter, or "". The samples `x` are for a trial forward pass."""
-    if why := why_no_adapter(section):
+    why = why_no_adapter(section)
+    if why:
         return f"the run {why}"
     module = model.skeleton
     assert isinstance(module, Pretrained)

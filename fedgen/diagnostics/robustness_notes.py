@@ -5,6 +5,7 @@ from __future__ import annotations
 from fedgen.aggregation.rare_inputs import examined_layers
 from fedgen.basics.notes import Note, Topic, WarningNote
 from fedgen.contracts import Attack
+from fedgen.custom.origin import names_custom_code
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
 from fedgen.federation import Federation
 from fedgen.federation.auto_rule import default_f_of_auto_rule, describe_auto
@@ -41,7 +42,8 @@ def _auto_rule_covers_attackers(federation: Federation) -> bool:
 
 def auto_rule_note(federation: Federation) -> str:
     experiment = federation.experiment
-    if not (meaning := describe_auto(federation.unresolved, experiment)):
+    meaning = describe_auto(federation.unresolved, experiment)
+    if not meaning:
         return ""
     is_filtered = any(each.name == "rare_inputs" for each in experiment.aggregation.wrappers)
     backdoors = (
@@ -56,7 +58,8 @@ def auto_rule_note(federation: Federation) -> str:
 
 
 def flag_note(federation: Federation) -> str:
-    rule, section = federation.experiment.aggregation.rule, federation.experiment.byzantine
+    rule = federation.experiment.aggregation.rule
+    section = federation.experiment.byzantine
     if rule.name != "flag" or rule.params["form"] != "unit" or not section.clients or section.attack.name == "none":
         return ""
     return Note(
@@ -78,7 +81,8 @@ def idle_filter_note(federation: Federation) -> str:
 
 
 def unlearning_note(federation: Federation) -> str:
-    if not (samples := federation.experiment.aggregation.unlearning_samples):
+    samples = federation.experiment.aggregation.unlearning_samples
+    if not samples:
         return ""
     return (
         f"in the last round, the server unlearns backdoors with {samples} of the validation images; it removes "
@@ -89,7 +93,7 @@ def unlearning_note(federation: Federation) -> str:
 def omniscience_note(federation: Federation) -> str:
     """Name a custom attack that reads honest updates, although it receives only those of its own block."""
     section = federation.experiment.byzantine
-    if not section.clients or ":" not in section.attack.name or federation.attacks_inboxes("train"):
+    if not section.clients or not names_custom_code(section.attack.name) or federation.attacks_inboxes("train"):
         return ""
     problem = undeclared_omniscience(federation, federation.attack)
     if not problem:
@@ -99,7 +103,8 @@ def omniscience_note(federation: Federation) -> str:
 
 def success_rate_note(federation: Federation) -> str:
     """Say why an attack with a trigger has no success rate."""
-    attack, dataset = federation.attack, federation.dataset
+    attack = federation.attack
+    dataset = federation.dataset
     name = federation.experiment.byzantine.attack.name
     if any(each.is_triggered and each.split == "test" for each in federation.evaluations):
         return ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fedgen.basics.notes import Note, Topic, WarningNote
+from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.settings.sections import DataSection
 
@@ -68,7 +69,7 @@ def random_validation_note(federation: Federation) -> str:
 
 def _scores_users_data(federation: Federation) -> bool:
     name = _reader_name(federation)
-    return federation.declared.traits.predicts and (":" in name or name in READERS)
+    return federation.declared.traits.predicts and (names_custom_code(name) or name in READERS)
 
 
 def _reader_name(federation: Federation) -> str:

@@ -1,4 +1,4 @@
-"""Gives an attack that adapts to the global model its form for that model, in training and in evaluation."""
+"""Adapts an attack to the current global model, as a backdoor does that optimises its trigger."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ ATTACKERS_SAMPLES = 256
 class Adaptation:
     """The attack of a run against the model of which `build` returns a new module.
 
-    x[s, ...] and y[s] are samples of the attackers. `held_out` builds the evaluation sets for an attack.
+    x[s, ...] and y[s] are samples of the attackers. `build_evaluations` builds the evaluation sets for an attack.
     """
 
     components: Components = field(repr=False)
     build: Callable[[], nn.Module]
     x: Tensor
     y: Tensor
-    held_out: Callable[[Attack], list[Evaluation]]
+    build_evaluations: Callable[[Attack], list[Evaluation]]
 
     @lazy_property
     def attack(self) -> Attack:
@@ -42,14 +42,14 @@ class Adaptation:
         def loss(module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
             return model.batch_loss(lambda x: module(model.arrange(x)), x, y)
 
-        known = GlobalModel(lambda: keep_differentiable(self.build()).eval(), loss, self.x, self.y)
+        global_model = GlobalModel(lambda: keep_differentiable(self.build()).eval(), loss, self.x, self.y)
         with self.components.seeded("attack", "adapted"), isolated_rng(), torch.enable_grad():
             seed_rng(model.seed)  # for a module that draws in evaluation too
-            attack = self.components.attack.adapted(known)
+            attack = self.components.attack.adapted(global_model)
         if is_custom(attack):
             seed_hooks("attack", attack, self.components.run_info)
         return attack
 
     @lazy_property
     def evaluations(self) -> list[Evaluation]:
-        return self.held_out(self.attack)
+        return self.build_evaluations(self.attack)

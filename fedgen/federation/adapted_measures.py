@@ -16,6 +16,7 @@ from torch import Tensor
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
+from fedgen.custom.origin import names_custom_code
 from fedgen.data.targets import as_given
 from fedgen.evaluation.adapting import adapted, with_call, with_targets, without_padding
 from fedgen.evaluation.measure import declared_traits
@@ -31,7 +32,7 @@ def adapt_measures(section: ModelSection, model: Model, form: OutputForm | None,
     """Return the model with a loss and metrics that take outputs of this form, and the targets of this data set."""
     padding = _find_padding(section, model.loss) if dataset.kind == "tokens" else None
     loss_form = form
-    if form and ":" in section.loss_name:
+    if form and names_custom_code(section.loss_name):
         # A built-in loss may stand in for the user's loss of torch. Like that, it gets the values unconverted.
         loss_form = replace(form, scale="logits")
     loss = _adapt_measure(model.loss, loss_form, dataset, padding)

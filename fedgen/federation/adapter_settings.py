@@ -15,7 +15,8 @@ from fedgen.settings.sections import ModelSection
 
 def check_is_no_adapter(name: str, folder: str) -> None:
     """Refuse a folder that has only an adapter, where a whole model is expected."""
-    if (adapter := settings_in(folder, ADAPTER_CONFIG)) and not settings_in(folder, "config.json"):
+    adapter = settings_in(folder, ADAPTER_CONFIG)
+    if adapter and not settings_in(folder, "config.json"):
         raise SettingError(
             f"model.name {name!r} is an adapter; set model.name = {adapter.get('base_model_name_or_path')!r}, "
             f'model.weights = {folder!r} and model.trained = "lora"'
@@ -41,7 +42,8 @@ def with_lora_settings(experiment: Experiment) -> Experiment:
     trained = experiment.model.trained
     if trained.name != "lora" or trained.params["legacy"]:
         return experiment
-    if (adapter := read_adapter(experiment.model.weights)) is not None:
+    adapter = read_adapter(experiment.model.weights)
+    if adapter is not None:
         defaults = registry.parameters(registry.find("subset", "lora"))().model_dump()
         implied = {
             key: value for key, value in asdict(adapter.settings).items() if trained.params[key] == defaults[key]

@@ -13,6 +13,7 @@ from fedgen import conformity, registry
 from fedgen.contracts import Attack, Method
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import TargetKind, Targets
+from fedgen.custom.origin import names_custom_code
 from fedgen.data.partition import Partition
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.evaluation.measure import declared_traits
@@ -67,7 +68,7 @@ def partitions_by_rank(experiment: Experiment, targets: Targets) -> bool:
     Built-in partitions by class need that. It also lets them divide a regression with one integer target.
     """
     name = experiment.data.partition.name
-    if targets.given is None or targets.kind not in ("classes", "numbers") or ":" in name:
+    if targets.given is None or targets.kind not in ("classes", "numbers") or names_custom_code(name):
         return False
     supported_types = target_types("partition", name, registry.find("partition", name))
     if "classes" not in supported_types:

@@ -25,13 +25,13 @@ def client_optimizer(experiment: Experiment, model: Model, engine: str) -> Optim
     if engine == "reference":
         raise SettingError(f"training.engine 'reference' takes only built-in optimisers, not {name!r}; use 'auto'")
     optimizer = replace(optimizer, skips_unused=training.skip_unused)
-    fitted = partial(_fit_to_model, optimizer, name, model)
+    fit_optimizer = partial(_fit_to_model, optimizer, name, model)
     try:
-        return fitted(takes_steps=training.fit is None)
+        return fit_optimizer(takes_steps=training.fit is None)
     except SettingError:
         if model.device != HOST or training.device == "cpu":
             raise
-    return fitted(takes_steps=False)  # it may need a GPU, as with capturable=True, and is tried on one
+    return fit_optimizer(takes_steps=False)  # it may need a GPU, as with capturable=True, and is tried on one
 
 
 def _fit_to_model(optimizer: TorchOptimizer, name: str, model: Model, takes_steps: bool) -> TorchOptimizer:

@@ -103,7 +103,8 @@ class CustomEvaluation:
 
         Returns {metric: float64[s, ...]}. A key that the result lacks becomes NaN.
         """
-        if new_names := [name for name in result if name not in self.names]:
+        new_names = [name for name in result if name not in self.names]
+        if new_names:
             raise FedgenError(
                 f"{KEY} returned {new_names[0]!r}, which its first result lacked; always return the same keys, with "
                 "None where a metric is undefined"

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from fedgen import registry
-from fedgen.custom.origin import is_custom
+from fedgen.custom.origin import is_custom, names_custom_code
 from fedgen.settings.experiment import Experiment
 
 
 def custom_parts(experiment: Experiment) -> dict[str, str]:
     """Return {setting: name} of the custom components that run in a round, other than the model and the data set."""
-    training, aggregation = experiment.training, experiment.aggregation
+    training = experiment.training
+    aggregation = experiment.aggregation
     named = [
         ("training.method", "method", training.method.name),
         *(("training.wrappers", "wrapper", each.name) for each in training.wrappers),
@@ -23,7 +24,7 @@ def custom_parts(experiment: Experiment) -> dict[str, str]:
         *(("aggregation.wrappers", "rule_wrapper", each.name) for each in aggregation.wrappers),
         ("byzantine.attack", "attack", experiment.byzantine.attack.name),
     ]
-    parts = {key: name for key, kind, name in named if ":" in name or _is_registered_by_user(kind, name)}
+    parts = {key: name for key, kind, name in named if names_custom_code(name) or _is_registered_by_user(kind, name)}
     if training.fit:
         parts["training.fit"] = training.fit if isinstance(training.fit, str) else training.fit.name
     return parts

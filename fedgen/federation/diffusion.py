@@ -80,7 +80,8 @@ def constant_gain_note(experiment: Experiment) -> str:
 
 
 def _suitable_defaults(experiment: Experiment, network: GossipNetwork) -> list[Parameters]:
-    aggregation, faults = experiment.aggregation, experiment.faults
+    aggregation = experiment.aggregation
+    faults = experiment.faults
     if _is_defended(experiment):
         return [ROBUST]
     has_faults = faults != type(faults)()  # any setting differs from its default

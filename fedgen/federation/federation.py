@@ -26,6 +26,7 @@ from fedgen.basics import lazy_samples
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.sample_loading import Readers
 from fedgen.contracts import Attack, Block, Samples
+from fedgen.custom.origin import names_custom_code
 from fedgen.data.embeddings import EncodedInputReader, is_fitted
 from fedgen.data.feature_skew import FeatureSkew, skewed
 from fedgen.data.poisoned_samples import SamplePoisoning
@@ -439,8 +440,7 @@ class Federation(Components):
         reader = self.dataset.intake
         if not isinstance(reader, EncodedInputReader):
             return False
-        is_import_path = ":" in reader.encoder  # such as "my_module:Encoder"
-        return is_import_path and is_fitted(reader.encoder, reader.parameters)
+        return names_custom_code(reader.encoder) and is_fitted(reader.encoder, reader.parameters)
 
     def guard_frozen(self) -> AbstractContextManager[None]:
         """Return a context that raises FedgenError if custom code changes a frozen parameter of the model."""
@@ -458,8 +458,7 @@ class Federation(Components):
         if not changes_only_parameters:
             components.append(("model", self.experiment.model.name))
         for kind, name in components:
-            is_import_path = ":" in name
-            if is_import_path or not registry.declared_class(kind, name).__module__.startswith("fedgen."):
+            if names_custom_code(name) or not registry.declared_class(kind, name).__module__.startswith("fedgen."):
                 return f"the {kind} {name!r}"
         return ""
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from fedgen.basics.notes import WarningNote
+from fedgen.custom.origin import names_custom_code
 from fedgen.custom.weight_copies import has_part_of
 from fedgen.federation.diffusion import constant_gain_note
 from fedgen.files.edge_lists import UNUSED
@@ -89,9 +90,10 @@ def _hub_note(federation: Federation) -> str:
 
 def _equal_start_note(federation: Federation) -> str:
     """Say that peers start equal, if the user's model or variance correction suggests that they start apart."""
-    experiment, model = federation.experiment, federation.learner.model
+    experiment = federation.experiment
+    model = federation.learner.model
     is_corrected = any(wrapper.name == "variance_correction" for wrapper in experiment.aggregation.wrappers)
-    is_custom = ":" in experiment.model.name and not experiment.model.weights
+    is_custom = names_custom_code(experiment.model.name) and not experiment.model.weights
     if experiment.gossip.seed_agreement or not (is_corrected or is_custom):
         return ""
     if has_part_of("peft", model.skeleton):  # whose adapters always start equal

@@ -18,7 +18,7 @@ from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.custom.origin import is_custom
+from fedgen.custom.origin import is_custom, names_custom_code
 from fedgen.custom.tracebacks import DEVICE_ADVICE
 from fedgen.engines.choose import ALONE, operations
 from fedgen.engines.trial import check_autocast
@@ -42,11 +42,12 @@ def custom_model_keys(experiment: Experiment) -> list[str]:
 
     Built-in and pretrained models compute the same on every device, and are tried on the host.
     """
-    section, training = experiment.model, experiment.training
+    section = experiment.model
+    training = experiment.training
     if not training.on_gpu or is_pretrained(section):
         return []
     keys = []
-    if ":" in section.name or is_custom(registry.find("model", section.name)):
+    if names_custom_code(section.name) or is_custom(registry.find("model", section.name)):
         keys.append("model.name")
     if training.compute_loss:
         keys.append("training.compute_loss")

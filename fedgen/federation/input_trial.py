@@ -20,6 +20,7 @@ from fedgen import registry
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.lazy_samples import ByteForm
 from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.origin import names_custom_code
 from fedgen.data.embeddings import encoder_of
 from fedgen.data.images import pixels
 from fedgen.data.own_encoder import EncoderAndHead
@@ -38,18 +39,20 @@ from fedgen.settings.experiment import Experiment
 def has_own_model(experiment: Experiment) -> bool:
     """Return whether the model is the user's module, as opposed to one whose outputs fedgen sizes."""
     name = experiment.model.name
-    return ":" in name and not hasattr(registry.find("model", name), "module")
+    return names_custom_code(name) and not hasattr(registry.find("model", name), "module")
 
 
 def has_own_encoder(experiment: Experiment) -> bool:
     encoder = experiment.data.encoder
-    return encoder is not None and ":" in encoder.name
+    return encoder is not None and names_custom_code(encoder.name)
 
 
 def has_custom_networks(experiment: Experiment) -> bool:
     """Return whether the model is a GAN of the user's modules."""
     settings = experiment.model.params
-    return experiment.model.name == "gan" and bool(settings["generator"] or ":" in str(name_of(settings["networks"])))
+    return experiment.model.name == "gan" and bool(
+        settings["generator"] or names_custom_code(str(name_of(settings["networks"])))
+    )
 
 
 class InputTrial:
@@ -82,7 +85,8 @@ class InputTrial:
     @lazy_property
     def _module(self) -> nn.Module | None:
         """The module; None if it is of another kind, or cannot be built, which building the model reports."""
-        section, encoder = self._experiment.model, self._experiment.data.encoder
+        section = self._experiment.model
+        encoder = self._experiment.data.encoder
         try:
             with own_global_generators():
                 module: object = nn.Identity()
@@ -134,7 +138,8 @@ class InputTrial:
 
         # The samples must become floats. They keep their values if the module gives the same outputs for these.
         x = torch.arange(x.numel()).remainder(256).to(x).view(x.shape)  # a black sample would hide a scale
-        byte_outputs, float_outputs = self._try_module(x), self._try_module(x.float())
+        byte_outputs = self._try_module(x)
+        float_outputs = self._try_module(x.float())
         are_tensors = isinstance(byte_outputs, Tensor) and isinstance(float_outputs, Tensor)
         if byte_outputs is None or (are_tensors and torch.allclose(byte_outputs, float_outputs)):
             remark = f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"

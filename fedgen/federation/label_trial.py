@@ -87,7 +87,6 @@ class LabelTrial:
 
     def decide_by_settings(self, labels: tuple[int, ...]) -> Numbering | None:
         """Decide the cases that need no module, and return None for the others."""
-
         if self._allows_regression and not self._all_measures_support("classes"):
             return REGRESSION
         are_class_indices = labels == tuple(range(len(labels))) and self._ignore_index not in labels
@@ -122,6 +121,7 @@ class LabelTrial:
         return self._number_classes(class_labels, ignored, width)
 
     def _guess_width(self, labels: tuple[int, ...], ignored: int | None) -> int:
+        """Return the number of outputs that a module for these labels would have."""
         if self._loss_takes_values or labels == (-1, 1):
             return 1
         largest = max((label for label in labels if label != ignored and label < MOST_TOKENS), default=0)
@@ -160,7 +160,7 @@ class LabelTrial:
             return loss(outputs[[0] * len(labels)], torch.tensor(labels))
 
     def _loss_accepts(self, outputs: Tensor, labels: tuple[int, ...]) -> bool:
-        """Return False if the loss fails on the extreme labels, but not on the first class indices."""
+        """Return whether the loss takes these labels. If it also fails on 0 and 1, they are not the cause."""
 
         def works(tried: tuple[int, ...]) -> bool:
             try:

@@ -5,8 +5,8 @@
 3. `build_model` *probes* the model, that is, tries it on a few samples. Workers get the coordinator's `ProbeResult` and
    skip the trials. One finding is the `FrozenLayers` whose outputs can be cached.
 
-A name with a colon, such as "my_module:Net", is custom code. A `SavedModel` is a pretrained model of transformers. A
-process `is_planning` if it only checks an experiment, and will not train.
+A `SavedModel` is a pretrained model of transformers. A process `is_planning` if it only checks an experiment, and will
+not train.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import torch
 
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.origin import names_custom_code
 from fedgen.data.hub import HUGE, LARGE, is_planning
 from fedgen.data.prompts import Prompts
 from fedgen.errors import SettingError
@@ -53,7 +54,7 @@ def build_model(
     probe: ProbeResult | None = None,
     device: torch.device = HOST,
 ) -> Model:
-    """Build the experiment's model and its criteria on a device, and probe it there unless `probe` is supplied."""
+    """Build the experiment's model and its measures on a device, and probe it there unless `probe` is supplied."""
     if probe is None:
         check_quantisation(experiment.model)
     if experiment.training.compute_loss:
@@ -77,7 +78,7 @@ def build_model(
     folder = data_folder(experiment.runtime.data_dir)
     frozen_layers.disk_cache = DiskCacheLocation(folder, dataset.x[:2].clone(), experiment.training.precision)
     model = model.with_caches(frozen_layers, experiment.training.checkpoint_activations)
-    return model.replace(metrics={}) if model.alternates else model
+    return model.replace(metrics={}) if model.alternates else model  # a GAN has no predictions to measure
 
 
 def _limit_caching(experiment: Experiment, dataset: Dataset, frozen: FrozenLayers) -> FrozenLayers:
@@ -112,8 +113,9 @@ def _build_task_model(
 
 def _with_state_policy(experiment: Experiment, model: Model) -> Model:
     """Decide which changing tensors of a custom module are sent, and whether custom code gets copies of its inputs."""
-    section, privacy = experiment.model, experiment.privacy
-    if ":" not in section.name and (section.aggregated_tensors or section.local_tensors):
+    section = experiment.model
+    privacy = experiment.privacy
+    if not names_custom_code(section.name) and (section.aggregated_tensors or section.local_tensors):
         raise SettingError(
             f"model.aggregated_tensors and model.local_tensors name tensors of a custom module, and model.name is "
             f"{section.name!r}; leave them out"
@@ -124,11 +126,11 @@ def _with_state_policy(experiment: Experiment, model: Model) -> Model:
         why_local = "as the run has differential privacy"
     elif traits.alternating or not traits.gradients:
         why_local = f"as training.method {experiment.training.method.name!r} does not send them"
-    is_checked = ":" in section.name and section.aggregate_changes
+    is_checked = names_custom_code(section.name) and section.aggregate_changes
     why_sent = _why_parameters_are_sent(experiment)
     policy = replace(model.policy, is_checked=is_checked, why_local=why_local, why_sent=why_sent)
     names = (section.name, section.loss_name, *section.metric_names)
-    may_change_inputs = bool(experiment.training.compute_loss) or any(":" in name for name in names)
+    may_change_inputs = bool(experiment.training.compute_loss) or any(names_custom_code(name) for name in names)
     return model.replace(policy=policy, copies_inputs=may_change_inputs)
 
 
@@ -176,20 +178,21 @@ def model_without_measures(
     section = experiment.model
     traits = traits_of(experiment.training.method)  # None where a saved model is read without its custom method
     has_gradients = traits is None or traits.gradients
-    is_saved = is_pretrained(section)
+    is_pretrained_model = is_pretrained(section)
     x = None if example_data.kind == "custom" else example_data.x[:2].clone()
     last_layer = LastLayer(
         x,
         set(probe.last_layer if probe else ()),
-        weightless=is_saved,
+        weightless=is_pretrained_model,
         with_autograd=has_gradients,
         choose=head_finder(experiment, example_data),
     )
     seed = streams.seed_for("initial_model", 0)
-    maker = build_module_factory(experiment, example_data, mapped=is_saved)
+    maker = build_module_factory(experiment, example_data, mapped=is_pretrained_model)
     make = with_start_weights(maker, section, last_layer)
+    # The copies of a user's model of transformers, whose factory is a `MadeAhead`, share their frozen weights.
     shared_weights = SharedWeights(make, seed) if isinstance(maker, MadeAhead) else None
-    model_class = SavedModel if is_saved else Model
+    model_class = SavedModel if is_pretrained_model else Model
     return model_class(
         make,
         loss=BatchScalar(lower_is_better=True),
@@ -197,7 +200,7 @@ def model_without_measures(
         xavier=section.init == "xavier",
         seed=seed,
         shared_weights=shared_weights,
-        settled=is_saved,
+        settled=is_pretrained_model,
         policy=StatePolicy(section.aggregated_tensors, section.local_tensors),
         find_last_layer=last_layer,
         has_gradients=has_gradients,

@@ -8,6 +8,7 @@ import torch
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.moving import criterion_on
+from fedgen.custom.origin import names_custom_code
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, balanced_weights, cross_entropy
 from fedgen.federation.checks import check_target_types
@@ -18,11 +19,12 @@ from fedgen.settings.sections import ModelSection
 
 def build_loss(section: ModelSection, dataset: Dataset, device: torch.device) -> Any:
     loss = build_checked_measure("loss", section.loss, dataset, device)
-    setting, smoothing = section.class_weights, section.label_smoothing
+    setting = section.class_weights
+    smoothing = section.label_smoothing
     if loss is not cross_entropy or (setting is None and not smoothing):
         return loss
     classes = dataset.targets.outputs
-    is_custom = ":" in section.name  # such a module may have outputs for classes that no sample has
+    is_custom = names_custom_code(section.name)  # such a module may have outputs for classes that no sample has
     if setting is None:
         return WeighedCrossEntropy((1.0,) * (1 if is_custom else classes), smoothing)
     class_weights = balanced_weights(dataset.y, classes) if setting == "balanced" else setting

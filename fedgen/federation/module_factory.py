@@ -16,6 +16,7 @@ from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.compiled import refuse_compiled
 from fedgen.custom.cuda_redirection import made_anywhere
+from fedgen.custom.origin import names_custom_code
 from fedgen.custom.weight_copies import check_supported, contains_hugging_face
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import load_adapters, load_weights
@@ -63,7 +64,7 @@ def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool 
             f"model.name {section.name!r} is built for the shapes of inputs and targets, which only "
             "training.compute_loss knows; name a torch.nn.Module of your own, 'module:Class'"
         )
-    if dataset.kind == "tokens" and ":" not in section.name and not isinstance(network, TokenNetwork):
+    if dataset.kind == "tokens" and not names_custom_code(section.name) and not isinstance(network, TokenNetwork):
         raise SettingError(
             f"model.name {section.name!r} gives one row of outputs a sample, and the targets of the data are tokens; "
             "choose gpt, or name a custom torch.nn.Module, 'module:Class', that gives outputs[b, t, c]"

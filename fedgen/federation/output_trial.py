@@ -14,6 +14,7 @@ from fedgen.basics.notes import Note, Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OWN_LOSS, OutputForm, Scale, expected_outputs, form_of
 from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.origin import names_custom_code
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import absolute_error, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
@@ -103,7 +104,7 @@ def output_notes(section: ModelSection, form: OutputForm | None) -> list[str]:
     """Return a note on outputs other than one logit per class or label."""
     if form is None or (form.scale == "logits" and (form.is_plain or form.targets.kind == "labels")):
         return []
-    has_custom_loss = ":" in section.loss_name
+    has_custom_loss = names_custom_code(section.loss_name)
     readers = "built-in metrics and predictions" if has_custom_loss else "the loss, metrics and predictions"
     text = f"model.name {section.name!r} gives {form.describe()} (model.output_kind); {readers} take that into account"
     if form.scale != "logits":

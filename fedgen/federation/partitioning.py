@@ -16,6 +16,7 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.partition import Ownership, Partition, Shard
 from fedgen.data.targets import given_values
@@ -75,10 +76,11 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
             raise
         raise SettingError(f"{'. '.join(dataset.lost_owners)}. Without them: {error}") from error
     except Exception as error:
-        if ":" not in name:
+        if not names_custom_code(name):
             raise
         raise SettingError(f"data.partition {name!r} failed ({format_exception(error)})") from error
-    if problem := _shards_problem(shards, clients, len(training)):
+    problem = _shards_problem(shards, clients, len(training))
+    if problem:
         raise SettingError(f"data.partition {name!r}: {problem}")
     return [training[torch.from_numpy(shard.astype(np.int64))] for shard in shards]
 

@@ -28,12 +28,17 @@ def poison_mixes_clients(components: Components, block: Block, part_of: Callable
     if is_debugging():  # which makes no trial
         return True
     mask = byzantine.to(block.start.device)
-    together = attack.poison(block, mask)
-    places = together.samples.index[together.mask]
-    in_block = [part.split(together.counts.tolist()) for part in together.samples.take(places)]
+    poisoned_block = attack.poison(block, mask)
+    sample_indices = poisoned_block.samples.index[poisoned_block.mask]
+    x_and_y_by_client = [
+        part.split(poisoned_block.counts.tolist()) for part in poisoned_block.samples.take(sample_indices)
+    ]
     for row in byzantine.nonzero().flatten().tolist():
-        alone = attack.poison(part_of(block, torch.tensor([row])), mask[row, None])
-        samples = alone.samples.take(alone.samples.index[alone.mask])
-        if not all(torch.equal(own, others[row]) for own, others in zip(samples, in_block, strict=True)):
+        poisoned_alone = attack.poison(part_of(block, torch.tensor([row])), mask[row, None])
+        samples = poisoned_alone.samples.take(poisoned_alone.samples.index[poisoned_alone.mask])
+        if not all(
+            torch.equal(when_alone, by_client[row])
+            for when_alone, by_client in zip(samples, x_and_y_by_client, strict=True)
+        ):
             return True
     return False

@@ -14,6 +14,7 @@ from typing import Any
 from fedgen import registry
 from fedgen.basics.json_types import Json, Table
 from fedgen.custom import objects
+from fedgen.custom.origin import names_custom_code
 from fedgen.custom.weight_copies import is_hugging_face
 from fedgen.data.embeddings import build_component
 from fedgen.data.hub import HubSnapshot, versions
@@ -144,7 +145,8 @@ def hub_dataset(experiment: Experiment) -> Choice | None:
 
 
 def _pin_dataset(experiment: Experiment, revisions: Mapping[str, str]) -> Experiment:
-    if (source := hub_dataset(experiment)) is None:
+    source = hub_dataset(experiment)
+    if source is None:
         return experiment
     given = source.params.get("revision")
     revision = dataset_revision(source.name, given or revisions.get(f"{DATASETS}{source.name}"))
@@ -175,7 +177,7 @@ def _takes_tokenizer(experiment: Experiment, model: HubSnapshot) -> bool:
     default = registry.parameters(registry.find("dataset", dataset.name)).model_fields["tokenizer"].default
     if name in (default, model.name):
         return True
-    if ":" in name:
+    if names_custom_code(name):
         return False
     if registry.is_pretrained(name):
         folder = str(HubSnapshot.of(name, dataset.params["revision"]).folder)
@@ -222,6 +224,7 @@ def pretrained_record(experiment: Experiment) -> dict[str, Json]:
     """Return what a run folder records about the models and the data set from the Hub."""
     models: list[Json] = [snapshot.record() for snapshot in named_in(experiment)]
     record: dict[str, Json] = {"pretrained": {"models": models, "packages": versions()}} if models else {}
-    if (source := hub_dataset(experiment)) is not None:
+    source = hub_dataset(experiment)
+    if source is not None:
         record["hub_dataset"] = {"name": source.name, "revision": source.params["revision"]}
     return record

@@ -187,7 +187,8 @@ def _probe_pretrained(
     # 1. One forward pass gives the outputs, and shows which layers depend on no trained weight.
     few_x, few_y = x[:2], y[:2]
     if isinstance(model.skeleton, LanguageModel):
-        few_x, few_y = few_x[..., :TOKENS], few_y[:, :TOKENS]
+        few_x = few_x[..., :TOKENS]
+        few_y = few_y[:, :TOKENS]
     try:
         with model.trial_module() as module, isolated_rng(), free_layers(module, model.has_gradients) as cacheable:
             outputs = module(few_x)

@@ -76,8 +76,10 @@ def check_start_weights(section: ModelSection, module: nn.Module) -> None:
 
 def mark_quantised(section: ModelSection, module: nn.Module) -> None:
     """Mark the frozen linear layers for `model.quantisation`. Raises SettingError if a quantised one is trained."""
-    if quantised_in_files := marked_layers(module):
-        if trained := [path for path, layer in quantised_in_files.items() if base_weight(layer).requires_grad]:
+    quantised_in_files = marked_layers(module)
+    if quantised_in_files:
+        trained = [path for path, layer in quantised_in_files.items() if base_weight(layer).requires_grad]
+        if trained:
             raise SettingError(
                 f"model.trained = {section.trained.name!r} would train {trained[0]!r}, which model.name "
                 f'{section.name!r} has quantised to 4 bits; set model.trained = "lora", or name the unquantised model'
@@ -86,7 +88,8 @@ def mark_quantised(section: ModelSection, module: nn.Module) -> None:
     if section.quantisation is None:
         return
     setting = f'model.quantisation = "{section.quantisation}"'
-    if experts := [name for name, weight in module.named_parameters() if ".experts." in name and weight.dim() == 3]:
+    experts = [name for name, weight in module.named_parameters() if ".experts." in name and weight.dim() == 3]
+    if experts:
         raise SettingError(
             f"{setting}: bitsandbytes cannot quantise fused experts such as {experts[0]!r}, which are most of the "
             'model; leave quantisation out, and set model.frozen_dtype = "bfloat16"'

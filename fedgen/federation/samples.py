@@ -23,6 +23,7 @@ from fedgen.basics.lazy_samples import (
     with_padding,
 )
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.dataset import Source
 from fedgen.data.embeddings import Encoding
@@ -51,7 +52,8 @@ class Loaded:
 
     @classmethod
     def of(cls, dataset: Dataset) -> Loaded:
-        x, y = with_padding(dataset.x), with_padding(dataset.y)
+        x = with_padding(dataset.x)
+        y = with_padding(dataset.y)
         return cls(replace(dataset, x=subset(x, slice(-1)), y=y[:-1]), x, y)
 
     @property
@@ -146,7 +148,7 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         [data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), partition_column, device, task]
     )
     key += str((data.seed_loading, data.encoder, _trains_gan(experiment), reading_day_for(experiment)))
-    if ":" in data.dataset.name:
+    if names_custom_code(data.dataset.name):
         key += str(supported_kinds(experiment))  # they decide on ambiguous targets
     if input_trial is None:
         return key, key
@@ -174,7 +176,8 @@ def _trains_gan(experiment: Experiment) -> bool:
 
 
 def _read_dataset(experiment: Experiment, input_trial: InputTrial | None) -> Dataset:
-    source, name = _build_source(experiment), experiment.data.dataset.name
+    source = _build_source(experiment)
+    name = experiment.data.dataset.name
     partition_column = str(experiment.data.partition.params.get("by", ""))
     folder = data_folder(experiment.runtime.data_dir)
     is_custom = experiment.training.compute_loss is not None and source.has_custom_samples
@@ -197,7 +200,7 @@ def _read_dataset(experiment: Experiment, input_trial: InputTrial | None) -> Dat
     except SettingError:
         raise
     except Exception as error:
-        if ":" not in name:
+        if not names_custom_code(name):
             raise
         raise SettingError(f"data.dataset {name!r} could not be loaded ({format_exception(error)})") from error
     if not isinstance(dataset, Dataset):

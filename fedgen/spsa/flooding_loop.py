@@ -25,11 +25,13 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import note_rejected
-from fedgen.server.rounds.exchange import Outcome, exchange
+from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
-from fedgen.server.rounds.gossip import Gossip, note_isolation, remove_absent_peers, shard_state, summarise_peers
+from fedgen.server.rounds.gossip import Gossip, remove_absent_peers, shard_state
+from fedgen.server.rounds.gossip_finish import note_isolation, summarise_peers
 from fedgen.server.rounds.loop import Control, Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import evaluate_all_peers
+from fedgen.server.rounds.outcome import Outcome
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.rule_events import log_if_cohort_exceeds_f, log_rule_decision

@@ -14,7 +14,9 @@ from fedgen.server.rounds.loop import Session
 MAX_COMPUTED_VALUES = 1 << 24
 """The largest number of attacked values that are kept beside the original ones, which is 67 MB in float32."""
 
-READERS = frozenset({"aggregation.rule", "aggregation.wrappers", "training.method", "training.wrappers"})
+COMPONENTS_READING_ROWS = frozenset(
+    {"aggregation.rule", "aggregation.wrappers", "training.method", "training.wrappers"}
+)
 """The components that read the rows. A custom one may rely on getting new chunks in every pass."""
 
 
@@ -41,6 +43,6 @@ def _compute_once_if_small(session: Session, updates: Rows, count: int) -> Rows:
     """Keep the attacked rows if they are in this process's main memory. Lazy ones repeat the attack in every pass."""
     federation = session.federation
     is_elsewhere = bool(session.pool.nodes) or federation.experiment.training.on_gpu
-    if is_elsewhere or count * updates.size > MAX_COMPUTED_VALUES or READERS & federation.custom.keys():
+    if is_elsewhere or count * updates.size > MAX_COMPUTED_VALUES or COMPONENTS_READING_ROWS & federation.custom.keys():
         return updates
     return ComputedRows.of(updates, federation.slice_width)

@@ -34,8 +34,8 @@ from fedgen.server.pools.placement import in_ranges
 from fedgen.server.pools.pool import BlockFailure, Interrupt, Placed, SerialPool
 from fedgen.server.rounds.collect_results import find_earlier_failures
 from fedgen.server.rounds.dispatch import ARRIVES, LATE, LOST, ScheduledRound
-from fedgen.server.rounds.exchange import Outcome
 from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.outcome import Outcome
 from fedgen.tracking.record import RoundRecord
 
 FLIGHTS = "flights"

@@ -25,7 +25,8 @@ Ask = Callable[[ReportContext], Sequence[ReportItem]]
 
 def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], None]) -> None:
     """Log the exhibits of the round. A component that fails is reported, and does not end the run."""
-    federation, run_state = session.federation, session.run_state
+    federation = session.federation
+    run_state = session.run_state
     context = ReportContext(
         round=record.round,
         last=session.is_last(record),

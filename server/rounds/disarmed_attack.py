@@ -21,7 +21,8 @@ def warn_if_disarmed(session: Session, is_byzantine: Tensor) -> None:
 
 def warn_if_disarmed_in_inboxes(session: Session, received: Matrix, senders: Array) -> None:
     """Check an attack on the single inboxes of honest peers; received csr[N, m] holds the messages of senders[m]."""
-    federation, round = session.federation, session.run_state.round
+    federation = session.federation
+    round = session.run_state.round
     if not federation.attacks_inboxes("train"):
         return
     byzantine = byzantine_exposure(federation.participants, received, torch.from_numpy(senders), round)
@@ -34,7 +35,8 @@ def warn_if_disarmed_in_inboxes(session: Session, received: Matrix, senders: Arr
 def _warn_once(session: Session, honest: int, byzantine: int) -> None:
     if session.was_attack_disarmed or not byzantine:
         return
-    if reason := session.federation.attack.why_disarmed(honest, byzantine):
+    reason = session.federation.attack.why_disarmed(honest, byzantine)
+    if reason:
         session.was_attack_disarmed = True
         name = session.federation.experiment.byzantine.attack.name
         text = f"byzantine.attack {name!r} could not act at least once, so the result understates it: {reason}"

@@ -22,9 +22,9 @@ from fedgen.federation.scheduling import resampled_by
 from fedgen.parameters import Array, Tensors
 from fedgen.scheduling.selection import Candidates
 from fedgen.server.rounds.collect_results import NO_CLIENTS
-from fedgen.server.rounds.exchange import Outcome
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.message_bytes import broadcast_bytes, message_sizes, row_bytes, static_bytes
+from fedgen.server.rounds.outcome import Outcome
 from fedgen.server.words import round_name
 from fedgen.settings.conflicts import why_no_losses
 from fedgen.tracking.record import RoundRecord

@@ -9,8 +9,7 @@ or misses the deadline.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -20,7 +19,6 @@ from fedgen.clients.peers import Messages
 from fedgen.clients.remote import InitialTensor, move_tensor
 from fedgen.clients.sharded import Sharded, as_sharded
 from fedgen.contracts import Broadcast
-from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.diffusion import check_diffusion
@@ -29,34 +27,29 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.deliveries import deliver_messages
 from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
+from fedgen.server.rounds.gossip_finish import (
+    MessageCounts,
+    finish_gossip_round,
+    summarise_peers,
+)
 from fedgen.server.rounds.honest_clients import honest_participants
+from fedgen.server.rounds.inbox_sizes import check_inbox_sizes
 from fedgen.server.rounds.late_messages import LateMessages
 from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers, run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
-from fedgen.server.rounds.peer_statistics import consensus_distance, honest_means, mean_of, mean_row, mean_variances
-from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
-from fedgen.server.rounds.peers import inbox_of_all
-from fedgen.server.rounds.pending_state import PendingState
+from fedgen.server.rounds.peer_statistics import mean_of, mean_row
+from fedgen.server.rounds.peer_training import train_and_send
 from fedgen.server.rounds.presence import PeerPresence, counted_participants
 from fedgen.server.rounds.rejoin import Pulls, pull_models
 from fedgen.server.rounds.rule_events import log_if_inboxes_exceed_f
 from fedgen.server.rounds.star import log_resampled_attackers
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.words import format_count
-from fedgen.settings.choice import within
 from fedgen.topology.graph import Matrix
-from fedgen.topology.network import count_awaited_messages
 from fedgen.tracking.record import Metrics, RoundRecord, Traffic
-
-HAS_MERGED = "has_merged"
-"""The name in `RunState.schedule` of the flag that a peer has merged a message."""
-
-CHECKED_ROUNDS = 20
-"""The number of rounds in which a changing graph must let at least one peer merge."""
 
 
 class Gossip(Loop):
@@ -135,7 +128,7 @@ class Gossip(Loop):
         network = federation.network
         network.weights(0)  # raises for an invalid graph
         if network.peers > 1:
-            _check_inbox_sizes(federation)
+            check_inbox_sizes(federation)
         check_diffusion(federation.experiment, network)
 
     def initial_state(self, federation: Federation) -> Tensors:
@@ -252,104 +245,6 @@ def remove_absent_peers(blocks: list[Tensor], is_absent: Array) -> list[Tensor]:
     return [block for block in remaining if len(block)]
 
 
-@dataclass(frozen=True)
-class MessageCounts:
-    """The messages of a round: the number that were merged, the bytes, and all that were sent, including lost ones."""
-
-    merged: int
-    traffic: Traffic
-    links: Links
-
-
-def finish_gossip_round(
-    session: Session,
-    broadcast: Broadcast,
-    trained: PeersAfterTraining,
-    merged: PeersAfterMerge,
-    *,
-    message_counts: MessageCounts,
-    in_flight: Tensors,
-    is_away: Array,
-    presence: PeerPresence,
-    evaluate: bool,
-    stopwatch: Stopwatch,
-) -> RoundRecord:
-    """Evaluate and commit a round, or a tick of asynchronous gossip.
-
-    `in_flight` has the messages that arrive in later rounds, and `is_away`, bool[N], marks the peers that are away.
-    `presence` is that after the round.
-    """
-    state = merged.state
-    round = session.run_state.round
-    counted = presence.counted_peers(session.federation, round)
-    # Checkpoints up to version 0.4 lack this flag.
-    has_merged = message_counts.merged > 0 or bool(session.run_state.schedule.get(HAS_MERGED, round > 0))
-    client_metrics = average_training_metrics(session, trained.reports, weighted=False)
-    # The rule's diagnostics, such as the factors of variance correction.
-    means = honest_means(session.peer_storage, counted, merged.diagnostics)
-    # With compression, the next round has to know which receivers have missed a message.
-    link_state = message_counts.links.next_state(session, is_away)
-    variances: Metrics = {}  # filled by `measure`, if the round is evaluated
-
-    def measure(state: Tensors) -> tuple[Metrics, Tensors]:
-        variances.update(mean_variances(session.peer_storage, counted, state["model"]))
-        by_peer = evaluate_all_peers(session, state, counted, trained.pending_states)
-        by_peer |= run_method_evaluator_on_peers(session, state, trained.pending_states)
-        return summarise_peers(session, state, by_peer, counted, trained.pending_states), by_peer
-
-    def commit(run_state: RunState) -> None:
-        trained.commit(run_state)
-        run_state.rule_memory = merged.batched_memory
-        run_state.memories = merged.memories
-        run_state.loop_state = in_flight
-        run_state.schedule = link_state | presence.to_tensors() | {HAS_MERGED: torch.tensor(has_merged)}
-
-    result = RoundResult(
-        state=state,
-        broadcast=broadcast,
-        inbox=inbox_of_all(trained.peers),
-        asked=trained.peers,
-        reports=trained.reports,
-        counts=trained.count_outcomes(merged.refused),
-        metrics=client_metrics,
-        commit=commit,
-    )
-    record = finish_round(
-        session,
-        result,
-        measure,
-        stopwatch,
-        is_due=evaluate,
-        bytes=message_counts.traffic,
-        members=presence.count_members(counted),
-        messages=message_counts.merged,
-        alone=len(merged.alone),
-        aggregation=means.aggregation,
-        factor=means.factor,
-        by_weight=means.by_weight,
-    )
-    if not has_merged:
-        note_isolation(session, record)
-    return replace(record, variance=variances)
-
-
-def note_isolation(session: Session, record: RoundRecord) -> None:
-    """Degrade a run that ends with this record, although no peer has used a message of another."""
-    if session.federation.run_info.clients > 1 and session.is_last(record):
-        reason = "no peer has learned from another; check [faults] and [virtual_time], or raise federation.rounds"
-        session.journal.event("isolated", record.round, reason=reason)
-
-
-def summarise_peers(
-    session: Session, state: Tensors, by_peer: Tensors, counted: Tensor, pending_states: Sequence[PendingState]
-) -> Metrics:
-    """Return the metrics over the peers counted[k], given {metric: float64[N]} of every peer."""
-    metrics = average_over_peers(session, by_peer, counted) | evaluate_clients(
-        session, state, pending_states, counted=counted
-    )
-    return metrics | {"consensus_distance": consensus_distance(session.peer_storage, state["model"], counted)}
-
-
 def run_setup_exchange(
     session: Session, broadcast: Broadcast, blocks: list[Tensor], evaluate: bool, stopwatch: Stopwatch
 ) -> RoundRecord:
@@ -391,29 +286,3 @@ def run_setup_exchange(
     simulated_clock = PeerClock(session)
     simulated_clock.wait_for_setup(reply_bytes * replies)
     return simulated_clock.commit(record)
-
-
-def _check_inbox_sizes(federation: Federation) -> None:
-    """Refuse a static graph in which any peer cannot merge, and a changing graph in which none can at first."""
-    experiment = federation.experiment
-    network = federation.network
-    quorum = federation.quorum(rows=0)  # for its `needed` and f, which do not depend on the rows
-    if network.static:
-        sizes = count_awaited_messages(experiment, network.graph(0).degrees)
-        short_peers = np.flatnonzero(sizes < quorum.needed)
-        if not len(short_peers):
-            return
-        shortage = f"peer {short_peers[0]} merges only {sizes[short_peers[0]]}"
-    else:
-        rounds = max(1, min(experiment.federation.rounds, CHECKED_ROUNDS))
-        largest = max(count_awaited_messages(experiment, network.graph(round).degrees).max() for round in range(rounds))
-        if largest >= quorum.needed:
-            return
-        shortage = f"no peer merges more than {largest} in the first {format_count(rounds, 'round')}"
-    fixes = "lower aggregation.f or give gossip.topology more edges"
-    if experiment.virtual_time.inbox < 1:
-        fixes = "lower aggregation.f, give gossip.topology more edges or raise virtual_time.inbox"
-    raise SettingError(
-        f"aggregation.rule {within(experiment.aggregation.rule, experiment.aggregation.wrappers)} needs "
-        f"{quorum.needed} messages in an inbox to tolerate aggregation.f = {quorum.f}, but {shortage}; {fixes}"
-    )

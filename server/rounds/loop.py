@@ -23,6 +23,7 @@ from fedgen.clients.cohort import BlockClients
 from fedgen.clients.remote import fetch_remote
 from fedgen.clients.sharded import Sharded, select_rows
 from fedgen.clients.stale import StaleUpdate
+from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception, place_of, trace_in
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -149,7 +150,7 @@ class Session:
             ("training.optimizer", training.optimizer.name),
             ("byzantine.attack", self.federation.experiment.byzantine.attack.name),
         )
-        custom = [f"{key} {name!r}" for key, name in components if ":" in name]  # as in "module:function"
+        custom = [f"{key} {name!r}" for key, name in components if names_custom_code(name)]  # as in "module:function"
         return f"; look at {' and '.join(custom)}" if custom else ""
 
     def run_evaluation(

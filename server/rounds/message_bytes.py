@@ -6,7 +6,7 @@ from math import prod
 
 from fedgen.contracts import Broadcast
 from fedgen.parameters import Layout
-from fedgen.server.rounds.exchange import Outcome
+from fedgen.server.rounds.outcome import Outcome
 
 
 def row_bytes(broadcast: Broadcast, model: Layout) -> int:
@@ -21,7 +21,8 @@ def row_bytes(broadcast: Broadcast, model: Layout) -> int:
 
 def message_sizes(outcome: Outcome, broadcast: Broadcast, model: Layout) -> dict[int, int]:
     """Return client -> the bytes that it sent, or {} if each sent `row_bytes`."""
-    sizes, row = outcome.sizes, row_bytes(broadcast, model)
+    sizes = outcome.sizes
+    row = row_bytes(broadcast, model)
     return sizes | {client: sizes.get(client, row) + len(data) for client, data in outcome.extras.items()}
 
 

@@ -15,10 +15,10 @@ def run_plans(
 ) -> Iterator[tuple[Plan, Result | BlockFailure]]:
     """Yield each plan with its result. The blocks of a failed plan run again singly, so that only the culprit fails."""
     while plans:
-        again: list[Plan] = []
+        retries: list[Plan] = []
         for plan, result in zip(plans, call(plans), strict=True):
             if isinstance(result, BlockFailure) and len(plan) > 1:
-                again += [[number] for number in plan]
+                retries += [[number] for number in plan]
             else:
                 yield plan, result
-        plans = again
+        plans = retries

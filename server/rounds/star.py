@@ -22,11 +22,12 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import TooFewRows
 from fedgen.server.rounds.dispatch import Round, ScheduledRound
-from fedgen.server.rounds.exchange import Outcome, exchange
+from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import evaluate_server, run_method_evaluator
 from fedgen.server.rounds.message_bytes import broadcast_bytes, message_sizes, row_bytes, static_bytes
+from fedgen.server.rounds.outcome import Outcome
 from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.rule_events import log_if_cohort_exceeds_f, log_rule_decision
 from fedgen.server.rounds.training_metrics import average_training_metrics

@@ -62,7 +62,9 @@ def average_training_metrics(
         if allows_nan and values[is_counted].isnan().any():
             note_undefined(session, [name], SOME_MODELS)
             is_counted &= ~values.isnan()
-        clients, values, weights = clients[is_counted], values[is_counted], weights[is_counted]
+        clients = clients[is_counted]
+        values = values[is_counted]
+        weights = weights[is_counted]
         if len(values) == 0:
             means[name] = None
             continue

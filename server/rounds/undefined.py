@@ -57,7 +57,8 @@ def note_undefined(session: Session, names: Iterable[str], explanation: str) -> 
 
 def note_not_finite(session: Session, metrics: Metrics) -> None:
     """Log the event that degrades a run, if any of these values is not finite."""
-    if names := _find_not_finite(metrics):
+    names = _find_not_finite(metrics)
+    if names:
         log_divergence(session, names, ", ".join(map(in_words, names)))
 
 

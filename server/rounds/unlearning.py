@@ -14,7 +14,8 @@ from fedgen.training.unlearning import unlearn_backdoors
 
 def unlearn_if_wanted(session: Session, state: Tensors) -> Tensors:
     """Return the state after backdoor unlearning, if the run has any. It comes last, so no attacker can undo it."""
-    experiment, round = session.federation.experiment, session.run_state.round
+    experiment = session.federation.experiment
+    round = session.run_state.round
     if not experiment.aggregation.unlearning_samples:
         return state
     results = session.pool.map(_unlearn, [round], {"model": state["model"]})
@@ -24,7 +25,9 @@ def unlearn_if_wanted(session: Session, state: Tensors) -> Tensors:
 
 def _unlearn(federation: Federation, state: Tensors, round: int) -> Tensor:
     """Unlearn as a task of a worker, which has the GPU if the run uses one."""
-    learner, classes = federation.learner, federation.dataset.targets.outputs
+    learner = federation.learner
+    classes = federation.dataset.targets.outputs
     x, y = federation.samples_at(federation.trusted)
-    lr, seed = federation.experiment.aggregation.unlearning_lr, federation.streams.seed_for("unlearning", 0, round)
+    lr = federation.experiment.aggregation.unlearning_lr
+    seed = federation.streams.seed_for("unlearning", 0, round)
     return unlearn_backdoors(learner.model, state["model"].to(learner.device), x, y, classes, lr, seed)

@@ -23,11 +23,13 @@ def append_to_log(session: Session, state: Tensors) -> int:
 
 def admit_newcomers(session: Session) -> None:
     """Let newcomers rebuild the model from the update log. Raises FedgenError unless it is equal bit for bit."""
-    federation, run_state = session.federation, session.run_state
+    federation = session.federation
+    run_state = session.run_state
     log = federation.method.log()
     if log is None or federation.method.setup_rounds:  # the log holds no exchange before round 0
         return
-    if not (newcomers := federation.participants.newcomers(run_state.round).tolist()):
+    newcomers = federation.participants.newcomers(run_state.round).tolist()
+    if not newcomers:
         return
     log_bytes = session.journal.updates()
     digests = session.pool.map(_digests, [log_bytes], run_state.state)

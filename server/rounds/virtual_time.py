@@ -24,13 +24,8 @@ from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array
-from fedgen.server.rounds.gossip import (
-    Gossip,
-    MessageCounts,
-    broadcast_after_pulls,
-    finish_gossip_round,
-    run_setup_exchange,
-)
+from fedgen.server.rounds.gossip import Gossip, broadcast_after_pulls, run_setup_exchange
+from fedgen.server.rounds.gossip_finish import MessageCounts, finish_gossip_round
 from fedgen.server.rounds.link_queues import LinkQueues
 from fedgen.server.rounds.links import Links
 from fedgen.server.rounds.loop import Session, Stopwatch
@@ -135,7 +130,8 @@ class VirtualTime(Gossip):
 def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
     """Return the state after the previous tick, or create that before the first."""
     federation = session.federation
-    if stored := session.run_state.loop_state:
+    stored = session.run_state.loop_state
+    if stored:
         return TickState.from_tensors(upgrade_tick_state(stored, federation), broadcast.start.device)
     peers, model_size = broadcast.start.shape
     layout = federation.sent_layout(broadcast.reply_layout)

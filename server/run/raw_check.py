@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from fedgen.contracts.dataset import Dataset, RawTest
 from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.embeddings import EncodedInputReader
 from fedgen.data.own_encoder import embed
@@ -174,7 +175,7 @@ def mismatch(federation: Federation, result: Result, check: RawCheck) -> str:
         return check.problem
     # The metrics of gossip are means over the peers, and a custom method may evaluate in its own way.
     methods = (experiment.training.method, *experiment.training.wrappers)
-    has_custom_method = any(":" in method.name for method in methods)
+    has_custom_method = any(names_custom_code(method.name) for method in methods)
     if experiment.federation.mode != "star" or has_custom_method or not check.is_repeatable:
         return ""
     saved_loss = (result.saved_metrics or {}).get("loss")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
+from fedgen.custom.origin import names_custom_code
 from fedgen.federation.samples import load_dataset
 from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
 from fedgen.server.pools.fork_watch import ForkWatch, fails_only_in_fork
@@ -29,7 +30,7 @@ class ForkExaminer:
     def cannot_load(self, experiment: Experiment, interrupt: Interrupt) -> bool:
         """Return whether forks are known to be broken, or fail at loading the data, which this process can do."""
         name = experiment.data.dataset.name
-        if ":" in name and name not in self._tried:
+        if names_custom_code(name) and name not in self._tried:
             self._tried.add(name)
             with suppress(StopRequested):
                 if fails_only_in_fork(partial(load_dataset, experiment), interrupt):

@@ -15,6 +15,7 @@ from fedgen import registry
 from fedgen.aggregation.function import FunctionRule
 from fedgen.attacks.function import FunctionAttack
 from fedgen.basics.json_types import Table
+from fedgen.custom.origin import names_custom_code
 from fedgen.data.hub_datasets import dataset_revision
 from fedgen.errors import SettingError
 from fedgen.federation.pretrained import DATASETS, hub_dataset, named_in, pin_revisions
@@ -68,7 +69,7 @@ def legacy_notes(folder: Path, runs: Sequence[Planned]) -> list[str]:
 def _calls_function(experiment: Experiment) -> bool:
     """Return whether the rule or the attack is a function of the user's."""
     chosen = {"rule": experiment.aggregation.rule.name, "attack": experiment.byzantine.attack.name}
-    classes = [registry.declared_class(kind, name) for kind, name in chosen.items() if ":" in name]
+    classes = [registry.declared_class(kind, name) for kind, name in chosen.items() if names_custom_code(name)]
     return any(issubclass(each, FunctionRule | FunctionAttack) for each in classes)
 
 

@@ -29,7 +29,7 @@ class StudyProject:
         self._experiments = experiments
         self._search_path = search_path
         self._objects: dict[str, bytes] = {}
-        self._verified_code = {""}
+        self._verified_code = {""}  # "" stands for an experiment without custom code
         for_cluster = any(map(uses_cluster, experiments))
         self.first = take_snapshot(experiments, search_path, for_cluster, for_forks=not for_cluster)
         self.sources = hash_modules(experiments)

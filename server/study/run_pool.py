@@ -100,7 +100,8 @@ class RunPool:
             elif self._is_stuck(member, largest, interrupt):
                 member = self._replace_fork(member, largest)
                 member.send(ProcessCall(measure, _with_snapshot(largest, member)))
-        if run_size := member.receive_answer():
+        run_size = member.receive_answer()
+        if run_size:
             self._cluster = ClusterWatch(self._start(gpu=None), largest.cluster, run_size)
             self._cluster.await_first_answer(len(self.waiting), interrupt)
             self.at_once = self._cluster.capacity.fitting

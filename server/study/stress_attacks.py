@@ -18,6 +18,7 @@ from fedgen.attacks.label_flip import LabelFlip
 from fedgen.attacks.sample_function import SampleAttack
 from fedgen.basics.json_types import Table
 from fedgen.contracts import Attack
+from fedgen.custom.origin import names_custom_code
 from fedgen.data.hub import planning
 from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
@@ -81,7 +82,7 @@ def _build_entry(name: str, parameters: Mapping[str, object]) -> Entry:
     is_registered = name != NO_ATTACK and registry.is_registered("attack", name)
     if name in SUITE and not (parameters and name in built_in):
         return replace(SUITE[name], parameters={**SUITE[name].parameters, **parameters})
-    if ":" not in name and name not in built_in and not is_registered:
+    if not names_custom_code(name) and name not in built_in and not is_registered:
         suggestion = suggest(name, dict.fromkeys([*SUITE, *built_in]))
         raise SettingError(f"attacks: the suite has no {name!r}; {suggestion}; write your own as 'module:attack'")
     registry.find("attack", name)  # raises if it cannot be imported
@@ -130,7 +131,7 @@ def _build_checked_attack(attacked: Experiment, federation: Federation) -> Attac
 
 def _why_ineffective(name: str, attack: Attack, federation: Federation, schedule: CohortSchedule | None) -> str:
     """Return why an attack could not act as it is meant to, or "". Only a Flower app has a `schedule`."""
-    is_custom = ":" in name
+    is_custom = names_custom_code(name)
     if is_custom and not federation.experiment.merges_models:
         fault = undeclared_omniscience(federation, attack)
         return f"it {fault}" if fault else ""
@@ -165,7 +166,7 @@ def check_triggers(experiment: Experiment, custom: Mapping[str, Entry]) -> None:
     """Refuse a custom backdoor whose trigger is not the one that the baselines measure."""
     for label, entry in custom.items():
         differing = _differing_trigger_parameters(entry.parameters, experiment)
-        if differing and ":" in entry.attack and _is_backdoor(entry.attack):
+        if differing and names_custom_code(entry.attack) and _is_backdoor(entry.attack):
             raise SettingError(
                 f"attacks: {label} sets {', '.join(differing)}, but a custom backdoor must have the trigger of the "
                 "test's baselines; make byzantine.attack a backdoor with that trigger, and leave it out here"

@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import fmean
 
 from fedgen.basics.notes import Topic
+from fedgen.custom.origin import names_custom_code
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import caveats_of
@@ -69,7 +70,8 @@ def build_result(
     coverage = ""
     if cases.schedule is not None:  # a Flower app
         coverage = describe_coverage(runs)
-        if origin_of_metric := note_about(metric, [attack_free]):
+        origin_of_metric = note_about(metric, [attack_free])
+        if origin_of_metric:
             conditions += f" The {origin_of_metric}."
     return StressResult(
         folder=study.folder,
@@ -147,7 +149,8 @@ def _why_inconclusive(honest_only_runs: Sequence[Run], metric: str) -> str:
     """Return why the honest-only baseline cannot show the harm of an attack, or "" if it can."""
     if not all(run.is_usable and metric in run.metrics for run in honest_only_runs):
         return ""
-    if obstacle := _why_no_evidence(honest_only_runs):
+    obstacle = _why_no_evidence(honest_only_runs)
+    if obstacle:
         return f"in the honest-only baseline, {obstacle}"
     majority_class_accuracy = honest_only_runs[0].baseline
     value = fmean(run.metrics[metric] for run in honest_only_runs)
@@ -170,7 +173,8 @@ def _why_no_evidence(runs: Sequence[Run]) -> str:
     for run in runs:
         if not run.is_usable and run.state != "failed":
             return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
-        if reason := failure_of(run, "refused") or _error_of_attack(run):
+        reason = failure_of(run, "refused") or _error_of_attack(run)
+        if reason:
             return reason
         # Custom code may have bypassed the rule or the attack. `run.unused` has a short form of each such warning.
         for warning, clause in zip(run.warnings_on(Topic.NO_EFFECT), run.unused, strict=True):
@@ -183,5 +187,5 @@ def _why_no_evidence(runs: Sequence[Run]) -> str:
 
 def _error_of_attack(run: Run) -> str:
     """Return the error that ended a run with a custom attack, if it may be a fault of that attack; otherwise ""."""
-    reason = failure_of(run, "failed") if ":" in str(get(run.config, "byzantine.attack.name")) else ""
+    reason = failure_of(run, "failed") if names_custom_code(str(get(run.config, "byzantine.attack.name"))) else ""
     return reason if re.match(USER_CODE_ERROR, reason) else ""

@@ -159,7 +159,8 @@ class SelectSection(Section):
 
     @model_validator(mode="after")
     def _check_metric(self) -> Self:
-        if problem := complaint(self.on):
+        problem = complaint(self.on)
+        if problem:
             raise conflict(f"sweep.select.{problem}")
         return self
 
