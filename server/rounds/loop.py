@@ -142,15 +142,15 @@ class Session:
             ("training.evaluate", str(name_of(training.evaluate))),
             ("training.personalise", str(name_of(training.personalise))),
             ("model.name", model.name),
-            ("model.loss", model.loss),
+            ("model.loss", model.loss_name),
             ("training.compute_loss", str(name_of(training.compute_loss))),
-            *(("model.metrics", name) for name in model.metrics),
+            *(("model.metrics", name) for name in model.metric_names),
             ("training.method", training.method.name),
             *(("training.wrappers", wrapper.name) for wrapper in training.wrappers),
             ("training.optimizer", training.optimizer.name),
             ("byzantine.attack", self.federation.experiment.byzantine.attack.name),
         )
-        custom = [f"{key} {name!r}" for key, name in components if names_custom_code(name)]  # as in "module:function"
+        custom = [f"{key} {name!r}" for key, name in components if names_custom_code(name)]
         return f"; look at {' and '.join(custom)}" if custom else ""
 
     def run_evaluation(
