@@ -61,7 +61,7 @@ def test_there_is_a_sample_of_every_kind() -> None:
     assert {exhibit.kind for exhibit in SAMPLES} == set(KINDS)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(
     arrays.arrays(
         np.float64,
@@ -74,7 +74,7 @@ def test_any_numbers_survive_json_and_non_finite_ones_become_nan(panel: Any) -> 
     assert np.array_equal(again, np.where(np.isfinite(panel), panel, np.nan), equal_nan=True)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(arrays.arrays(np.uint8, st.tuples(st.integers(1, 3), st.integers(1, 5), st.integers(1, 5))))
 def test_any_pixels_survive(images: Any) -> None:
     again = read(json.loads(json.dumps(Images("i", "I", images).to_json())))

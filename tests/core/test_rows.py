@@ -69,6 +69,7 @@ def test_slices_cover_every_column_once(size: int, width: int) -> None:
 
 
 @given(**SIZES, dtype=DTYPES)
+@settings(max_examples=100)
 def test_local_rows_match_plain_torch(n: int, d: int, width: int, dtype: torch.dtype) -> None:
     """float64 sums of float64 products: relative to the lengths, they agree within 1e-13."""
     data = matrix(n, d, dtype)
@@ -82,6 +83,7 @@ def test_local_rows_match_plain_torch(n: int, d: int, width: int, dtype: torch.d
 
 
 @given(**SIZES, dtype=DTYPES)
+@settings(max_examples=100)
 def test_maps_match_plain_torch(n: int, d: int, width: int, dtype: torch.dtype) -> None:
     data, rows = matrix(n, d, dtype), LocalRows(matrix(n, d, dtype), width)
     expected = data * torch.arange(1, d + 1, dtype=dtype)

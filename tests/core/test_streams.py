@@ -51,7 +51,7 @@ def test_known_answers(counter: tuple[int, ...], key: tuple[int, int], expected:
 
 
 @given(SEEDS, st.text(max_size=8), ROUNDS, st.lists(CLIENTS, min_size=1, max_size=4), st.integers(0, 11))
-@settings(max_examples=40)
+@settings(max_examples=100)
 def test_words_are_those_of_the_scalar_reference(
     seed: int, purpose: str, round: int, clients: list[int], size: int
 ) -> None:

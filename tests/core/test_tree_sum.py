@@ -23,6 +23,7 @@ def pairwise(leaves):
 
 
 @given(st.lists(st.sampled_from([0, 1, 2, None]), min_size=1, max_size=40), st.randoms())
+@settings(max_examples=100)
 def test_any_placement_and_order_give_the_bits_of_the_pairwise_sum(nodes, random):
     values = torch.randn(len(nodes), 64, generator=torch.Generator().manual_seed(0)) * torch.logspace(-4, 4, 64)
     before = values.clone()

@@ -97,7 +97,7 @@ def test_dirichlet_skew_grows_as_alpha_falls() -> None:
 
 
 @given(st.integers(1, 12), st.integers(1, 8), st.sampled_from([0.01, 0.3, 10.0]), st.integers(0, 20))
-@settings(max_examples=40)
+@settings(max_examples=100)
 def test_dirichlet_gives_every_client_its_minimum_where_there_is_enough(
     minimum: int, clients: int, alpha: float, seed: int
 ) -> None:

@@ -4,7 +4,7 @@ from itertools import product
 from typing import get_args
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.evaluation.metric_names import MetricName, Split, Statistic
@@ -13,6 +13,7 @@ MEASURES = ("accuracy", "loss", "auc", "domain_accuracy", "my_own", "f1")
 
 
 @given(st.text(st.sampled_from("ab_"), max_size=9) | st.sampled_from(["client_", "p10", "worst_", "train", "_judged"]))
+@settings(max_examples=100)
 def test_every_text_survives_parsing_and_formatting(rest: str) -> None:
     for before in ("", "train_", "validation_", "client_", "p10_", "worst_", "client_worst_tenth_", "client_client_"):
         assert str(MetricName.of(before + rest)) == before + rest

@@ -7,7 +7,7 @@ from math import ceil
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen import Experiment, resume, run
@@ -54,6 +54,7 @@ def four(cohort: int, row_bytes: int) -> int:
 
 
 @given(st.integers(1, 2_000), st.integers(10, 5_000_000), st.integers(1, 10**12))
+@settings(max_examples=100)
 def test_more_than_four_blocks_are_used_only_if_the_overhead_is_small(
     cohort: int, weights: int, operations: int
 ) -> None:

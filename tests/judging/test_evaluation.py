@@ -89,7 +89,7 @@ def test_without_training_or_test_samples_every_score_is_nan(name: str) -> None:
         assert scores.per_class.isnan().tolist() == [True] * 3
 
 
-@settings(max_examples=60)
+@settings(max_examples=100)
 @given(seeds, counts, st.integers(1, 30), st.integers(1, 4), st.integers(1, 4), st.booleans())
 def test_nearest_neighbours_match_a_full_sort(seed: int, s: int, n: int, d: int, k: int, whole: bool) -> None:
     x, among = normal(seed, s, d).float(), normal(seed + 1, n, d).float()
@@ -178,7 +178,7 @@ def test_scaling_has_the_mean_zero_and_the_size_one() -> None:
 # Features
 
 
-@settings(max_examples=40)
+@settings(max_examples=100)
 @given(seeds, st.integers(2, 12), st.integers(2, 12), st.integers(1, 9))
 def test_frechet_distance_is_that_by_singular_values(seed: int, n: int, m: int, d: int) -> None:
     """The trace of the root is the sum of the singular values of X Y^T, which needs no full rank."""
@@ -211,7 +211,7 @@ def kernel_mean(x: Tensor, y: Tensor, same: bool) -> float:
 
 
 @pytest.mark.usefixtures("small_blocks")
-@settings(max_examples=20)
+@settings(max_examples=100)
 @given(seeds, st.integers(2, 9), st.integers(2, 9), st.integers(1, 4))
 def test_kernel_distance_is_the_sum_over_pairs(seed: int, n: int, m: int, d: int) -> None:
     x, y = normal(seed, n, d), 1 + normal(seed + 1, m, d)
@@ -237,7 +237,7 @@ def naive_overlap(real: Tensor, fake: Tensor, k: int) -> dict[str, float]:
 
 
 @pytest.mark.usefixtures("small_blocks")
-@settings(max_examples=40)
+@settings(max_examples=100)
 @given(seeds, st.integers(1, 12), st.integers(1, 12), st.integers(1, 3), st.integers(1, 5), st.booleans())
 def test_overlap_matches_a_naive_implementation(seed: int, n: int, m: int, d: int, k: int, whole: bool) -> None:
     real, fake = normal(seed, n, d), 0.5 + normal(seed + 1, m, d)

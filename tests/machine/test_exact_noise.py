@@ -85,7 +85,7 @@ def test_further_random_bits_break_ties_of_the_first_word(monkeypatch: pytest.Mo
 
 
 @given(st.floats(1e-6, 1e6), st.integers(0, 2**32))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_noisy_values_lie_on_a_grid_that_does_not_depend_on_the_data(deviation: float, seed: int) -> None:
     """Whatever was there, the same numbers can be sent: multiples of a step that follows from the deviation alone."""
     random = torch.Generator().manual_seed(seed)

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
@@ -42,6 +42,7 @@ def test_distributions_have_the_quantiles_of_scipy(name: str, parameters: dict[s
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 9), st.integers(1, 10)), min_size=1), st.integers(0, 25))
+@settings(max_examples=100)
 def test_windows_give_the_time_a_client_stays_online_and_when_clients_return(spans: list[Any], second: int) -> None:
     listed = np.array([(client, start, min(10, start + length)) for client, start, length in spans], np.float64)
     devices = Devices(**{**vars(devices_of()), "windows": Windows.of(listed, 10.0)})

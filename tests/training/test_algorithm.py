@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from paths import ROOT
 from safetensors.torch import load_file
@@ -344,6 +344,7 @@ KEYS = TEXTS | st.integers()
 @given(
     st.dictionaries(KEYS, st.recursive(LEAVES, lambda each: st.lists(each) | st.dictionaries(KEYS, each), max_leaves=8))
 )
+@settings(max_examples=100)
 def test_plain_values_arrive_unchanged(tree):
     assert decode_tree(encode_tree(tree, "send")) == tree
 

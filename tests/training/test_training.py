@@ -327,7 +327,7 @@ def test_server_sgd_of_lr_1_is_federated_averaging() -> None:
 
 
 @given(st.integers(1, 4), st.integers(1, 9), st.sampled_from([0.0, 0.5]), st.integers(0, 99))
-@settings(max_examples=25)
+@settings(max_examples=100)
 def test_server_sgd_gives_the_same_bits_for_stacked_and_single_models(
     holders: int, size: int, momentum: float, seed: int
 ) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from drawn import texts
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from labelled_runs import run_of
 
@@ -60,6 +60,7 @@ def test_distinct_values_get_separate_rows_curves_and_selection_candidates(kind:
         min_size=1,
     )
 )
+@settings(max_examples=100)
 def test_labels_are_equal_where_values_are(values: list[Any]) -> None:
     for (one, label), (other, other_label) in combinations(zip(values, labels_of(values), strict=True), 2):
         assert (label == other_label) == (type(one) is type(other) and one == other)

@@ -58,6 +58,7 @@ def test_axis_ticks_are_round_numbers(values: list[float], marks: list[str]) -> 
 
 
 @given(st.lists(NUMBERS, min_size=1, max_size=5), st.booleans(), st.booleans(), st.booleans())
+@settings(max_examples=100)
 def test_an_axis_covers_its_values_and_ticks(values: list[float], zero: bool, whole: bool, log: bool) -> None:
     axis = number_axis(values, from_zero=zero, whole=whole, log=log)
     assert len(axis.marks) <= 9

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 from data_files import load, write
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import fedgen
@@ -73,6 +73,7 @@ def test_no_sample_is_outside_the_range_of_the_table(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\r"), min_size=1), min_size=1, max_size=4))
+@settings(max_examples=100)
 def test_no_text_is_a_formula(cells: list[str]) -> None:
     (read,) = list(csv.reader(StringIO(as_csv(cells, []), newline="")))
     for cell, shown in zip(cells, read, strict=True):

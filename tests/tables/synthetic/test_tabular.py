@@ -46,7 +46,7 @@ def returned(grid: ColumnGrid, x: np.ndarray) -> np.ndarray:
 
 @pytest.mark.parametrize("known", [True, False])
 @given(st.lists(st.integers(-50_000, 50_000), min_size=1, max_size=50), st.integers(0, 3))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_numbers_round_trip_through_grid_positions(known: bool, values: list[int], decimals: int) -> None:
     numbers = np.array(values) / 10**decimals
     ends = {"low": min(numbers), "high": max(numbers)} if known else {"low": None, "high": None}
@@ -74,7 +74,7 @@ def test_categories_and_missing_values_round_trip_through_grid_positions() -> No
 
 
 @given(st.lists(st.tuples(st.integers(0, 99), st.integers(0, 99), st.booleans()), min_size=1, max_size=30))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_numbers_round_trip_through_residuals_of_a_formula(rows: list[tuple[int, int, bool]]) -> None:
     """Also where the other column has none."""
     other = number("a", high=99.0, gaps=True)
@@ -217,7 +217,7 @@ def test_a_long_tail_is_preserved() -> None:
 
 
 @given(st.lists(st.integers(-50, 500), min_size=1, max_size=20), st.integers(0, 1_000))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_projected_counts_add_up_and_are_the_nearest(counts: list[int], total: int) -> None:
     found = project_counts(np.array(counts, float), total)
     assert (found >= 0).all()
@@ -403,7 +403,7 @@ def test_labels_keep_relations_in_which_they_differ() -> None:
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=60), st.integers(0, 100))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_numbers_are_spread_over_the_rows_of_each_cell(cells: list[int], percent: int) -> None:
     cells = np.array(cells)
     aims = evenly(cells)
