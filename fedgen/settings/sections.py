@@ -530,7 +530,8 @@ class GossipSection(ReadWhereTheyWere, Section):
     )
     protocol: Literal["push", "pull", "push_pull"] = Field(
         "push",
-        description="on an edge i -> j: i sends to j, i requests from j, or both; equivalent on undirected graphs",
+        description="on an edge i -> j: i sends to j, i requests from j, or both; "
+        "equivalent in synchronous rounds on undirected graphs",
     )
     consensus_step: Annotated[
         Share | Literal["auto"], DefaultChanged("0.5", before=0.2, where=conditions.compresses_gossip)

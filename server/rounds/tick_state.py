@@ -88,8 +88,10 @@ class TickState:
         """Empty the inboxes of absent peers, and drop the deliveries that a newer one from their sender replaces."""
         has_arrived = self.deliveries[:, ARRIVAL] <= tick
         waiting = np.flatnonzero(has_arrived & ~absent[self.deliveries[:, RECEIVER]])
-        # Sorted by receiver, sender and tick, the newest delivery of an edge is its last one.
-        waiting = waiting[np.lexsort([self.deliveries[waiting, column] for column in (SENT, SENDER, RECEIVER)])]
+        # Sorted by receiver, sender and tick, the newest delivery of an edge is its last one. Within a tick, a pushed
+        # message is newer than a pulled one, and has the higher index.
+        keys = MESSAGE, SENT, SENDER, RECEIVER
+        waiting = waiting[np.lexsort([self.deliveries[waiting, column] for column in keys])]
         edges = self.deliveries[waiting][:, [RECEIVER, SENDER]]
         is_newest = np.ones(len(waiting), dtype=bool)
         is_newest[:-1] = (edges[1:] != edges[:-1]).any(axis=1)

@@ -190,6 +190,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         lambda run: _is_asynchronous(run) and _has_any(run, "virtual_time", "uplink_mbps", "downlink_mbps", "trace"),
     ),
     Correction(
+        "push_pull_order",
+        "a pulled model could replace the newer one that its sender pushed in the same tick",
+        lambda run: _is_asynchronous(run) and get(run.config, "gossip.protocol") == "push_pull",
+    ),
+    Correction(
         "delayed_messages", "peers ignored a delayed message if the graph had changed", _may_delay_on_changing_graph
     ),
     Correction(

@@ -20,10 +20,10 @@ from fedgen.federation import Federation
 
 GRAPH = nx.wheel_graph(CLIENTS)
 GOSSIP = {"topology": GRAPH, "mixing": "uniform", "self_weight": 0.3, "seed_agreement": True}
-TICKS, DELAY, MODEL_BYTES = 18, 2, 60
+TICKS, MODEL_BYTES = 18, 60
 
 
-def plain_ticks(protocol, durations):
+def plain_ticks(protocol, delay, durations):
     """Return the final models, and for each tick (messages sent, messages arrived, ages of those merged)."""
     models = [INITIAL] * CLIENTS
     published, in_flight, history = {}, {}, []
@@ -33,12 +33,12 @@ def plain_ticks(protocol, durations):
         sent = []
         for peer in trained:
             models[peer] = models[peer] + update_of(models[peer], peer)
-            if protocol == "push":
+            if protocol != "pull":
                 sent += [(other, peer, models[peer], tick) for other in GRAPH[peer]]
-            else:
-                sent += [(peer, other, published[other], tick) for other in GRAPH[peer] if other in published]
+            if protocol != "push":  # first, as a model that is pushed in the same tick is newer
+                sent[:0] = [(peer, other, published[other], tick) for other in GRAPH[peer] if other in published]
         published |= {peer: models[peer] for peer in trained}
-        in_flight[tick + (DELAY if protocol == "push" else 2 * DELAY)] = sent
+        in_flight[tick + (delay if protocol == "push" else 2 * delay)] = sent
         arrived = in_flight.pop(tick, [])
         for receiver, sender, model, sent_tick in arrived:
             inboxes[receiver][sender] = model, sent_tick
@@ -56,17 +56,17 @@ def plain_ticks(protocol, durations):
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("protocol", ["push", "pull"])
-def test_asynchronous_gossip_equals_the_plain_loop(protocol, run_in):
+@pytest.mark.parametrize(("protocol", "delay"), [("push", 2), ("pull", 2), ("push_pull", 0)])
+def test_asynchronous_gossip_equals_the_plain_loop(protocol, delay, run_in):
     speeds = {"training_ticks": [2, 2], "stragglers": 0.34, "slowdown": 2.2}
     experiment = small_experiment(
         federation={"rounds": TICKS},
         gossip=GOSSIP | {"clock": "events", "protocol": protocol},
-        virtual_time={**speeds, "delay": [DELAY, DELAY], "inbox": 0.7, "age_decay": 0.6},
+        virtual_time={**speeds, "delay": [delay, delay], "inbox": 0.7, "age_decay": 0.6},
         aggregation={"weights": "samples", "wrappers": []},
     )
     result = run_in(experiment)
-    models, history = plain_ticks(protocol, np.where(Federation(experiment).participants.stragglers, 5, 2))
+    models, history = plain_ticks(protocol, delay, np.where(Federation(experiment).participants.stragglers, 5, 2))
     assert_close(final_state(result)["model"], models)
     for record, (sent, arrived, ages) in zip(result.records, history, strict=True):
         assert (record.bytes.up, record.bytes.down) == (sent * MODEL_BYTES, arrived * MODEL_BYTES)
