@@ -21,11 +21,11 @@ from fedgen.parameters import Layout, Tensors
 ERROR = f"{PREFIX}error"
 """The client state [d] of error feedback: what earlier messages have left out."""
 
-PUBLIC = f"{PREFIX}public"
+PUBLIC_COPY = f"{PREFIX}public"
 """The client state [d] of CHOCO-SGD: the copy of a peer's model that its neighbours hold; zeros before it has sent."""
 
 
-ROWS, SIZES = "rows", "sizes"
+DECODED_ROWS, SIZES = "rows", "sizes"
 
 
 def upload(components: Components, channel: Channel, block: Block, rows: Tensor, weights: Tensor) -> DecodedRows:
@@ -64,17 +64,19 @@ def publish(
 
     Source: A. Koloskova, S. U. Stich, M. Jaggi, arXiv 1902.00340 (2019), algorithm 2.
     """
-    public = public_or(block.stored(PUBLIC, start), start)
+    public = public_or(block.stored(PUBLIC_COPY, start), start)
     return advance_public(public, _send_rows(components, channel, block, models - public, weights))
 
 
 def restart_public(block: Block, peers: frozenset[int]) -> Block:
     """Forget the stale public copies of returning peers. Their neighbours get the new ones uncompressed."""
-    if not peers or PUBLIC not in block.client_state:
+    if not peers or PUBLIC_COPY not in block.client_state:
         return block
-    public = block.client_state[PUBLIC]
+    public = block.client_state[PUBLIC_COPY]
     is_returning = torch.isin(block.clients, torch.tensor(sorted(peers))).to(public.device)
-    return replace(block, client_state={**block.client_state, PUBLIC: public.masked_fill(is_returning[:, None], 0)})
+    return replace(
+        block, client_state={**block.client_state, PUBLIC_COPY: public.masked_fill(is_returning[:, None], 0)}
+    )
 
 
 def public_or(public: Tensor, models: Tensor) -> Tensor:
@@ -87,7 +89,7 @@ def advance_public(public: Tensor, received: DecodedRows) -> DecodedRows:
     rows = public + received.rows
     usable = rows.isfinite().all(1, keepdim=True)
     usable[list(received.malformed)] = False
-    return replace(received, rows=rows, state={**received.state, PUBLIC: torch.where(usable, rows, public)})
+    return replace(received, rows=rows, state={**received.state, PUBLIC_COPY: torch.where(usable, rows, public)})
 
 
 def _send_rows(components: Components, channel: Channel, block: Block, rows: Tensor, weights: Tensor) -> DecodedRows:
@@ -111,7 +113,7 @@ def _frame(size: int) -> Layout:
 
 
 @dataclass(frozen=True)
-class Resend:
+class CompressCrafted:
     """Sends the rows that an omniscient attack has changed through the channel of that layout; a `RowFunction`."""
 
     layout: Layout
@@ -121,33 +123,33 @@ class Resend:
     def __call__(
         self, components: Components, clients: Tensor, honest: Tensor, crafted: Tensor, *public: Tensor
     ) -> Tensors:
-        """Return the ROWS[n, d] that arrive, and the SIZES[n] of the messages, which are -1 for unchanged rows.
+        """Return the DECODED_ROWS[n, d], and the SIZES[n] of the messages, which are -1 for unchanged rows.
 
-        In gossip, `public` holds the stored public copies and the models before training, and PUBLIC the new copies.
+        In gossip, `public` holds the stored public copies and the models before training. PUBLIC_COPY has the new ones.
         """
         channel = components.channel(self.layout, self.local)
         assert channel is not None
         changed = on_host((honest != crafted).any(1)).nonzero().flatten()
         wanted = rows_at(crafted, changed)
-        result = {ROWS: crafted.clone()}
+        result = {DECODED_ROWS: crafted.clone()}
         if public:
-            result[PUBLIC] = public_or(public[0].to(crafted), public[1])
-            copies = rows_at(result[PUBLIC], changed)
+            result[PUBLIC_COPY] = public_or(public[0].to(crafted), public[1])
+            copies = rows_at(result[PUBLIC_COPY], changed)
             received = advance_public(copies, channel.send(wanted - copies, clients[changed], self.round))
-            place_rows(result[PUBLIC], changed, received.state[PUBLIC])
+            place_rows(result[PUBLIC_COPY], changed, received.state[PUBLIC_COPY])
         else:
             received = channel.send(wanted, clients[changed], self.round)
-        place_rows(result[ROWS], changed, received.rows)
+        place_rows(result[DECODED_ROWS], changed, received.rows)
         return result | {SIZES: torch.tensor([received.sizes.get(client, -1) for client in clients.tolist()])}
 
 
-def resent_sizes(clients: Tensor, resent: Tensors) -> dict[int, int]:
-    """Return client -> the bytes of its message, for those of clients[n] that `Resend` has sent one for."""
+def crafted_message_sizes(clients: Tensor, resent: Tensors) -> dict[int, int]:
+    """Return client -> the bytes of its message, for those of clients[n] that `CompressCrafted` has sent one for."""
     return {client: size for client, size in zip(clients.tolist(), resent[SIZES].tolist(), strict=True) if size >= 0}
 
 
 @dataclass(frozen=True)
-class Put:
+class OverwriteRows:
     """Replaces the rows places[k] of a chunk by the matching columns of rows[k, d]."""
 
     places: Tensor
@@ -164,7 +166,7 @@ def for_one_receiver(
 
     Return the copies, and the entries of the inbox's `memory` that store them. They begin as public[k, d].
     """
-    names = [f"{PUBLIC}.{sender}" for sender in senders.tolist()]
+    names = [f"{PUBLIC_COPY}.{sender}" for sender in senders.tolist()]
     copies = torch.stack([memory.get(name, row) for name, row in zip(names, public, strict=True)])
     received = advance_public(copies, channel.send(crafted - copies, senders, round))
-    return received.rows, dict(zip(names, received.state[PUBLIC], strict=True))
+    return received.rows, dict(zip(names, received.state[PUBLIC_COPY], strict=True))

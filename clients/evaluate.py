@@ -66,29 +66,29 @@ def _evaluate_samples(federation: Federation, state: Tensors, x: Tensor, y: Tens
 
 @dataclass(frozen=True)
 class SampleRange:
-    """A slice of the samples of evaluation set `number`, to evaluate after `round`."""
+    """A slice of the samples of evaluation set `set_number`, to evaluate after `round`."""
 
-    number: int
+    set_number: int
     samples: slice
     round: int | None = None
 
 
 def evaluate_state(federation: Federation, state: Tensors, part: SampleRange) -> Tensors:
     """Return {metric: float64[b, ...]} for the samples of a part."""
-    evaluation = federation.evaluation_for(part.number, state["model"])
+    evaluation = federation.evaluation_for(part.set_number, state["model"])
     return _metrics_per_sample(federation, state, evaluation, part.samples, part.round)
 
 
 @dataclass(frozen=True)
-class PeersPart:
-    """Peers to evaluate on set `number`, of which `tallied` also report tallies.
+class PeersToEvaluate:
+    """Peers to evaluate on set `set_number`, of which `tallied_positions` also report tallies.
 
     `state` and `client_state` are as in `BlockClients`. The latter is needed only if the model has local statistics.
     """
 
-    number: int
+    set_number: int
     peers: slice
-    tallied: Tensor
+    tallied_positions: Tensor
     state: Tensors | None = None
     client_state: Tensors = field(default_factory=dict)
     round: int | None = None
@@ -106,9 +106,9 @@ class PeersMetrics:
     incomplete: tuple[str, ...] = ()
 
 
-def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> PeersMetrics:
+def evaluate_peers(federation: Federation, state: Tensors, part: PeersToEvaluate) -> PeersMetrics:
     """Evaluate some peers, given the state {name: [N, ...]} of all."""
-    evaluation = federation.evaluations[part.number]
+    evaluation = federation.evaluations[part.set_number]
     states = part.state or {name: canonical(tensor[part.peers]) for name, tensor in state.items()}
     parts = federation.evaluation_blocks(len(evaluation.y))
     blocks = [_metrics_of_peers(federation, states, part, evaluation, samples) for samples in parts]
@@ -122,7 +122,7 @@ def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> P
         metrics[evaluation.report_name(name)] = torch.tensor(values, dtype=torch.float64)
         if leaves_out_batches(measures.get(name), per_sample.flatten(0, 1)):
             incomplete.append(evaluation.report_name(name))
-        all_tallies = [tally_of(measures.get(name), per_sample[peer]) for peer in part.tallied.tolist()]
+        all_tallies = [tally_of(measures.get(name), per_sample[peer]) for peer in part.tallied_positions.tolist()]
         known = [tally for tally in all_tallies if tally is not None]
         if known:
             tallies[name] = torch.stack(known).sum(0)
@@ -130,7 +130,7 @@ def evaluate_peers(federation: Federation, state: Tensors, part: PeersPart) -> P
 
 
 def _metrics_of_peers(
-    federation: Federation, states: Tensors, part: PeersPart, evaluation: Evaluation, samples: slice
+    federation: Federation, states: Tensors, part: PeersToEvaluate, evaluation: Evaluation, samples: slice
 ) -> Tensors:
     """Return {metric: float64[k, b, ...]} of k peers, each with its own local statistics if the model has any."""
     model = federation.learner.model
@@ -173,9 +173,9 @@ def _metrics_per_sample(
 
 @dataclass(frozen=True)
 class EvaluationTarget:
-    """The server or a `peer`, to evaluate on set `number`. See `EvalData.client_state`, `BlockClients.state`."""
+    """The server or a `peer`, to evaluate on set `set_number`. See `EvalData.client_state`, `BlockClients.state`."""
 
-    number: int
+    set_number: int
     client_state: Tensors
     peer: int | None = None
     state: Tensors | None = None
@@ -187,19 +187,19 @@ def state_of(federation: Components, state: Tensors, peer: int) -> Tensors:
     return {name: value if name in common else value[peer] for name, value in state.items()}
 
 
-def assess_state(federation: Federation, state: Tensors, candidate: EvaluationTarget) -> dict[str, float]:
+def call_state_evaluator(federation: Federation, state: Tensors, candidate: EvaluationTarget) -> dict[str, float]:
     """Return the evaluator's metrics by name, for a state {name: [...]}, or {name: [N, ...]} in gossip."""
     evaluator = federation.method.state_evaluator()
     assert evaluator is not None
     if candidate.peer is not None:
         state = state_of(federation, state | (candidate.state or {}), 0 if candidate.state else candidate.peer)
-    evaluation = federation.evaluations[candidate.number]
+    evaluation = federation.evaluations[candidate.set_number]
     eval_data = EvalData(
         real_x=federation.real[0],
         real_y=federation.real[1],
         x=evaluation.x[:],
         y=evaluation.y,
-        first=candidate.number == 0,
+        first=candidate.set_number == 0,
         client_state=candidate.client_state,
     )
     return {
@@ -208,17 +208,17 @@ def assess_state(federation: Federation, state: Tensors, candidate: EvaluationTa
 
 
 @dataclass(frozen=True)
-class Measuring:
+class StateToEvaluate:
     """The state at the start of `round`: the server's {name: [...]}, or all gossip peers' {name: [N, ...]}.
 
-    With `validates`, clients are also scored on their validation samples. With `rates_attack`, their models are also
-    scored on the common samples with the attack's trigger.
+    `with_validation` also scores the clients on their validation samples, and `with_trigger` on the common samples with
+    the attack's trigger.
     """
 
     round: int
     state: Tensors
-    validates: bool = False
-    rates_attack: bool = False
+    with_validation: bool = False
+    with_trigger: bool = False
 
 
 @dataclass(frozen=True)
@@ -229,27 +229,27 @@ class ClientModel:
     local_tensors: Tensors
 
 
-def measure_clients(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Tensors:
+def measure_clients(federation: Federation, evaluated: StateToEvaluate, block_clients: BlockClients) -> Tensors:
     """Return {metric: float64[n]} for a block of clients, with NaN where one has no samples of that split."""
     x, y, counts = federation.local_test_samples(block_clients.clients)
     if block_clients.state is not None:
-        measuring = replace(measuring, state=measuring.state | block_clients.state)
+        evaluated = replace(evaluated, state=evaluated.state | block_clients.state)
     clients = block_clients.clients.tolist()
-    round = measuring.round - 1
+    round = evaluated.round - 1
     origins = [SampleOrigin("test", round, client) for client in clients]
-    if not (measuring.validates or has_own_models(federation) or HAS_PERSONAL in block_clients.client_state):
+    if not (evaluated.with_validation or has_own_models(federation) or HAS_PERSONAL in block_clients.client_state):
         if federation.evaluates_clients_together:
-            return _by_clients(federation, values_of(federation.method, measuring.state, x, y, counts), y, counts)
-        models = [ClientModel(measuring.state, local_tensors={})] * len(clients)
+            return _by_clients(federation, values_of(federation.method, evaluated.state, x, y, counts), y, counts)
+        models = [ClientModel(evaluated.state, local_tensors={})] * len(clients)
     else:
-        models = _client_models(federation, measuring, block_clients)
+        models = _client_models(federation, evaluated, block_clients)
     metrics = _one_by_one(federation, models, zip(x.split(counts), y.split(counts), strict=True), origins)
-    if measuring.validates:
+    if evaluated.with_validation:
         origins = [SampleOrigin("validation", round, client) for client in clients]
         validation = _one_by_one(federation, models, map(federation.validation_of, clients), origins)
         metrics |= {str(MetricName(name, "validation")): value for name, value in validation.items()}
-    for number in triggered_sets(federation) if measuring.rates_attack else ():
-        metrics |= _rate_attack(federation, federation.evaluation_for(number, measuring.state["model"]), models, round)
+    for number in triggered_sets(federation) if evaluated.with_trigger else ():
+        metrics |= _rate_attack(federation, federation.evaluation_for(number, evaluated.state["model"]), models, round)
     return metrics
 
 
@@ -310,8 +310,8 @@ def training_losses(federation: Federation, state: Tensors, item: tuple[int, Ten
     return list(losses.split(block.counts.tolist()))
 
 
-def needs_state(federation: Federation) -> bool:
-    """Whether client state is needed: for models of their own, or what training keeps."""
+def personalises_models(federation: Federation) -> bool:
+    """Return whether the method, `training.personalise` or fine-tuning gives each client a model of its own."""
     adapts = federation.experiment.federation.finetune_steps > 0 or federation.personalise is not None
     return federation.method.personal or adapts
 
@@ -319,17 +319,19 @@ def needs_state(federation: Federation) -> bool:
 def has_own_models(federation: Federation) -> bool:
     """Whether clients have different models, so that no forward pass serves all."""
     is_gossip = federation.experiment.federation.mode == "gossip"
-    return is_gossip or needs_state(federation) or bool(federation.learner.model.local_statistics)
+    return is_gossip or personalises_models(federation) or bool(federation.learner.model.local_statistics)
 
 
-def _client_models(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> list[ClientModel]:
+def _client_models(
+    federation: Federation, evaluated: StateToEvaluate, block_clients: BlockClients
+) -> list[ClientModel]:
     """Return the model with which each client is evaluated."""
     is_gossip = federation.experiment.federation.mode == "gossip"
-    block = _personalise(federation, measuring, block_clients)
+    block = _personalise(federation, evaluated, block_clients)
     local_tensors = federation.learner.trainer.buffers_of(block) if federation.learner.model.local_statistics else {}
     models = []
     for index, peer in enumerate(_places(block_clients).tolist()):
-        state = state_of(federation, measuring.state, peer) if is_gossip else measuring.state
+        state = state_of(federation, evaluated.state, peer) if is_gossip else evaluated.state
         of_client = {name: values[index] for name, values in local_tensors.items()}
         models.append(ClientModel(state={**state, "model": block.start[index]}, local_tensors=of_client))
     return models
@@ -361,17 +363,17 @@ def _places(block_clients: BlockClients) -> Tensor:
     return block_clients.clients if block_clients.state is None else torch.arange(len(block_clients.clients))
 
 
-def _personalise(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> Block:
+def _personalise(federation: Federation, evaluated: StateToEvaluate, block_clients: BlockClients) -> Block:
     """Return a block whose start is the clients' own models, after `training.personalise` or any fine-tuning steps."""
     method, personalise = federation.method, federation.personalise
-    model = measuring.state["model"]
+    model = evaluated.state["model"]
     start = model if model.dim() == 1 else canonical(rows_at(model, _places(block_clients)))
-    block = federation.block(block_clients.clients, start, block_clients.client_state, measuring.round)
+    block = federation.block(block_clients.clients, start, block_clients.client_state, evaluated.round)
     # The function starts from the global model, and finds the stored one as context.personal_model.
     own = {name: value for name, value in block.client_state.items() if not (personalise and name == HAS_PERSONAL)}
-    server_state = measuring.state if model.dim() == 1 else block.server_state
+    server_state = evaluated.state if model.dim() == 1 else block.server_state
     models = method.personalised_models(replace(block, client_state=own, server_state=server_state))
-    broadcast = method.broadcast(measuring.state, measuring.round)
+    broadcast = method.broadcast(evaluated.state, evaluated.round)
     steps = federation.experiment.federation.finetune_steps
     if not (steps or personalise) or broadcast.phase != "train":
         return replace(block, start=models)

@@ -1,7 +1,7 @@
 """Tasks that train several blocks on one worker and reduce their sums on the nodes.
 
-The sums of the blocks are the leaves of one `TreeSum`. A worker adds the blocks of a group, which is a subtree; a node
-adds its groups; then each stripe of columns is completed on one node. The tasks are pure.
+The sums of the blocks are the leaves of one `TreeSum`. A worker adds the blocks of a plan, which is a subtree; a node
+adds its plans; then each stripe of columns is completed on one node. The tasks are pure.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from fedgen.privacy.fixed_point import off_grid
 from fedgen.rows import SLICE, columns_of
 
 
-def summand(inputs: ExchangeInputs, trained: TrainedBlock) -> Tensor | None:
+def leaf_of_sum(inputs: ExchangeInputs, trained: TrainedBlock) -> Tensor | None:
     """Return a block's leaf [k, d] of the reduction tree, or None if it has no sum."""
     if trained.total is None:
         return None
@@ -69,8 +69,8 @@ class StripeSums:
 
 
 @dataclass(frozen=True)
-class GroupTraining:
-    """The inputs common to the groups of an exchange with `blocks` blocks.
+class SharedPlanInputs:
+    """The inputs common to the plans of an exchange with `blocks` blocks.
 
     `paging` leaves client state on the node, and None returns it. The flags say whether the sum or the rows stay there,
     and whether they stay in the memory of the device.
@@ -79,21 +79,21 @@ class GroupTraining:
     inputs: ExchangeInputs
     blocks: int
     paging: Paging | None
-    holds_sum: bool
-    holds_rows: bool
-    resident: bool = False
+    leaves_sum_on_node: bool
+    leaves_rows_on_node: bool
+    keeps_on_device: bool = False
 
 
 @dataclass(frozen=True)
-class Group:
+class PlanInputs:
     """The blocks of one plan, by their number. If they are summed, they are those of a subtree."""
 
     members: dict[int, BlockClients]
 
 
 @dataclass(frozen=True)
-class TrainedGroup:
-    """The reports of a group's blocks, the pages of their client state, and their sum or one chunk per stripe."""
+class TrainedPlan:
+    """The reports of a plan's blocks, the pages of their client state, and their sum or one chunk per stripe."""
 
     reports: dict[int, BlockReport]
     client_state: dict[int, tuple[Page, ...]]
@@ -101,27 +101,27 @@ class TrainedGroup:
     total: RemoteRef[Tensor] | Tensor | None
 
 
-def train_group(federation: Federation, shared: GroupTraining, group: Group) -> TrainedGroup:
-    """Train the blocks of a group one after another, and add their sums."""
+def train_plan(federation: Federation, shared: SharedPlanInputs, plan: PlanInputs) -> TrainedPlan:
+    """Train the blocks of a plan one after another, and add their sums."""
     tree = TreeSum(shared.blocks)
-    result = TrainedGroup({}, {}, [], None)
+    result = TrainedPlan({}, {}, [], None)
     chunks = []
-    for number, members in zip(group.members, link_following_blocks(group.members.values()), strict=True):
+    for number, members in zip(plan.members, link_following_blocks(plan.members.values()), strict=True):
         trained = train_block(federation, shared.inputs, members)
-        tree.add(Subtree(0, number), summand(shared.inputs, trained))
-        chunks.append([chunk.value for chunk in trained.chunks] if shared.resident else _on_host(trained.chunks))
+        tree.add(Subtree(0, number), leaf_of_sum(shared.inputs, trained))
+        chunks.append([chunk.value for chunk in trained.chunks] if shared.keeps_on_device else _on_host(trained.chunks))
         result.reports[number] = trained.report
         if shared.paging is not None and trained.report.client_state:
             pages = shared.paging.split(trained.report.client_state)
             # Client state may be many times as large as a GPU, and a view would keep its whole block alive.
-            result.client_state[number] = with_leaves(pages, Tensor, _host_copy) if shared.resident else pages
+            result.client_state[number] = with_leaves(pages, Tensor, _host_copy) if shared.keeps_on_device else pages
             result.reports[number] = replace(trained.report, client_state={})
     for stripe in zip(*chunks, strict=True):
         chunk = torch.cat(stripe) if len(stripe) > 1 else stripe[0]
-        result.chunks.append(RemoteRef(chunk) if shared.holds_rows else chunk)
+        result.chunks.append(RemoteRef(chunk) if shared.leaves_rows_on_node else chunk)
     total = tree.total()
-    total = total if total is None or shared.resident else on_host(total)
-    return replace(result, total=RemoteRef(total) if shared.holds_sum and total is not None else total)
+    total = total if total is None or shared.keeps_on_device else on_host(total)
+    return replace(result, total=RemoteRef(total) if shared.leaves_sum_on_node and total is not None else total)
 
 
 def _host_copy(tensor: Tensor) -> Tensor:
@@ -154,11 +154,11 @@ class Summation:
 
 
 def add_on_node(
-    components: Components, summation: Summation, groups: dict[Subtree, RemoteRef[Tensor] | None]
+    components: Components, summation: Summation, plan_sums: dict[Subtree, RemoteRef[Tensor] | None]
 ) -> tuple[RemoteRef[PartialSums], ...]:
-    """Add the sums of the groups of one node as far as the tree allows, and cut the result into stripes."""
+    """Add the sums of the plans of one node as far as the tree allows, and cut the result into stripes."""
     tree = TreeSum(summation.blocks)
-    for subtree, total in groups.items():
+    for subtree, total in plan_sums.items():
         tree.add(subtree, None if total is None else total.value)
     sums = tree.partial_sums
     return tuple(

@@ -15,7 +15,7 @@ from fedgen.aggregation.admission import as_sent
 from fedgen.aggregation.batches import batched_rule
 from fedgen.attacks.search import SearchingAttack, run_searches
 from fedgen.clients.attacking import build_attack_context, check_attack_result
-from fedgen.clients.compressing import PUBLIC, for_one_receiver
+from fedgen.clients.compressing import PUBLIC_COPY, for_one_receiver
 from fedgen.clients.inboxes import compute_shares, gather_inbox
 from fedgen.clients.merge_records import MergeInputs, Receivers
 from fedgen.clients.peers import observe
@@ -51,7 +51,7 @@ def attack_inboxes(components: Components, inputs: MergeInputs, peers: Receivers
         models = as_sent(rows.collect()[attack_context.byzantine] + peers.base_models[index], messages.models.dtype)
         channel = components.channel(inputs.layout)
         if channel:  # the memory also holds this receiver's copies of the attackers' public models
-            copies = {name: value for name, value in memories.get(receiver, {}).items() if name.startswith(PUBLIC)}
+            copies = {name: value for name, value in memories.get(receiver, {}).items() if name.startswith(PUBLIC_COPY)}
             attackers = attack_context.context.clients[attack_context.byzantine]
             public = messages.models[torch.from_numpy(message_indices[is_byzantine])]
             models, new_copies = for_one_receiver(channel, attackers, public, models, copies, inputs.round)
@@ -68,9 +68,9 @@ def attack_inboxes(components: Components, inputs: MergeInputs, peers: Receivers
         memories[receiver] = memory
 
     all_models = torch.cat(crafted_models)
-    seen = observe(components, all_models)
+    observations = observe(components, all_models)
     mail = mail.with_replaced_messages(
-        np.concatenate(attacked_edges), all_models, np.concatenate(crafted_weights), seen
+        np.concatenate(attacked_edges), all_models, np.concatenate(crafted_weights), observations
     )
     memories = {receiver: memory for receiver, memory in memories.items() if memory}
     return replace(peers, mail=mail, memories=replace(peers.memories, attack=memories))
@@ -100,7 +100,7 @@ def _build_attack_contexts(components: Components, inputs: MergeInputs, peers: R
         )
         weights = torch.from_numpy(mail.received.data[edges] * messages.weights[message_indices])
         stored = peers.memories.attack.get(receiver, {})
-        memory = {name: value for name, value in stored.items() if not name.startswith(PUBLIC)}
+        memory = {name: value for name, value in stored.items() if not name.startswith(PUBLIC_COPY)}
         attack_contexts[index] = build_attack_context(components, context, weights, memory=memory, receiver=receiver)
     return attack_contexts
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import WEIGHT_LIMIT, admission_of
-from fedgen.clients.merge_records import MergeInputs, Receivers, Refused, count_refusal
+from fedgen.clients.merge_records import MergeInputs, Receivers, RejectedSenders, count_rejection
 from fedgen.clients.peers import NORM, VALID_STATISTICS, Mail
 from fedgen.contracts import Columns
 from fedgen.federation.components import Components
@@ -23,7 +23,7 @@ from fedgen.rows import LocalRows
 from fedgen.topology.graph import Matrix, list_edges, mixing_of, normalise_rows, with_data
 
 
-def admit_messages(components: Components, layout: Layout, peers: Receivers) -> tuple[Matrix, Refused]:
+def admit_messages(components: Components, layout: Layout, peers: Receivers) -> tuple[Matrix, RejectedSenders]:
     """Return the weights CSR [k, m] of the messages that pass admission, and the senders of rejected ones.
 
     Admission limits the norm of a message's difference from the receiver's model. As |sent - own| <= |sent| + |own|,
@@ -35,12 +35,14 @@ def admit_messages(components: Components, layout: Layout, peers: Receivers) -> 
     # These arrays have one entry per edge, that is, per delivery of a message to a receiver.
     receiver_indices, message_indices = list_edges(received)
     reported_weights = messages.weights[message_indices]
-    norm_bounds = peers.seen[NORM].numpy()[receiver_indices] + messages.seen[NORM].numpy()[message_indices]
+    norm_bounds = (
+        peers.observations[NORM].numpy()[receiver_indices] + messages.observations[NORM].numpy()[message_indices]
+    )
     is_admitted = (norm_bounds <= limits.norm) & (reported_weights > 0) & (reported_weights <= WEIGHT_LIMIT)
-    if VALID_STATISTICS in messages.seen:
-        is_admitted &= messages.seen[VALID_STATISTICS].numpy()[message_indices]
+    if VALID_STATISTICS in messages.observations:
+        is_admitted &= messages.observations[VALID_STATISTICS].numpy()[message_indices]
 
-    refused: Refused = {}
+    rejected: RejectedSenders = {}
     for edge in np.flatnonzero(~is_admitted).tolist():
         own_model = peers.base_models[int(receiver_indices[edge])]
         message = int(message_indices[edge])
@@ -49,13 +51,13 @@ def admit_messages(components: Components, layout: Layout, peers: Receivers) -> 
         admission = admission_of(difference, weight, own_model, layout, limits)
         is_admitted[edge] = bool(admission.mask[0])
         if not is_admitted[edge]:
-            count_refusal(refused, int(messages.senders[message]), admission.reasons[0])
+            count_rejection(rejected, int(messages.senders[message]), admission.reasons[0])
 
     if is_admitted.all() and (messages.weights == 1).all():
-        return received, refused
+        return received, rejected
     weights = (received.data * reported_weights)[is_admitted]
     coordinates = (receiver_indices[is_admitted], message_indices[is_admitted])
-    return sparse.csr_array((weights, coordinates), shape=received.shape), refused
+    return sparse.csr_array((weights, coordinates), shape=received.shape), rejected
 
 
 @dataclass(frozen=True)

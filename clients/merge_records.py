@@ -18,13 +18,13 @@ from fedgen.contracts import Diagnostics
 from fedgen.parameters import Layout, Tensors
 from fedgen.topology.graph import Matrix, Mixing
 
-Refused = dict[int, tuple[str, int]]
+RejectedSenders = dict[int, tuple[str, int]]
 """Sender -> (reason of the first rejection, number of receivers that rejected it)."""
 
 
-def count_refusal(refused: Refused, sender: int, reason: str, receivers: int = 1) -> None:
-    first_reason, count = refused.get(sender, (reason, 0))
-    refused[sender] = (first_reason, count + receivers)
+def count_rejection(rejected: RejectedSenders, sender: int, reason: str, receivers: int = 1) -> None:
+    first_reason, count = rejected.get(sender, (reason, 0))
+    rejected[sender] = (first_reason, count + receivers)
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class MergeInputs:
             last local update.
         other_state: {name: [N, ...]}, the rest of the peers' state.
         messages: The m messages.
-        own_seen: {name: [N, ...]}, the results of `observe` for `own`; None if each block computes them.
+        own_observations: {name: [N, ...]}, the results of `observe` for `own`; None if each block computes them.
         public: [N, d], with compression the copies of the models that the neighbours hold.
         mixing: The mixing of this round, as a matrix may replace it; None for that of `gossip.mixing`.
     """
@@ -48,19 +48,19 @@ class MergeInputs:
     own: Tensor
     other_state: Tensors
     messages: Messages
-    own_seen: Tensors | None = None
+    own_observations: Tensors | None = None
     public: Tensor | None = None
     mixing: Mixing | None = None
 
     def select(self, receivers: Tensor) -> MergeInputs:
         """Restrict the tables of all peers to the rows of receivers[k]."""
         other_state = {name: select_rows(table, receivers) for name, table in self.other_state.items()}
-        own_seen = None
-        if self.own_seen is not None:
-            own_seen = {name: values[receivers] for name, values in self.own_seen.items()}
+        own_observations = None
+        if self.own_observations is not None:
+            own_observations = {name: values[receivers] for name, values in self.own_observations.items()}
         public = None if self.public is None else select_rows(self.public, receivers)
         own = select_rows(self.own, receivers)
-        return replace(self, own=own, other_state=other_state, own_seen=own_seen, public=public)
+        return replace(self, own=own, other_state=other_state, own_observations=own_observations, public=public)
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ class Memories:
 
 
 @dataclass(frozen=True)
-class Delivery:
+class BlockInboxes:
     """The inputs of one block.
 
     Attributes:
@@ -102,9 +102,9 @@ class Delivery:
     batched_memory: Tensors
     memories: Memories
 
-    def select(self, indices: Tensor) -> Delivery:
+    def select(self, indices: Tensor) -> BlockInboxes:
         receivers = self.receivers[indices]
-        return Delivery(
+        return BlockInboxes(
             receivers=receivers,
             received=self.received[indices.numpy()],
             batched_memory={name: select_rows(value, indices) for name, value in self.batched_memory.items()},
@@ -119,14 +119,14 @@ class Receivers:
     Attributes:
         clients: [k], their numbers.
         base_models: [k, d], the models into which they merge.
-        seen: {name: [k, ...]}, the results of `observe` for these.
+        observations: {name: [k, ...]}, the results of `observe` for these.
         mail: The messages and the inboxes.
-        batched_memory, memories: As in `Delivery`.
+        batched_memory, memories: As in `BlockInboxes`.
     """
 
     clients: Tensor
     base_models: Tensor
-    seen: Tensors
+    observations: Tensors
     mail: Mail
     batched_memory: Tensors
     memories: Memories
@@ -139,9 +139,9 @@ class MergeReport:
     Attributes:
         receivers: [k], the numbers of its peers.
         state: {name: [k, ...]}, their next state.
-        refused: The senders whose messages they have rejected.
+        rejected: The senders whose messages they have rejected.
         alone: The receivers with fewer messages than the rule needs.
-        batched_memory, memories: As in `Delivery`, for the next round.
+        batched_memory, memories: As in `BlockInboxes`, for the next round.
         diagnostics: For all k inboxes, with NaN where an inbox has no value.
         lowered: Receiver -> the f that its rule tolerates, if rejections made it smaller than configured.
         used: The settings that have taken effect in the worker.
@@ -149,7 +149,7 @@ class MergeReport:
 
     receivers: Tensor
     state: Tensors
-    refused: Refused
+    rejected: RejectedSenders
     alone: list[int]
     batched_memory: Tensors
     memories: Memories

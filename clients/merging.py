@@ -5,7 +5,7 @@ differences of the received models from its own, and the *share* is the total mi
 
 A block has k receivers, and m messages of d values. `admitted` is the sparse matrix [k, m], in CSR form, of the weights
 of the messages that have passed admission. The task is a pure function of two records (`merge_records.py`), so any
-worker can compute any block: `MergeInputs` has the models and messages, and a `Delivery` says who has received which.
+worker can compute any block: `MergeInputs` has the models and messages, and `BlockInboxes` says who has received which.
 `merge_block` combines these into one record `Receivers`, whose `mail` an attack on single inboxes may change. From then
 on, models and messages are read only from that, and `MergeInputs` supplies just the round, the layout and the mixing.
 
@@ -33,7 +33,7 @@ from fedgen.clients.compressing import public_or
 from fedgen.clients.inbox_attacks import attack_inboxes
 from fedgen.clients.inboxes import admit_messages, compute_admitted_shares, compute_shares, gather_inbox
 from fedgen.clients.merge_diagnostics import measure_trust, stack_diagnostics, stack_scores
-from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport, Receivers
+from fedgen.clients.merge_records import BlockInboxes, Memories, MergeInputs, MergeReport, Receivers
 from fedgen.clients.peers import Mail, observe
 from fedgen.contracts import Aggregation, Diagnostics, Inbox, Inboxes
 from fedgen.custom.origin import has_custom_hook
@@ -64,19 +64,19 @@ class MergedModels:
     lowered: dict[int, int] = field(default_factory=dict)
 
 
-def merge_peers(components: Components, inputs: MergeInputs, delivery: Delivery) -> MergeReport:
+def merge_peers(components: Components, inputs: MergeInputs, delivery: BlockInboxes) -> MergeReport:
     """Merge the receivers of a delivery, given inputs that hold the rows of all N peers."""
     return merge_block(components, inputs.select(delivery.receivers), delivery)
 
 
-def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery) -> MergeReport:
+def merge_block(components: Components, inputs: MergeInputs, delivery: BlockInboxes) -> MergeReport:
     """Merge each receiver's inbox, then run the method's `server_update`. The inputs hold only the receivers' rows."""
     private_models = canonical(inputs.own)
     base_models = _choose_base_models(components, inputs, delivery.receivers, private_models)
     peers = Receivers(
         clients=delivery.receivers,
         base_models=base_models,
-        seen=observe(components, base_models) if inputs.own_seen is None else inputs.own_seen,
+        observations=observe(components, base_models) if inputs.own_observations is None else inputs.own_observations,
         mail=Mail(inputs.messages, delivery.received),
         batched_memory=delivery.batched_memory,
         memories=delivery.memories,
@@ -85,7 +85,7 @@ def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery)
     # 1. Attack, admission and the rule.
     if components.attacks_inboxes("train"):
         peers = attack_inboxes(components, inputs, peers)
-    admitted, refused = admit_messages(components, inputs.layout, peers)
+    admitted, rejected = admit_messages(components, inputs.layout, peers)
     if components.merges_batched:
         merged = _merge_all_at_once(components, inputs, peers, admitted)
     else:
@@ -98,7 +98,7 @@ def merge_block(components: Components, inputs: MergeInputs, delivery: Delivery)
     return MergeReport(
         receivers=delivery.receivers,
         state=_update_peers(components, state, changes, inputs.round),
-        refused=refused,
+        rejected=rejected,
         alone=merged.alone,
         batched_memory=merged.batched_memory,
         memories=Memories(rule=merged.rule_memories, attack=peers.memories.attack),
@@ -153,8 +153,8 @@ def _merge_all_at_once(components: Components, inputs: MergeInputs, peers: Recei
         weights=weights,
         share=compute_shares(components, inputs, total_weights),
         layout=inputs.layout,
-        seen=peers.mail.messages.seen,
-        own_seen=peers.seen,
+        seen=peers.mail.messages.observations,
+        own_seen=peers.observations,
         memory=peers.batched_memory,
     )
     with components.seeded("rule", inputs.round, peers):

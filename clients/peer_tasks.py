@@ -17,7 +17,7 @@ from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, link_following_blocks
-from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport
+from fedgen.clients.merge_records import BlockInboxes, Memories, MergeInputs, MergeReport
 from fedgen.clients.merging import merge_block, merge_peers
 from fedgen.clients.peers import Mail, Models, train_peers
 from fedgen.clients.remote import Fetch, Page
@@ -32,7 +32,7 @@ MODEL = "model"
 TrainingPlan = tuple[BlockClients, list[int]]
 """The peers of all blocks of a plan, one block after another, and the size of each block."""
 
-MergePlan = tuple[MergeInputs, Delivery, list[int]]
+MergePlan = tuple[MergeInputs, BlockInboxes, list[int]]
 """The models and inboxes of all blocks of a plan, one block after another, and the size of each block."""
 
 
@@ -108,7 +108,7 @@ class MergeInPlace:
     into: Tensors
 
 
-def merge_in_place(components: Components, task_inputs: MergeInPlace, delivery: Delivery) -> MergeReport:
+def merge_in_place(components: Components, task_inputs: MergeInPlace, delivery: BlockInboxes) -> MergeReport:
     """Merge the peers, and report only the state that `into` does not take."""
     report = merge_peers(components, task_inputs.merge, delivery)
     for name in report.state.keys() & task_inputs.into.keys():
@@ -158,7 +158,7 @@ def merge_on_node(components: Components, paging: Paging, plan: MergePlan) -> li
     return results
 
 
-def restrict_inputs(merge: MergeInputs, delivery: Delivery, positions: Tensor) -> tuple[MergeInputs, Delivery]:
+def restrict_inputs(merge: MergeInputs, delivery: BlockInboxes, positions: Tensor) -> tuple[MergeInputs, BlockInboxes]:
     """Return the inputs of the receivers at positions[k]: their own rows, and the models of their neighbours only."""
     delivery = delivery.select(positions)
     mail = Mail(merge.messages, delivery.received).received_only()

@@ -2,8 +2,8 @@
 
 The tasks are pure: result = f(federation, inputs, block_clients). Any worker can compute any block.
 
-A peer's *message* is its trained model. Its *observations*, in the fields named `seen`, are values such as its norm,
-which `observe` computes once for all receivers.
+A peer's *message* is its trained model. Its *observations* are values such as its norm, which `observe` computes once
+for all receivers.
 """
 
 from __future__ import annotations
@@ -54,13 +54,13 @@ class Messages:
         models: [m, d], on the device. The other fields are on the host.
         senders: [m], the peer that has sent each.
         weights: [m], the weight that it reports.
-        seen: {name: [m, ...]}, the results of `observe`.
+        observations: {name: [m, ...]}, the results of `observe`.
     """
 
     models: Tensor
     senders: Array
     weights: Array
-    seen: Tensors
+    observations: Tensors
 
     def to_tensors(self) -> Tensors:
         """Convert the messages to tensors for a checkpoint."""
@@ -68,24 +68,26 @@ class Messages:
             "senders": torch.from_numpy(self.senders),
             "weights": torch.from_numpy(self.weights),
             "models": self.models,
-            **{SEEN_PREFIX + name: value for name, value in self.seen.items()},
+            **{SEEN_PREFIX + name: value for name, value in self.observations.items()},
         }
 
     @classmethod
     def from_tensors(cls, tensors: Tensors, device: torch.device) -> Messages:
         """Rebuild the messages from the result of `to_tensors`, with their models on this device."""
-        seen = {key.removeprefix(SEEN_PREFIX): value for key, value in tensors.items() if key.startswith(SEEN_PREFIX)}
+        observations = {
+            key.removeprefix(SEEN_PREFIX): value for key, value in tensors.items() if key.startswith(SEEN_PREFIX)
+        }
         return cls(
             models=move_tensor(tensors["models"], device),
             senders=tensors["senders"].numpy(),
             weights=tensors["weights"].numpy(),
-            seen=seen,
+            observations=observations,
         )
 
     def select(self, indices: Array) -> Messages:
         rows = torch.from_numpy(indices)
-        seen = {name: value.index_select(0, rows) for name, value in self.seen.items()}
-        return Messages(select_rows(self.models, rows), self.senders[indices], self.weights[indices], seen)
+        observations = {name: value.index_select(0, rows) for name, value in self.observations.items()}
+        return Messages(select_rows(self.models, rows), self.senders[indices], self.weights[indices], observations)
 
     def __add__(self, more: Messages) -> Messages:
         if not len(self.senders):
@@ -96,7 +98,7 @@ class Messages:
             concat_rows([self.models, more.models]),
             np.concatenate([self.senders, more.senders]),
             np.concatenate([self.weights, more.weights]),
-            {name: torch.cat([value, more.seen[name]]) for name, value in self.seen.items()},
+            {name: torch.cat([value, more.observations[name]]) for name, value in self.observations.items()},
         )
 
 
@@ -120,7 +122,7 @@ class Mail:
         )
         return Mail(self.messages.select(received_indices.astype(np.int64)), received)
 
-    def with_replaced_messages(self, edges: Array, models: Tensor, weights: Array, seen: Tensors) -> Mail:
+    def with_replaced_messages(self, edges: Array, models: Tensor, weights: Array, observations: Tensors) -> Mail:
         """Deliver other messages on the edges[j], which are entries of `received`.
 
         The new messages models[j, d] are appended, so that other receivers still get the original ones.
@@ -131,7 +133,7 @@ class Mail:
         message_indices[edges] = old_count + np.arange(len(edges))
         shape = (self.received.shape[0], old_count + len(edges))
         received = sparse.csr_array((self.received.data, message_indices, self.received.indptr), shape=shape)
-        return Mail(self.messages + Messages(models, senders, weights, seen), received)
+        return Mail(self.messages + Messages(models, senders, weights, observations), received)
 
 
 def observe(components: Components, models: Tensor) -> Tensors:
@@ -145,31 +147,31 @@ def observe(components: Components, models: Tensor) -> Tensors:
         without_statistics = models.clone()
         without_statistics[:, layout.statistics_slice] = 0
     norms = torch.linalg.vector_norm(without_statistics, dim=1)
-    seen = {NORM: on_host(norms).double().mul_(1 + NORM_MARGIN)}
+    observations = {NORM: on_host(norms).double().mul_(1 + NORM_MARGIN)}
     if layout.statistics:
         limit = components.limits().statistic
         refused = refused_statistics(models[:, layout.statistics_slice], layout.of_statistics, limit)
         is_valid = torch.ones(len(models), dtype=torch.bool)
         is_valid[list(refused)] = False
-        seen[VALID_STATISTICS] = is_valid
+        observations[VALID_STATISTICS] = is_valid
     batched_rule = components.rule.batched()
     if batched_rule is not None:
         by_rule = batched_rule.observe(on_host(models) if components.rule.host else models, layout)
-        seen |= {name: on_host(value) for name, value in by_rule.items()}
-    return seen
+        observations |= {name: on_host(value) for name, value in by_rule.items()}
+    return observations
 
 
 @dataclass(frozen=True)
 class Models:
     """The models own[n, d] of a block after training, and those that it sends, each with their observations.
 
-    `sent` and `sent_seen` are None if neither an attack nor compression changed the models.
+    `sent` and `sent_observations` are None if neither an attack nor compression changed the models.
     """
 
     own: Tensor
-    seen: Tensors
+    observations: Tensors
     sent: Tensor | None
-    sent_seen: Tensors | None
+    sent_observations: Tensors | None
 
 
 @dataclass(frozen=True)
@@ -193,11 +195,11 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
 
     layout = federation.sent_layout(broadcast.reply_layout)
     own_models, start_messages = _build_messages(federation, layout, block, update)
-    own_seen = observe(federation, own_models)
-    diverged = _find_diverged(own_models, own_seen)
+    own_observations = observe(federation, own_models)
+    diverged = _find_diverged(own_models, own_observations)
     if diverged:  # these peers keep their last models
         own_models[diverged] = start_messages[diverged].to(own_models.dtype)
-        own_seen = observe(federation, own_models)
+        own_observations = observe(federation, own_models)
     sent, weights = attack_block_rows(
         federation,
         phase=inputs.broadcast.phase,
@@ -239,16 +241,16 @@ def train_peers(federation: Federation, inputs: ExchangeInputs, block_clients: B
         noisy_steps=noisy_steps,
         sizes=sizes,
     )
-    models = Models(own=own_models, seen=own_seen, sent=None, sent_seen=None)
+    models = Models(own=own_models, observations=own_observations, sent=None, sent_observations=None)
     if sent is not own_models:
-        models = replace(models, sent=sent, sent_seen=observe(federation, sent))
+        models = replace(models, sent=sent, sent_observations=observe(federation, sent))
     return TrainedPeers(report, RemoteRef(models))
 
 
-def _find_diverged(models: Tensor, seen: Tensors) -> list[int]:
+def _find_diverged(models: Tensor, observations: Tensors) -> list[int]:
     """Return the positions of the models[n, d] whose norm or running statistics are not finite."""
-    is_finite = seen[NORM].isfinite()
-    if VALID_STATISTICS in seen and not seen[VALID_STATISTICS].all():
+    is_finite = observations[NORM].isfinite()
+    if VALID_STATISTICS in observations and not observations[VALID_STATISTICS].all():
         is_finite &= on_host(models.isfinite().all(1))
     return (~is_finite).nonzero().flatten().tolist()
 

@@ -14,8 +14,8 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from fedgen.basics.leaves import with_leaves
 from fedgen.clients.cohort import BlockClients
-from fedgen.clients.evaluate import EvaluationTarget, Measuring, PeersPart
-from fedgen.clients.merge_records import Delivery, MergeInputs
+from fedgen.clients.evaluate import EvaluationTarget, PeersToEvaluate, StateToEvaluate
+from fedgen.clients.merge_records import BlockInboxes, MergeInputs
 from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
 from fedgen.contracts import Broadcast
@@ -26,12 +26,12 @@ Record = TypeVar("Record")
 ON_DEVICE: dict[type, tuple[str, ...]] = {
     Broadcast: ("start", "tensors"),
     BlockClients: ("state",),
-    Measuring: ("state",),
+    StateToEvaluate: ("state",),
     EvaluationTarget: ("state",),
-    PeersPart: ("state",),
+    PeersToEvaluate: ("state",),
     MergeInputs: ("own", "other_state", "messages"),
     Messages: ("models",),
-    Delivery: ("batched_memory", "memories"),
+    BlockInboxes: ("batched_memory", "memories"),
 }
 """Record -> its fields whose tensors belong on the device. A method's own records add themselves."""
 

@@ -181,7 +181,7 @@ def prune_pages(table: Tensor) -> Tensor:
     return select_rows(table, torch.arange(len(table))) if isinstance(table, Sharded) else table
 
 
-def place(table: Tensor, places: Tensor, rows: Tensor) -> None:
+def write_rows(table: Tensor, places: Tensor, rows: Tensor) -> None:
     """Set table[places[k]] = rows[k, ...] in place."""
     if not isinstance(table, Sharded):
         place_rows(table, places, rows)
@@ -206,11 +206,11 @@ def replace_rows(table: Tensor, places: Tensor, rows: Tensor) -> Tensor:
     """Return a copy of the table with rows[k, ...] at places[k]."""
     remote = isinstance(table, Remote) or isinstance(rows, Remote)
     copy = prune_pages(as_sharded(table)) if remote else table.clone()
-    place(copy, places, rows)
+    write_rows(copy, places, rows)
     return prune_pages(copy)
 
 
-def columns(table: Tensor, first: int, stop: int) -> Tensor:
+def select_columns(table: Tensor, first: int, stop: int) -> Tensor:
     """Return table[:, first:stop] as a view of table[N, d]."""
     if not isinstance(table, Sharded):
         return table[:, first:stop]

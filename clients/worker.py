@@ -32,7 +32,7 @@ from fedgen.files.measurements import GIVEN
 from fedgen.machine.device import HOST, OutOfMemory, Stack, gpu_errors, gpu_model
 from fedgen.machine.faults import INSTALL
 from fedgen.machine.linux import peak_bytes, processor_name, resident_bytes
-from fedgen.machine.memory import BLOCK_BYTES_MOST, free_heap
+from fedgen.machine.memory import MAX_BLOCK_BYTES, free_heap
 from fedgen.machine.process import deterministic_if_possible, prepare_process
 from fedgen.settings.experiment import Experiment
 
@@ -178,7 +178,7 @@ def _hash_frozen_weights(federation: Federation) -> str:
     return fingerprint(samples)[0][:12]
 
 
-GROWTH_BYTES = 2 * BLOCK_BYTES_MOST
+GROWTH_BYTES = 2 * MAX_BLOCK_BYTES
 """The growth of the process after which free memory is returned. Returning it seldom saves page faults."""
 
 

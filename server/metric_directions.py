@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from fedgen.clients.evaluate import needs_state
+from fedgen.clients.evaluate import personalises_models
 from fedgen.evaluation.measure import declared_traits as declared_by
 from fedgen.evaluation.metric_names import MetricName, Statistic
 from fedgen.federation import Federation
 
-MEANS: tuple[Statistic, ...] = ("client", "client_sample_weighted")
-OF_CLIENTS: tuple[Statistic, ...] = (*MEANS, "client_p10", "client_median", "client_p90", "client_worst_tenth")
+MEANS_OVER_CLIENTS: tuple[Statistic, ...] = ("client", "client_sample_weighted")
+OF_CLIENTS: tuple[Statistic, ...] = (
+    *MEANS_OVER_CLIENTS,
+    "client_p10",
+    "client_median",
+    "client_p90",
+    "client_worst_tenth",
+)
 """The statistics over clients that share a metric's direction."""
 
 
@@ -16,7 +22,7 @@ def directions(federation: Federation) -> dict[str, bool]:
     """{reported metric: whether a lower value is better}, without metrics that declare nothing."""
     known = {name: bool(lower) for name, lower in reported_metrics(federation).items() if lower is not None}
     if federation.experiment.federation.mode == "gossip":
-        known |= {each: known[name] for name in known for each in spread(name)}
+        known |= {each: known[name] for name in known for each in worst_case_names(name)}
     return known
 
 
@@ -38,7 +44,7 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
             if evaluation.only is None:
                 metrics |= {evaluation.report_name(name): evaluator.lower_is_better[name] for name in measured}
     experiment = federation.experiment
-    may_be_personalised = needs_state(federation) or experiment.training.fit or experiment.model.local_tensors
+    may_be_personalised = personalises_models(federation) or experiment.training.fit or experiment.model.local_tensors
     for evaluation in federation.evaluations:
         for measure in (evaluation.only or ()) if evaluation.is_triggered else ():
             name = evaluation.report_name(measure)
@@ -50,14 +56,18 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
         metrics |= {
             str(MetricName(measure, statistic=statistic)): declared[measure]
             for measure in declared
-            for statistic in (MEANS if measure == "loss" else OF_CLIENTS)
+            for statistic in (MEANS_OVER_CLIENTS if measure == "loss" else OF_CLIENTS)
         }
     if federation.validates_clients and may_be_personalised:
-        metrics |= {str(MetricName(name, "validation", mean)): declared[name] for name in declared for mean in MEANS}
+        metrics |= {
+            str(MetricName(name, "validation", mean)): declared[name]
+            for name in declared
+            for mean in MEANS_OVER_CLIENTS
+        }
     return metrics
 
 
-def spread(name: str) -> tuple[str, ...]:
+def worst_case_names(name: str) -> tuple[str, ...]:
     """Reported names of a metric's 10th percentile and worst peer in gossip; none for a loss."""
     metric = MetricName.of(name)
     if metric.measure == "loss" or metric.split == "train":

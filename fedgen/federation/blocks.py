@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.engines.choose import ALONE, operations
-from fedgen.machine.memory import BLOCK_BYTES_LEAST, BLOCK_BYTES_MOST
+from fedgen.machine.memory import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from fedgen.models.model import Model
 from fedgen.rows import SLICE
 from fedgen.settings.experiment import Experiment
@@ -99,12 +99,12 @@ def _largest_size(experiment: Experiment, cost: ClientCost) -> int:
 def _max_block_bytes(experiment: Experiment) -> int:
     """Return the memory for the rows of a block. On a GPU it follows from a setting, never from the actual card."""
     training = experiment.training
-    return BLOCK_BYTES_MOST if training.device == "cpu" else training.gpu_budget_mb << 20
+    return MAX_BLOCK_BYTES if training.device == "cpu" else training.gpu_budget_mb << 20
 
 
 def _small_block_bytes(experiment: Experiment) -> int:
     """Return the size of rows below which a block is not worth dividing. It is a fixed fraction of the maximum."""
-    return _max_block_bytes(experiment) * BLOCK_BYTES_LEAST // BLOCK_BYTES_MOST
+    return _max_block_bytes(experiment) * MIN_BLOCK_BYTES // MAX_BLOCK_BYTES
 
 
 def _divide_up(dividend: int, divisor: int) -> int:

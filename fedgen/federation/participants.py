@@ -9,7 +9,7 @@ from torch import Tensor
 from fedgen.basics.arrays import Array
 from fedgen.basics.lazy import lazy_property
 from fedgen.machine.generator import system_uniform
-from fedgen.machine.memory import BLOCK_BYTES_MOST
+from fedgen.machine.memory import MAX_BLOCK_BYTES
 from fedgen.scheduling.churn import Churn
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
@@ -37,7 +37,7 @@ class Participants:
             return self.blocks(self._all_clients.numpy(), row_bytes)
         chosen = self._sample_cohort(round)
         if self._experiment.federation.mode == "star":
-            chosen = chosen[~self.find_absent(round)[chosen]]
+            chosen = chosen[~self.find_away(round)[chosen]]
         return self.blocks(chosen, row_bytes)
 
     def _sample_cohort(self, round: int) -> Array:
@@ -59,9 +59,9 @@ class Participants:
             return np.sort(self._order_candidates(round)[:size].numpy())
         return clients
 
-    def find_absent(self, round: int) -> Array:
+    def find_away(self, round: int) -> Array:
         """Return bool[N], the clients that are away in this round or have not joined yet."""
-        return self._churn.find_absent(round)
+        return self._churn.find_away(round)
 
     def blocks(self, chosen: Array, row_bytes: int = 0) -> list[Tensor]:
         """Cut clients into the blocks that train together. Clients of similar size share a block, to save padding.
@@ -71,7 +71,7 @@ class Participants:
         block_size = self._experiment.training.block
         assert isinstance(block_size, int)
         if row_bytes:
-            block_size = max(1, min(block_size, BLOCK_BYTES_MOST // row_bytes))
+            block_size = max(1, min(block_size, MAX_BLOCK_BYTES // row_bytes))
         largest_first = np.argsort(-self._counts.numpy()[chosen], kind="stable")
         return list(torch.from_numpy(chosen[largest_first]).split(block_size)) if len(chosen) else []
 
@@ -140,7 +140,7 @@ class Participants:
         order = self._sample_clients("cohort", round, len(self._all_clients))
         if self._experiment.privacy.epsilon is not None:
             return order
-        return torch.from_numpy(order.numpy()[~self.find_absent(round)[order.numpy()]])
+        return torch.from_numpy(order.numpy()[~self.find_away(round)[order.numpy()]])
 
     def _sample_clients(self, purpose: str, round: int, count: int) -> Tensor:
         keys = self._streams.words(purpose, round, self._all_clients, 1)[:, 0]

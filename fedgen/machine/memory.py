@@ -9,14 +9,14 @@ from functools import cache
 
 from fedgen.machine import linux
 
-BLOCK_BYTES_LEAST, BLOCK_BYTES_MOST = 2 << 20, 64 << 20
+MIN_BLOCK_BYTES, MAX_BLOCK_BYTES = 2 << 20, 64 << 20
 """The range of the automatic size of a block's rows. Training holds a few copies of them."""
 
 
 @cache
 def keep_heap() -> None:
     """Let glibc reuse a block's memory, as page faults cost half of a small block's time; larger arrays fragment it."""
-    linux.tune_heap(linux.MMAP_THRESHOLD, 2 * BLOCK_BYTES_MOST)
+    linux.tune_heap(linux.MMAP_THRESHOLD, 2 * MAX_BLOCK_BYTES)
     linux.tune_heap(linux.TRIM_THRESHOLD, 1 << 30)
 
 

@@ -33,7 +33,7 @@ class Churn:
         self._returning_rounds = self.joining_rounds.copy()
         self._packed_absences: list[Array] = []
 
-    def find_absent(self, round: int) -> Array:
+    def find_away(self, round: int) -> Array:
         """Return bool[N], the participants that are away in a round or have not joined yet."""
         if not self._faults.churn or round < self._first:
             is_absent: Array = self.joining_rounds > round

@@ -25,7 +25,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical
-from fedgen.server.pools.pool import BlockFailure, Item, Placed, Pool, PoolWrapper, Result, Shared, results_of
+from fedgen.server.pools.pool import BlockFailure, Item, Pool, PoolWrapper, Result, Shared, TaskItems, results_or_raise
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.replica_tasks import (
     LoggedStep,
@@ -157,8 +157,8 @@ class ReplicatedModel(Remote):
         """Let every worker step its replica to this version, and return the other tensors that this has changed."""
         worker_nodes = self.pool.nodes or [ANY_NODE]
         is_report_wanted = [index == 0 for index in range(len(worker_nodes))]  # as all would report the same
-        results = self.pool.map(catch_up_and_report, Placed.of(is_report_wanted, worker_nodes), shared=self)
-        changed_tensors, *_ = results_of(results, "a replica could not take its step")
+        results = self.pool.map(catch_up_and_report, TaskItems.of(is_report_wanted, worker_nodes), shared=self)
+        changed_tensors, *_ = results_or_raise(results, "a replica could not take its step")
         return {name: canonical(value) for name, value in changed_tensors.items()}
 
     def fetch(self) -> Tensor:
@@ -166,7 +166,7 @@ class ReplicatedModel(Remote):
         snapshot_has_these_values = self.snapshot.state is not None and not self.steps_since_snapshot
         if not snapshot_has_these_values:
             results = self.pool.map(copy_model, items=[None], shared=self)
-            (model,) = results_of(results, "the model could not be fetched")
+            (model,) = results_or_raise(results, "the model could not be fetched")
             self.snapshot = StateSnapshot(self.version, {"model": canonical(model), **self.other_tensors})
             self.steps_since_snapshot = ()
         assert self.snapshot.state is not None
@@ -185,7 +185,11 @@ class ReplicaPool(PoolWrapper):
     """A pool that replaces a `ReplicatedModel` in a call's shared arguments by each worker's replica."""
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         """Run the tasks as `Pool.map` does, in up to two attempts.
 
@@ -195,25 +199,25 @@ class ReplicaPool(PoolWrapper):
         models: list[ReplicatedModel]
         _, models = extract_leaves(shared, ReplicatedModel)
         if not models:
-            return self.pool.map(task, items, shared, keep)
+            return self.pool.map(task, items, shared, max_references)
         model = models[0]
         shared_without_model = with_leaves(shared, ReplicatedModel, lambda _: ModelPlaceholder())
         call = VersionedCall(shared=shared_without_model, version=model.version, steps=model.recent_steps)
-        results: list[Any] = list(self.pool.map(TaskOnReplica(task), items, call, keep))
+        results: list[Any] = list(self.pool.map(TaskOnReplica(task), items, call, max_references))
 
         lagging_indices = [index for index, result in enumerate(results) if isinstance(result, NeedsSnapshot)]
         if lagging_indices:
             repeated_items = _select_items(items, lagging_indices)
             call = replace(call, steps=model.steps_since_snapshot, snapshot=model.snapshot)
-            repeated_results = self.pool.map(TaskOnReplica(task), repeated_items, call, keep)
+            repeated_results = self.pool.map(TaskOnReplica(task), repeated_items, call, max_references)
             for index, result in zip(lagging_indices, repeated_results, strict=True):
                 results[index] = result
         return cast("Iterator[Result | BlockFailure]", iter(results))
 
 
-def _select_items(items: Sequence[Item], indices: list[int]) -> Placed[Item]:
+def _select_items(items: Sequence[Item], indices: list[int]) -> TaskItems[Item]:
     """Return the items at these indices, each for the same node as before."""
     nodes: Sequence[str] = ()
-    if isinstance(items, Placed) and items.nodes:
+    if isinstance(items, TaskItems) and items.nodes:
         nodes = [items.nodes[index] for index in indices]
-    return Placed(count=len(indices), make=lambda position: items[indices[position]], nodes=nodes)
+    return TaskItems(count=len(indices), make=lambda position: items[indices[position]], nodes=nodes)

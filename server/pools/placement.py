@@ -28,10 +28,11 @@ SWAPS_PER_VERTEX, MOST_SWAPS = 400, 100_000
 """Swaps that are tried to improve the partition of a graph; the most take about two seconds."""
 
 
-def groups_of(costs: Array, workers: int, most_blocks: int) -> list[Subtree]:
+def split_into_subtrees(costs: Array, workers: int, most_blocks: int) -> list[Subtree]:
     """Subtrees that cover all blocks in order, each a small part of one worker's share of costs[blocks].
 
-    >>> [list(group.leaves(12)) for group in groups_of(np.array([4, 4, *[1] * 10]), workers=1, most_blocks=12)]
+    >>> subtrees = split_into_subtrees(np.array([4, 4, *[1] * 10]), workers=1, most_blocks=12)
+    >>> [list(subtree.leaves(12)) for subtree in subtrees]
     [[0], [1], [2, 3], [4, 5, 6, 7], [8, 9, 10, 11]]
     """
     before = [0, *accumulate(costs.tolist())]
@@ -50,10 +51,12 @@ def groups_of(costs: Array, workers: int, most_blocks: int) -> list[Subtree]:
     return groups
 
 
-def plans_of(nodes: Mapping[int, str], costs: Array, workers: Sequence[str], most_blocks: int) -> list[list[int]]:
+def split_into_plans(
+    nodes: Mapping[int, str], costs: Array, workers: Sequence[str], most_blocks: int
+) -> list[list[int]]:
     """Cut the blocks of each node into a few plans of about equal cost, given the node of each block number.
 
-    >>> plans_of(dict(enumerate("aaaaabab")), np.ones(8), ["a", "b"], most_blocks=4)
+    >>> split_into_plans(dict(enumerate("aaaaabab")), np.ones(8), ["a", "b"], most_blocks=4)
     [[0, 1], [2, 3], [4, 6], [5], [7]]
     """
     by_node = defaultdict(list)
@@ -72,14 +75,16 @@ def plans_of(nodes: Mapping[int, str], costs: Array, workers: Sequence[str], mos
     return sorted(plans)
 
 
-def in_ranges(costs: Array, workers: Sequence[str], holders: Sequence[str] = ()) -> list[str]:
+def assign_consecutive_to_nodes(costs: Array, workers: Sequence[str], holders: Sequence[str] = ()) -> list[str]:
     """Assign consecutive items of about equal cost to each worker, and return the node of each item.
 
     `workers` has the node of each worker, grouped by node. The node in `holders` that has an item's data gets the item
     while it has less than its share.
 
-    >>> in_ranges(np.ones(6), ["a", "b", "b"]), in_ranges(np.ones(4), ["a", "b"], holders=["b", "b", "b", ""])
-    (['a', 'a', 'b', 'b', 'b', 'b'], ['b', 'b', 'a', 'a'])
+    >>> assign_consecutive_to_nodes(np.ones(6), ["a", "b", "b"])
+    ['a', 'a', 'b', 'b', 'b', 'b']
+    >>> assign_consecutive_to_nodes(np.ones(4), ["a", "b"], holders=["b", "b", "b", ""])
+    ['b', 'b', 'a', 'a']
     """
     room = {node: count * costs.sum() / len(workers) for node, count in Counter(workers).items()}
     nodes = [""] * len(costs)
@@ -96,7 +101,7 @@ def in_ranges(costs: Array, workers: Sequence[str], holders: Sequence[str] = ())
     return nodes
 
 
-def most_common(nodes: Iterable[str]) -> str:
+def most_common_node(nodes: Iterable[str]) -> str:
     """The node that is named most often; "" if none is."""
     named = [*filter(None, nodes)]
     if len(named) < 2:  # the usual case, which is called for every block
@@ -135,7 +140,9 @@ def partition_graph(in_weights: Matrix, workers: Sequence[str]) -> list[str]:
     """
     graph = nx.from_scipy_sparse_array(in_weights)
     order = list(nx.utils.reverse_cuthill_mckee_ordering(graph))
-    volumes = Volumes(in_weights, dict(zip(order, in_ranges(np.ones(len(order)), workers), strict=True)))
+    volumes = Volumes(
+        in_weights, dict(zip(order, assign_consecutive_to_nodes(np.ones(len(order)), workers), strict=True))
+    )
     nodes = volumes.nodes
     members = {node: [vertex for vertex in nodes if nodes[vertex] == node] for node in nodes.values()}
     random = Random(0)

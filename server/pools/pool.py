@@ -77,7 +77,11 @@ class Pool(Protocol):
         ...
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         """Yield task(federation, shared, item) for every item, in order.
 
@@ -86,11 +90,11 @@ class Pool(Protocol):
 
         Args:
             task: A pure function.
-            items: Frozen dataclasses, dicts, tuples or plain values. `Placed` items name their preferred nodes. Items
+            items: Frozen dataclasses, dicts, tuples or plain values. `TaskItems` name their preferred nodes. Items
                 may contain `Remote` tensors, and handles from earlier results.
             shared: The input common to all items. Each tensor is sent once, and not at all if it was in the last call.
-            keep: The maximum number of `RemoteRef` values in a result. They stay with the workers, and the result has
-                handles.
+            max_references: The maximum number of `RemoteRef` values in a result. They stay with the workers, and the
+                result has handles.
         """
         ...
 
@@ -233,7 +237,11 @@ class SerialPool:
         self._federation, self._interrupt, self._on_event = federation, interrupt, on_event
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         shared = with_leaves(shared, Tensor, canonical)
         for item in items:
@@ -282,34 +290,41 @@ def default_workers() -> int:
 
 LazyItem = TypeVar("LazyItem")
 
+FindPrefetches = Callable[[Any], Iterable[tuple[RemoteRef[Any], str]]]
 
-class Placed(Sequence[LazyItem], Generic[LazyItem]):
+
+class TaskItems(Sequence[LazyItem], Generic[LazyItem]):
     """The `count` items of a call, which `make` builds from their number at each access.
 
     Attributes:
         nodes: The preferred node of each item, one of `Pool.nodes` or ""; empty if any node will do.
         sizes: The number of clients in each item, for the progress display; empty for other items.
-        readers: Gives (remote value, node that will read it) for a result, so that transfers overlap the other items.
+        find_prefetches: Gives (remote value, node that will read it) for a result, which is then sent there at once.
         aggregate: Gives the remote stripe[c] of an aggregate in a result, if it has one; the items are in column order.
     """
 
-    readers: Callable[[Any], Iterable[tuple[RemoteRef[Any], str]]] | None = None
     aggregate: Callable[[Any], RemoteRef[Tensor] | None] | None = None
 
     def __init__(
-        self, count: int, make: Callable[[int], LazyItem], nodes: Sequence[str] = (), sizes: Sequence[int] = ()
+        self,
+        count: int,
+        make: Callable[[int], LazyItem],
+        nodes: Sequence[str] = (),
+        sizes: Sequence[int] = (),
+        find_prefetches: FindPrefetches | None = None,
     ) -> None:
+        self.find_prefetches = find_prefetches
         self._count, self._make = count, make
         self.nodes, self.sizes = nodes, sizes
 
     @classmethod
-    def of(cls, items: Sequence[LazyItem], nodes: Sequence[str]) -> Placed[LazyItem]:
+    def of(cls, items: Sequence[LazyItem], nodes: Sequence[str]) -> TaskItems[LazyItem]:
         return cls(len(items), items.__getitem__, nodes)
 
     @classmethod
     def of_blocks(
         cls, blocks: Sequence[Tensor], make: Callable[[Tensor], LazyItem], nodes: Sequence[str] = ()
-    ) -> Placed[LazyItem]:
+    ) -> TaskItems[LazyItem]:
         return cls(len(blocks), lambda number: make(blocks[number]), nodes, [len(block) for block in blocks])
 
     def __len__(self) -> int:
@@ -324,7 +339,7 @@ class Placed(Sequence[LazyItem], Generic[LazyItem]):
         return self._make(chosen) if isinstance(chosen, int) else [*map(self._make, chosen)]
 
 
-def results_of(results: Iterable[Result | BlockFailure], what: str) -> list[Result]:
+def results_or_raise(results: Iterable[Result | BlockFailure], what: str) -> list[Result]:
     """Collect all results of a call, or raise a `TaskFailed` that begins with `what` if an item failed."""
     whole = []
     for result in results:

@@ -261,7 +261,11 @@ class ProcessPool:
         return self._costs is not None or self._has_replaced_forks
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         shared = with_leaves(portable(shared), Tensor, canonical)
         first = 0
@@ -271,22 +275,22 @@ class ProcessPool:
             new = sum(leaf.nbytes for leaf in leaves if id(leaf) not in self._apart and not is_in_shared_memory(leaf))
             first = yield from self._while_cheaper_here(task, items, shared, self._costs[task], workers, new)
         if first < len(items):
-            yield from self._map_on_workers(task, items, shared, keep, first)
+            yield from self._map_on_workers(task, items, shared, max_references, first)
 
     def _map_on_workers(
         self,
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        keep: int = 0,
+        max_references: int = 0,
         first: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         """Yield the results of the items from number `first` on."""
         outline, leaves = extract_leaves(shared, Tensor)
         self._calls += 1
         cores = max(1, self._workers() // (len(items) - first))
-        call = MapCall(self._calls, task, outline, tuple(self._share(leaves)), keep > 0, cores)
-        job = MapJob(items, call, keep, deque(range(first, len(items))))
+        call = MapCall(self._calls, task, outline, tuple(self._share(leaves)), max_references > 0, cores)
+        job = MapJob(items, call, max_references, deque(range(first, len(items))))
         while len(self._slots) > self._workers():
             self._end(self._slots.pop())
         self._start(min(self._workers(), len(items)))

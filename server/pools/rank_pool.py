@@ -30,9 +30,9 @@ from fedgen.machine.generator import shared_secret
 from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.parameters import canonical
 from fedgen.rows import chunk_gram, columns_of
-from fedgen.server.pools.pool import Interrupt, Item, Kept, Placed, Result, Shared, StopRequested
+from fedgen.server.pools.pool import Interrupt, Item, Kept, Result, Shared, StopRequested, TaskItems
 from fedgen.server.pools.rank_link import RankLink
-from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, reduce_stripe
+from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, compute_slices
 from fedgen.server.pools.transport import Chunks, NodeSums, Transport
 from fedgen.server.pools.worker_output import RECORDER
 
@@ -80,9 +80,13 @@ class RankPool:
         self._agreed_numbers = count(-(number << 32) - 1, -1)
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Result]:
-        link, placed = self.link, items if isinstance(items, Placed) else Placed.of(items, ())
+        link, placed = self.link, items if isinstance(items, TaskItems) else TaskItems.of(items, ())
         ranks = [int(node or number % link.size) for number, node in enumerate(placed.nodes or [""] * len(items))]
         own = [items[number] for number, rank in enumerate(ranks) if rank == link.rank]
         inputs, own = self.localise((shared if own else None, own))
@@ -96,7 +100,7 @@ class RankPool:
                 self._interrupt.check()
                 results.append(self._run(task, common, item))
             self.progress = 1.0, sum(placed.sizes), len(items)
-            return with_leaves(results, RemoteRef, keep_here) if keep else results
+            return with_leaves(results, RemoteRef, keep_here) if max_references else results
 
         def keep_here(ref: RemoteRef[Any]) -> RemoteRef[RankValueKey]:
             numbers.append(next(self._numbers))
@@ -263,11 +267,11 @@ class RankRows(SlicedRows):
 
     def _reduce(self, last: Callable[[Tensor], Tensor]) -> list[Tensor]:
         pool, rank = self.pool, self.pool.link.rank
-        if rank >= len(self.parts):
+        if rank >= len(self.chunks_by_stripe):
             return []
-        chunks = tuple(RemoteRef(pool.value_of(ref)) for ref in self.parts[rank])
+        chunks = tuple(RemoteRef(pool.value_of(ref)) for ref in self.chunks_by_stripe[rank])
         stripe = Stripe(columns_of(self.size, self.stripe)[rank], chunks)
-        return reduce_stripe(pool.federation, SliceComputation(last, self.functions, self.slice), stripe)
+        return compute_slices(pool.federation, SliceComputation(last, self.functions, self.slice), stripe)
 
 
 @dataclass(frozen=True)
@@ -278,9 +282,9 @@ class CollectiveTransport(Transport):
     """
 
     ranks: RankPool
-    resident: ClassVar[bool] = True
+    keeps_on_device: ClassVar[bool] = True
 
-    def holds_sum(self, size: int) -> bool:
+    def leaves_sum_on_node(self, size: int) -> bool:
         return True
 
     def sum(self, sums: NodeSums, summation: Summation, what: str) -> StripeSums:

@@ -72,12 +72,16 @@ class RayGroup(RayPool):
         return sys.maxsize  # the ranks cannot read the coordinator's files
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         """End the group first, as a rank that waits for commands would never take an item."""
         if self._members:
             self.disband()
-        return super().map(task, items, shared, keep)
+        return super().map(task, items, shared, max_references)
 
     def has_newcomers(self) -> bool:
         """Return whether workers wait to join. While others still start, the group is not formed anew for each."""

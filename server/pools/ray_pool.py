@@ -22,9 +22,9 @@ from fedgen.server.pools.pool import (
     Kept,
     Node,
     OnEvent,
-    Placed,
     Result,
     Shared,
+    TaskItems,
     Usage,
     WorkLost,
 )
@@ -120,10 +120,14 @@ class RayPool(RaySupervisor):
         self._step(MapJob([], SharedInput(b"", {}), 0, deque()))
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         idle = [slot for slot in self._slots if slot.greeted and not slot.running]
-        job = MapJob(items, self._shared_input(task, shared, idle), keep, deque(range(len(items))))
+        job = MapJob(items, self._shared_input(task, shared, idle), max_references, deque(range(len(items))))
         self._wave.clear()
         for slot in idle:
             slot.since = monotonic()
@@ -207,7 +211,7 @@ class RayPool(RaySupervisor):
                 if not slot.running:
                     slot.since = monotonic()
                 answer = self._ask(slot, job, job.items[number])
-                result, *kept = answer if job.keep else [answer]
+                result, *kept = answer if job.max_references else [answer]
                 slot.running.append(SentBlock(job, number, result, kept))
 
     def _ask(self, slot: WorkerSlot, job: MapJob[SharedInput], item: object) -> Ref:
@@ -224,8 +228,8 @@ class RayPool(RaySupervisor):
             return item_handles.setdefault(handle, LeafPlaceholder(len(job.shared.handles) + len(item_handles)))
 
         outline = with_leaves(portable(item), self._ray.ObjectRef, placeholder)
-        call = slot.actor.answer.options(num_returns=1 + job.keep)
-        return call.remote(job.keep, job.shared.pickled, outline, *job.shared.handles, *item_handles)
+        call = slot.actor.answer.options(num_returns=1 + job.max_references)
+        return call.remote(job.max_references, job.shared.pickled, outline, *job.shared.handles, *item_handles)
 
     def _receive(self, job: MapJob[SharedInput], slot: WorkerSlot, flight: SentBlock) -> None:
         """Take a result. Errors in the blocks of abandoned calls before the current `job` are ignored."""
@@ -286,11 +290,11 @@ class RayPool(RaySupervisor):
         Each node gets one request for a wave of results, one from every worker. The next call fetches the last wave.
         """
         items = flight.job.items
-        if not isinstance(items, Placed) or not (items.readers or items.aggregate):
+        if not isinstance(items, TaskItems) or not (items.find_prefetches or items.aggregate):
             return
         result = flight.job.results[flight.number]
         workers = {slot.node: slot.actor for slot in self._slots if slot.greeted}
-        self._wave.append([*items.readers(result)] if items.readers else [])
+        self._wave.append([*items.find_prefetches(result)] if items.find_prefetches else [])
         has_more_work = bool(flight.job.waiting) or any(slot.running for slot in self._slots)
         if len(self._wave) >= self._running() and has_more_work:
             self._prefetch_wave(workers)

@@ -34,7 +34,7 @@ _MAPPED: dict[int, mmap.mmap] = {}
 """A worker's mappings by inode. Mapping a file again would cost another fault for every page."""
 
 
-class Spare:
+class ReusableBuffers:
     """Reusable memory for large tensors, which local workers can write to if it is `common`.
 
     The kernel zeroes fresh pages, which takes a fifth of a round with many peers.

@@ -17,7 +17,7 @@ from fedgen.federation.components import Components
 from fedgen.machine.device import rows_at
 from fedgen.rows import apply, chunk_gram, chunk_squares, columns_of
 from fedgen.server.pools.placement import round_robin
-from fedgen.server.pools.pool import Placed, Pool, results_of
+from fedgen.server.pools.pool import Pool, TaskItems, results_or_raise
 
 FAILED = "a slice of the round's updates could not be aggregated"
 
@@ -53,13 +53,13 @@ class SliceComputation:
 class SlicedRows:
     """`Rows` on a pool. A stripe is computed on the same node in every pass, so that its chunks cross a link once.
 
-    parts[stripe][plan] is the handle of a chunk[rows of the plan, columns of the stripe]. A stripe has `stripe`
-    columns, a multiple of `slice`, or one slice if that is 0. Results are added slice by slice, so their bits depend on
-    `slice` and not on the stripes.
+    chunks_by_stripe[stripe][plan] is the handle of a chunk[rows of the plan, columns of the stripe]. A stripe has
+    `stripe` columns, a multiple of `slice`, or one slice if that is 0. Results are added slice by slice, so their bits
+    depend on `slice` and not on the stripes.
     """
 
     pool: Pool
-    parts: tuple[tuple[RemoteRef[Tensor], ...], ...]
+    chunks_by_stripe: tuple[tuple[RemoteRef[Tensor], ...], ...]
     size: int
     slice: int
     stripe: int = 0
@@ -69,6 +69,11 @@ class SlicedRows:
     def chunk_width(self) -> int:
         """The `Transport.chunk_width` with which further rows get the same stripes."""
         return self.stripe
+
+    @property
+    def pending_computation(self) -> SliceComputation:
+        """The computation that applies the functions of `map`, and reduces nothing."""
+        return SliceComputation(Tensor.contiguous, self.functions, self.slice)
 
     def map(self, function: ChunkFunction) -> Self:
         return replace(self, functions=(*self.functions, seed_chunks(function)))
@@ -84,29 +89,27 @@ class SlicedRows:
             return torch.cat(list(self.each(Tensor.contiguous)), dim=1)
         items = self.stripes
         items.aggregate = lambda result: result if isinstance(result, RemoteRef) else None
-        results = self.pool.map(
-            collect_stripe, items, SliceComputation(Tensor.contiguous, self.functions, self.slice), keep=1
-        )
-        stripes: list[RemoteRef[Tensor] | Tensor] = results_of(results, FAILED)
+        results = self.pool.map(collect_stripe, items, self.pending_computation, max_references=1)
+        stripes: list[RemoteRef[Tensor] | Tensor] = results_or_raise(results, FAILED)
         return torch.cat(
             [self.pool.fetch(part)[None] if isinstance(part, RemoteRef) else part for part in stripes], dim=1
         )
 
     def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:
         reduction = SliceComputation(function, self.functions, self.slice)
-        results = self.pool.map(reduce_stripe, self.stripes, reduction)
-        stripes = results_of(results, FAILED)
+        results = self.pool.map(compute_slices, self.stripes, reduction)
+        stripes = results_or_raise(results, FAILED)
         return (chunk for stripe in stripes for chunk in stripe)
 
     @property
-    def stripes(self) -> Placed[Stripe]:
+    def stripes(self) -> TaskItems[Stripe]:
         """The items of one pass."""
         columns = columns_of(self.size, self.stripe or self.slice)
-        items = [Stripe(part, chunks) for part, chunks in zip(columns, self.parts, strict=True)]
-        return Placed.of(items, round_robin(len(items), self.pool.nodes))
+        items = [Stripe(part, chunks) for part, chunks in zip(columns, self.chunks_by_stripe, strict=True)]
+        return TaskItems.of(items, round_robin(len(items), self.pool.nodes))
 
 
-def reduce_stripe(components: Components, reduction: SliceComputation, stripe: Stripe) -> list[Tensor]:
+def compute_slices(components: Components, reduction: SliceComputation, stripe: Stripe) -> list[Tensor]:
     """Map and reduce each slice of a stripe, for example to its Gram matrix."""
     first = stripe.columns.start
     reduction = upload(reduction, stripe.chunks[0].value.device)
@@ -119,5 +122,5 @@ def reduce_stripe(components: Components, reduction: SliceComputation, stripe: S
 
 def collect_stripe(components: Components, reduction: SliceComputation, stripe: Stripe) -> RemoteRef[Tensor] | Tensor:
     """The mapped rows[k, c] of a stripe. A single whole row, such as an aggregate, stays on the node as [c]."""
-    rows = torch.cat(reduce_stripe(components, reduction, stripe), dim=1)
+    rows = torch.cat(compute_slices(components, reduction, stripe), dim=1)
     return RemoteRef(rows[0]) if rows.shape == (1, stripe.columns.stop - stripe.columns.start) else rows

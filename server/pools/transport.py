@@ -15,7 +15,7 @@ from fedgen.clients.groups import StripeSums, Summation, add_on_node, add_stripe
 from fedgen.federation import Federation
 from fedgen.rows import SLICE
 from fedgen.server.pools.placement import round_robin, stripe_width
-from fedgen.server.pools.pool import BlockFailure, Item, Placed, Pool, Result, Shared, results_of
+from fedgen.server.pools.pool import BlockFailure, Item, Pool, Result, Shared, TaskItems, results_or_raise
 from fedgen.server.pools.sliced_rows import SlicedRows
 
 NodeSums = Mapping[str, dict[Subtree, RemoteRef[Tensor] | None]]
@@ -30,20 +30,24 @@ class Transport:
     """Moves tensors by tasks of any pool. A subclass may use other means, but must give the same bits.
 
     Attributes:
-        resident: Whether rows and sums stay in the memory of the device that computed them. Otherwise they move to the
-            host.
+        keeps_on_device: Whether rows and sums stay in the memory of the device that computed them. Otherwise they
+            move to the host.
     """
 
     pool: Pool
-    resident: ClassVar[bool] = False
+    keeps_on_device: ClassVar[bool] = False
 
     def broadcast(
-        self, task: Callable[[Federation, Shared, Item], Result], plans: Sequence[Item], shared: Shared, keep: int
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        plans: Sequence[Item],
+        shared: Shared,
+        max_references: int,
     ) -> Iterator[Result | BlockFailure]:
         """Give `shared` to all workers, and run the task on every plan, as `Pool.map` does."""
-        return self.pool.map(task, plans, shared, keep)
+        return self.pool.map(task, plans, shared, max_references)
 
-    def holds_sum(self, size: int) -> bool:
+    def leaves_sum_on_node(self, size: int) -> bool:
         """Return whether sums of `size` columns stay with the workers for `sum`, or are small enough to return."""
         return self.pool.remote and size > SLICE
 
@@ -52,13 +56,13 @@ class Transport:
         pool = self.pool
         summation = replace(summation, width=stripe_width(summation.size, SLICE, [*set(pool.nodes)]))
         stripes = len(summation.stripes)
-        on_nodes = Placed.of(list(sums.values()), list(sums))
-        by_node = results_of(pool.map(add_on_node, on_nodes, summation, stripes), what)
+        on_nodes = TaskItems.of(list(sums.values()), list(sums))
+        by_node = results_or_raise(pool.map(add_on_node, on_nodes, summation, stripes), what)
         for of_node in sums.values():
             of_node.clear()  # frees them on the nodes
-        by_stripe = Placed.of(list(zip(*by_node, strict=True)), round_robin(stripes, pool.nodes))
+        by_stripe = TaskItems.of(list(zip(*by_node, strict=True)), round_robin(stripes, pool.nodes))
         by_stripe.aggregate = itemgetter(0)
-        results = results_of(pool.map(add_stripe, by_stripe, summation, keep=1), what)
+        results = results_or_raise(pool.map(add_stripe, by_stripe, summation, max_references=1), what)
         return StripeSums.joined([StripeSums(pool.fetch(aggregate), honest) for aggregate, honest in results])
 
     def chunk_width(self, size: int, slice_width: int) -> int:

@@ -15,7 +15,7 @@ from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import TAKEN
 from fedgen.files.reading_day import reading_day
-from fedgen.server.pools.pool import BlockFailure, Placed
+from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.words import human_bytes
 from fedgen.settings.experiment import Experiment, reading_day_for, with_reading_day
@@ -89,14 +89,14 @@ class MapJob(Generic[Common]):
 
     items: Sequence[object]
     shared: Common
-    keep: int
+    max_references: int
     waiting: deque[int]
     results: dict[int, Any] = field(default_factory=dict)
     deaths: dict[int, int] = field(default_factory=dict)
 
     def next_for(self, node: str, others: Collection[str], steals: bool) -> int | None:
         """Return the first waiting item that no other node should get or, if the worker `steals`, the last one."""
-        nodes = self.items.nodes if isinstance(self.items, Placed) else ()
+        nodes = self.items.nodes if isinstance(self.items, TaskItems) else ()
         own = (number for number in self.waiting if not nodes or nodes[number] == node or nodes[number] not in others)
         return next(own, self.waiting[-1] if steals and self.waiting else None)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
-from fedgen.clients.compressing import ROWS, Resend, resent_sizes
+from fedgen.clients.compressing import DECODED_ROWS, CompressCrafted, crafted_message_sizes
 from fedgen.contracts import Broadcast, Rows
 from fedgen.rows import ComputedRows, Select
 from fedgen.server.rounds.collect_results import ExchangeResults
@@ -33,10 +33,10 @@ def encode_attacked_rows(
     attackers = results.clients[is_byzantine]
     rows_before_attack = storage.to_table(results.updates.map(Select(is_byzantine)), attackers)
     rows_after_attack = storage.to_table(updates.map(Select(is_byzantine)), attackers)
-    compress = Resend(broadcast.reply_layout, broadcast.local, session.run_state.round)
+    compress = CompressCrafted(broadcast.reply_layout, broadcast.local, session.run_state.round)
     compressed = storage.transform(compress, attackers, rows_before_attack, rows_after_attack)
-    updates = storage.replace_rows(updates, is_byzantine.nonzero().flatten(), compressed[ROWS])
-    return updates, resent_sizes(attackers, compressed)
+    updates = storage.replace_rows(updates, is_byzantine.nonzero().flatten(), compressed[DECODED_ROWS])
+    return updates, crafted_message_sizes(attackers, compressed)
 
 
 def _compute_once_if_small(session: Session, updates: Rows, count: int) -> Rows:

@@ -1,6 +1,6 @@
 """Divides the blocks of an exchange among the workers, and decides which results stay on their nodes.
 
-A *plan* is a list of blocks that one worker computes in one call, and a `Group` is a plan with its blocks' inputs.
+A *plan* is a list of blocks that one worker computes in one call, and a `PlanInputs` is a plan with its blocks' inputs.
 Client state that stays on a node is cut into *pages* of consecutive clients. The plans affect time and traffic, but
 never the result.
 """
@@ -17,23 +17,23 @@ from torch import Tensor
 from fedgen.basics.tree_sum import Subtree
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.groups import (
-    Group,
-    GroupTraining,
-    TrainedGroup,
-    train_group,
+    PlanInputs,
+    SharedPlanInputs,
+    TrainedPlan,
+    train_plan,
 )
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging
 from fedgen.parameters import Array
 from fedgen.rows import columns_of
 from fedgen.server.pools.placement import (
     PLAN_BYTES,
-    groups_of,
-    in_ranges,
-    most_common,
-    plans_of,
+    assign_consecutive_to_nodes,
+    most_common_node,
     round_robin,
+    split_into_plans,
+    split_into_subtrees,
 )
-from fedgen.server.pools.pool import BlockFailure, Placed
+from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.plans import Plan, run_plans
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
@@ -56,7 +56,7 @@ class BlockPlanner:
         self._has_small_results = inputs.summed or self._has_tiny_rows  # a plan then returns no more than a block
         self._subtree_by_block: dict[int, Subtree] = {}
 
-    def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedGroup | BlockFailure]]:
+    def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
         """Train all blocks but the skipped ones, and yield each plan with its result."""
         block_nodes = self._find_nodes_with_state()
         max_plan_size = self._limit_plan_size(is_state_on_nodes=all(block_nodes))
@@ -65,7 +65,7 @@ class BlockPlanner:
         else:
             block_nodes = self._balance_nodes(block_nodes)
             node_by_block = {number: node for number, node in enumerate(block_nodes) if number not in skipped_blocks}
-            plans = plans_of(node_by_block, self._costs, self._session.pool.nodes, max_plan_size)
+            plans = split_into_plans(node_by_block, self._costs, self._session.pool.nodes, max_plan_size)
         return run_plans([plan for plan in plans if plan], partial(self._send_plans, block_nodes))
 
     def find_subtree(self, plan: Plan) -> Subtree | None:
@@ -94,12 +94,12 @@ class BlockPlanner:
         session = self._session
         if session.federation.run_info.gossip and session.pool.remote:
             return nodes_with_state
-        return in_ranges(self._costs, session.pool.nodes, nodes_with_state)
+        return assign_consecutive_to_nodes(self._costs, session.pool.nodes, nodes_with_state)
 
     def _plan_sums(self, max_plan_size: int, skipped_blocks: Collection[int]) -> list[Plan]:
         """Return plans that are subtrees of the summation, so that each worker can add its blocks."""
         plans = []
-        for subtree in groups_of(self._costs, len(self._session.pool.nodes), max_plan_size):
+        for subtree in split_into_subtrees(self._costs, len(self._session.pool.nodes), max_plan_size):
             numbers = subtree.leaves(len(self._blocks))
             self._subtree_by_block |= dict.fromkeys(numbers, subtree)
             plans.append([number for number in numbers if number not in skipped_blocks])
@@ -135,56 +135,58 @@ class BlockPlanner:
         has_same_blocks_every_round = sum(self._block_sizes) == federation.experiment.data.clients
         if may_have_large_state and (has_same_blocks_every_round or model_bytes >= OWN_PAGE_BYTES):
             return Paging.of(self._blocks, model_bytes)
-        if self._session.transport.resident and federation.run_info.clients * model_bytes > IN_MEMORY_BYTES:
+        if self._session.transport.keeps_on_device and federation.run_info.clients * model_bytes > IN_MEMORY_BYTES:
             return Paging(rows_per_page=1, pages_per_block=max(self._block_sizes, default=1))
         return None
 
-    def _send_plans(self, block_nodes: list[str], plans: list[Plan]) -> Iterator[TrainedGroup | BlockFailure]:
+    def _send_plans(self, block_nodes: list[str], plans: list[Plan]) -> Iterator[TrainedPlan | BlockFailure]:
         """Send each plan to a node, and yield the results in the order of the plans."""
         session = self._session
-        training = GroupTraining(
+        training = SharedPlanInputs(
             inputs=self._inputs,
             blocks=len(self._blocks),
             paging=self._choose_paging(),
-            holds_sum=self._inputs.summed and session.transport.holds_sum(self._layout.size),
-            holds_rows=not self._has_small_results,
-            resident=session.transport.resident,
+            leaves_sum_on_node=self._inputs.summed and session.transport.leaves_sum_on_node(self._layout.size),
+            leaves_rows_on_node=not self._has_small_results,
+            keeps_on_device=session.transport.keeps_on_device,
         )
 
-        def build_group(plan_index: int) -> Group:
-            return Group({number: session.build_block_inputs(self._blocks[number]) for number in plans[plan_index]})
+        def build_group(plan_index: int) -> PlanInputs:
+            return PlanInputs(
+                {number: session.build_block_inputs(self._blocks[number]) for number in plans[plan_index]}
+            )
 
         client_counts = [sum(self._block_sizes[number] for number in plan) for plan in plans]
-        groups = Placed(len(plans), build_group, self._choose_plan_nodes(plans, block_nodes), client_counts)
-        if training.holds_rows:
+        groups = TaskItems(len(plans), build_group, self._choose_plan_nodes(plans, block_nodes), client_counts)
+        if training.leaves_rows_on_node:
             self._prefetch_large_chunks(groups)
-        return session.transport.broadcast(train_group, groups, training, self._count_remote_values(training, plans))
+        return session.transport.broadcast(train_plan, groups, training, self._count_remote_values(training, plans))
 
     def _choose_plan_nodes(self, plans: list[Plan], block_nodes: list[str]) -> list[str]:
-        plan_nodes = [most_common(block_nodes[number] for number in plan) for plan in plans]
+        plan_nodes = [most_common_node(block_nodes[number] for number in plan) for plan in plans]
         if not self._inputs.summed:  # these blocks are balanced already
             return plan_nodes
         block_costs = self._costs.tolist()
         plan_costs = np.array([sum(block_costs[number] for number in plan) for plan in plans])
-        return in_ranges(plan_costs, self._session.pool.nodes, plan_nodes)
+        return assign_consecutive_to_nodes(plan_costs, self._session.pool.nodes, plan_nodes)
 
     def _count_stripes(self) -> int:
         """Return the number of ranges of columns into which kept updates are cut. A plan has one chunk in each."""
         return len(columns_of(self._layout.size, self._inputs.stripe_width))
 
-    def _prefetch_large_chunks(self, groups: Placed[Group]) -> None:
+    def _prefetch_large_chunks(self, groups: TaskItems[PlanInputs]) -> None:
         """Let each finished chunk travel to the node that will aggregate its columns, while other plans still train."""
         chunk_bytes = groups.sizes[0] * self._inputs.stripe_width * torch.float32.itemsize
         if chunk_bytes >= OWN_PAGE_BYTES:
             stripe_nodes = round_robin(self._count_stripes(), self._session.pool.nodes)
-            groups.readers = lambda result: zip(result.chunks, stripe_nodes, strict=True)
+            groups.find_prefetches = lambda result: zip(result.chunks, stripe_nodes, strict=True)
 
-    def _count_remote_values(self, training: GroupTraining, plans: list[Plan]) -> int:
+    def _count_remote_values(self, training: SharedPlanInputs, plans: list[Plan]) -> int:
         """Return the most values that a plan leaves on its node: its sum, chunks and pages. The pool needs that."""
         count = 0
-        if training.holds_sum:
+        if training.leaves_sum_on_node:
             count += 1
-        if training.holds_rows:
+        if training.leaves_rows_on_node:
             count += self._count_stripes()
         if training.paging:
             count += training.paging.pages_per_block * max(map(len, plans))

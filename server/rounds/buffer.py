@@ -30,8 +30,8 @@ from fedgen.clients.stale import StaleUpdate, train_on_version
 from fedgen.contracts import Broadcast
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Tensors, canonical
-from fedgen.server.pools.placement import in_ranges
-from fedgen.server.pools.pool import BlockFailure, Interrupt, Placed, SerialPool
+from fedgen.server.pools.placement import assign_consecutive_to_nodes
+from fedgen.server.pools.pool import BlockFailure, Interrupt, SerialPool, TaskItems
 from fedgen.server.rounds.collect_results import find_earlier_failures
 from fedgen.server.rounds.dispatch import ARRIVES, LATE, LOST, ScheduledRound
 from fedgen.server.rounds.loop import Session
@@ -204,9 +204,9 @@ class BufferedRound(ScheduledRound):
         nodes = []
         if pool.remote:
             equal_costs = np.ones(len(work))
-            nodes = in_ranges(equal_costs, pool.nodes, [session.node_of(block) for block in work])
-        items = Placed.of_blocks(work, build_input, nodes)
-        for number, result in enumerate(pool.map(train_on_version, items, shared, keep=1)):
+            nodes = assign_consecutive_to_nodes(equal_costs, pool.nodes, [session.node_of(block) for block in work])
+        items = TaskItems.of_blocks(work, build_input, nodes)
+        for number, result in enumerate(pool.map(train_on_version, items, shared, max_references=1)):
             first_client = int(work[number][0])
             if not isinstance(result, BlockFailure):
                 update = StaleUpdate.of(*result, pool.fetch)

@@ -15,23 +15,23 @@ from torch import Tensor
 from fedgen.clients.cohort import BlockClients
 from fedgen.clients.evaluate import (
     CLIENT_WEIGHT,
-    Measuring,
+    StateToEvaluate,
     has_own_models,
     measure_clients,
-    needs_state,
+    personalises_models,
     triggered_sets,
 )
 from fedgen.evaluation.measure import BLOCK
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, Split
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
-from fedgen.server.metric_directions import MEANS
-from fedgen.server.pools.pool import Placed
+from fedgen.server.metric_directions import MEANS_OVER_CLIENTS
+from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.client_report import log_clients
 from fedgen.server.rounds.client_summary import summarise_clients
-from fedgen.server.rounds.honest_clients import honest_participants, without_absent
+from fedgen.server.rounds.honest_clients import honest_participants, without_away
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.pending_state import PendingState, state_after
+from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
 from fedgen.tracking.record import Metrics
 from fedgen.training.personal_model import HAS_PERSONAL, PERSONAL
 
@@ -55,10 +55,10 @@ def evaluate_clients(
     federation = session.federation
     round = session.run_state.round
     if counted is None:
-        counted = without_absent(federation, honest_participants(federation, round), round)
+        counted = without_away(federation, honest_participants(federation, round), round)
     has_assigned_models = _has_assigned_models(session, pending_states)
     has_local_tensors = bool(federation.experiment.model.local_tensors)
-    is_personalised = has_assigned_models or has_local_tensors or needs_state(federation)
+    is_personalised = has_assigned_models or has_local_tensors or personalises_models(federation)
     with_validation = is_personalised and federation.validates_clients
     with_trigger = is_personalised and not federation.run_info.cross_silo and bool(triggered_sets(federation))
 
@@ -101,7 +101,7 @@ def _summarise_validation(
     means: Metrics = {}
     for name, value in statistics.items():
         metric = MetricName.of(name)
-        if metric.statistic in MEANS:
+        if metric.statistic in MEANS_OVER_CLIENTS:
             means[str(metric.on("validation"))] = value
     return means
 
@@ -148,20 +148,24 @@ def evaluate_blocks(
 ) -> Tensors:
     """Return {metric: float64[N]} of the clients' local test sets, with NaN for clients outside the blocks."""
     federation = session.federation
-    needs_all_state = needs_state(federation) or federation.learner.model.local_statistics
+    needs_all_state = personalises_models(federation) or federation.learner.model.local_statistics
     names = None if needs_all_state else (PERSONAL, HAS_PERSONAL)
 
     def build_inputs(clients: Tensor) -> BlockClients:
         return BlockClients(
-            clients, state_after(session, clients, pending_states, names), session.select_peer_state(state, clients)
+            clients,
+            client_state_after_commit(session, clients, pending_states, names),
+            session.select_peer_state(state, clients),
         )
 
     nodes = [session.node_of(clients) for clients in blocks] if session.pool.remote else []
-    items = Placed.of_blocks(blocks, build_inputs, nodes)
+    items = TaskItems.of_blocks(blocks, build_inputs, nodes)
     round = session.run_state.round
     values: Tensors = {}
-    measuring = Measuring(round + 1, session.shared_state(state), validates=with_validation, rates_attack=with_trigger)
-    results = session.run_evaluation(measure_clients, items, measuring)
+    evaluated = StateToEvaluate(
+        round + 1, session.shared_state(state), with_validation=with_validation, with_trigger=with_trigger
+    )
+    results = session.run_evaluation(measure_clients, items, evaluated)
     for clients, metrics in zip(blocks, results, strict=True):
         for name, value in metrics.items():
             if name not in values:

@@ -27,8 +27,8 @@ from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, tra
 from fedgen.clients.groups import (
     StripeSums,
     Summation,
-    TrainedGroup,
-    summand,
+    TrainedPlan,
+    leaf_of_sum,
 )
 from fedgen.clients.reduction import Sum
 from fedgen.clients.sharded import join_pages
@@ -37,7 +37,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.rows import LocalRows
 from fedgen.server.early_stopping import REJECTED_UPDATES
-from fedgen.server.pools.pool import BlockFailure, Placed, Result, Shared
+from fedgen.server.pools.pool import BlockFailure, Result, Shared, TaskItems
 from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.block_planner import BlockPlanner
 from fedgen.server.rounds.loop import Session
@@ -130,7 +130,7 @@ class ResultCollector:
             else:
                 self.results[number] = result.report
                 leaf = Subtree(level=0, position=number)
-                self._local_sum.add(leaf, summand(self._inputs, result))
+                self._local_sum.add(leaf, leaf_of_sum(self._inputs, result))
                 self._chunks_by_plan.append(([number], result.chunks))
             del result  # frees its sum before the next block is computed
 
@@ -144,7 +144,7 @@ class ResultCollector:
             else:
                 self._store_result(plan, planner.find_subtree(plan), result)
 
-    def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedGroup) -> None:
+    def _store_result(self, plan: Plan, subtree: Subtree | None, result: TrainedPlan) -> None:
         """Keep a plan's reports and chunks, and its sum if the plan is a subtree of the summation."""
         for number, report in result.reports.items():
             if result.client_state.get(number):  # it has stayed on the node, in pages of a few clients
@@ -240,8 +240,8 @@ def map_blocks(
             return replace(item, following=())
         return replace(item, following=tuple(pending_blocks[index + 1].tolist()))
 
-    items = Placed(len(pending_blocks), build_item, sizes=[len(clients) for clients in pending_blocks])
-    results = session.pool.map(task, items, shared, keep=max_references)
+    items = TaskItems(len(pending_blocks), build_item, sizes=[len(clients) for clients in pending_blocks])
+    results = session.pool.map(task, items, shared, max_references=max_references)
     for number in range(len(blocks)):
         if number in earlier_failures:
             yield earlier_failures[number]

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array
-from fedgen.server.rounds.links import Links
+from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_training import PeersAfterTraining
@@ -23,14 +23,14 @@ class Deliveries:
         received: CSR [N, N], the mixing weights of the messages that arrive in this round, with a row per receiver.
         late_receivers, late_senders, late_weights: [l], the edges on which a message arrives in the next round, and
             their mixing weights.
-        links: All messages that were sent, with their sizes.
+        transfers: All messages that were sent, with their sizes.
     """
 
     received: Matrix
     late_receivers: Array
     late_senders: Array
     late_weights: Array
-    links: Links
+    transfers: Transfers
 
 
 def deliver_messages(
@@ -44,8 +44,8 @@ def deliver_messages(
     # 1. Only the edges with a sender count. From here on, every array has one entry for each of these.
     all_receivers, all_senders = list_edges(graph_weights)
     is_sent = ~is_absent[all_senders]
-    if trained.silent:
-        is_sent &= ~np.isin(all_senders, trained.silent)
+    if trained.silent_peers:
+        is_sent &= ~np.isin(all_senders, trained.silent_peers)
     receivers = all_receivers[is_sent]
     senders = all_senders[is_sent]
     mixing_weights = graph_weights.data[is_sent]
@@ -53,9 +53,9 @@ def deliver_messages(
     # 2. A message is lost at random, or because it misses the simulated deadline.
     is_lost = network.draw_lost(round, receivers, senders)
     is_receiver_present = ~is_absent[receivers]
-    links = Links.of(session, trained, receivers, senders, arrive=is_receiver_present & ~is_lost)
-    timely_links = simulated_clock.wait_for_messages(links)
-    is_lost |= links.arrive & ~timely_links.arrive
+    transfers = Transfers.of(session, trained, receivers, senders, arrives=is_receiver_present & ~is_lost)
+    timely_transfers = simulated_clock.wait_for_messages(transfers)
+    is_lost |= transfers.arrives & ~timely_transfers.arrives
 
     # 3. Of the others, some are late. Those are kept even for an absent receiver, which may be back in the next round.
     is_late = network.draw_late(round, receivers, senders) & ~is_lost
@@ -69,5 +69,5 @@ def deliver_messages(
         late_receivers=receivers[is_late],
         late_senders=senders[is_late],
         late_weights=mixing_weights[is_late],
-        links=timely_links,
+        transfers=timely_transfers,
     )

@@ -180,7 +180,7 @@ class ScheduledRound(Round):
 
     def find_present(self) -> Array:
         """Return the clients bool[N] that have joined and are not away for some rounds."""
-        return ~self.federation.participants.find_absent(self.round)
+        return ~self.federation.participants.find_away(self.round)
 
     def dispatch(self, idle: Array, count: int) -> Flights:
         """Select up to `count` of the clients idle bool[N] that are online, and send them the model now."""

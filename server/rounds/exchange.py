@@ -39,7 +39,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows, Select, total
-from fedgen.server.pools.pool import BlockFailure, Result, results_of
+from fedgen.server.pools.pool import BlockFailure, Result, results_or_raise
 from fedgen.server.rounds.attacked_rows import encode_attacked_rows
 from fedgen.server.rounds.collect_results import ExchangeResults, collect_results
 from fedgen.server.rounds.derived import (
@@ -260,7 +260,7 @@ def _build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> 
 def _call_on_worker_gpu(session: Session, function: Callable[[Learner, Tensors], Result], tensors: Tensors) -> Result:
     """Implement `Inbox.on_gpu` as a task of a worker, for which Ray has reserved the GPU."""
     results = session.pool.map(_call_with_learner, [function], tensors)
-    (result,) = results_of(results, f"{round_name(session.run_state.round)}: the server could not train")
+    (result,) = results_or_raise(results, f"{round_name(session.run_state.round)}: the server could not train")
     return result
 
 

@@ -19,7 +19,7 @@ from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.rounds.loop import Session, Stopwatch
 from fedgen.server.rounds.rejections import with_rejections
-from fedgen.server.rounds.spending import ledger_after, overspent
+from fedgen.server.rounds.spending import explain_overspending, ledger_after
 from fedgen.server.rounds.undefined import screen_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import Ending, Metrics, Outcomes, RoundRecord
@@ -124,7 +124,7 @@ def _find_early_ending(session: Session, record: RoundRecord, ledger: Ledger) ->
         return "rejections"
     if stopping.reason:
         return "early_stopping"
-    if overspent(session.federation, ledger, record.round + 1):
+    if explain_overspending(session.federation, ledger, record.round + 1):
         return "privacy_budget"
     session.affordable_round = record.round + 1
     return None

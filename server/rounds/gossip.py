@@ -35,7 +35,7 @@ from fedgen.server.rounds.gossip_finish import (
 from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.rounds.inbox_sizes import check_inbox_sizes
 from fedgen.server.rounds.late_messages import LateMessages
-from fedgen.server.rounds.links import Links
+from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Loop, Session, Stopwatch
 from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers, run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_clock import PeerClock
@@ -65,7 +65,7 @@ class Gossip(Loop):
         broadcast = federation.method.broadcast(run_state.state, round)
         everyone = federation.cohort(round, everyone=True)
         if broadcast.reduce != "aggregate":  # in gossip, only exchanges before round 0 do without the rule
-            blocks = remove_absent_peers(everyone, federation.participants.find_absent(round))
+            blocks = remove_absent_peers(everyone, federation.participants.find_away(round))
             log_resampled_attackers(session, blocks)
             return run_setup_exchange(session, broadcast, blocks, evaluate, stopwatch)
         simulated_clock = PeerClock(session)
@@ -92,22 +92,24 @@ class Gossip(Loop):
             session,
             broadcast,
             blocks,
-            own_models=trained.own,
+            own_models=trained.own_models,
             messages=messages,
             received=received,
-            own_statistics=None if trained.failed else trained.own_statistics,  # failed peers merge without any
+            own_observations=None
+            if trained.failed_count
+            else trained.own_observations,  # failed peers merge without any
             public=trained.public_models(session),
         )
-        links = deliveries.links
-        is_skipped = _log_if_skipped(session, blocks, merged, links, is_absent)
+        transfers = deliveries.transfers
+        is_skipped = _log_if_skipped(session, blocks, merged, transfers, is_absent)
         stopwatch.lap("aggregate")
 
         # 5. The new state is evaluated and committed.
         late = LateMessages.select(
             messages, deliveries.late_receivers, deliveries.late_senders, deliveries.late_weights
         )
-        traffic = _count_traffic(session, messages, received.nnz, links, pulls)
-        counts = MessageCounts(merged=received.nnz, traffic=traffic, links=links)
+        traffic = _count_traffic(session, messages, received.nnz, transfers, pulls)
+        counts = MessageCounts(merged=received.nnz, traffic=traffic, transfers=transfers)
         record = finish_gossip_round(
             session,
             broadcast,
@@ -207,11 +209,11 @@ def _add_late_messages(
 
 
 def _log_if_skipped(
-    session: Session, blocks: list[Tensor], merged: PeersAfterMerge, links: Links, is_absent: Array
+    session: Session, blocks: list[Tensor], merged: PeersAfterMerge, transfers: Transfers, is_absent: Array
 ) -> bool:
     """Return whether messages were sent to present peers and yet none could merge, and log such a round."""
     present_count = sum(len(block) for block in blocks)
-    has_recipients = bool((~is_absent[links.receivers]).any())  # a round may be local by its graph, or by churn
+    has_recipients = bool((~is_absent[transfers.receivers]).any())  # a round may be local by its graph, or by churn
     is_skipped = has_recipients and len(merged.alone) == present_count
     if is_skipped:
         session.journal.event("skipped", session.run_state.round, reason="no peer received enough messages to merge")
@@ -224,14 +226,14 @@ def broadcast_after_pulls(session: Session, state: Tensors, is_returning: Array)
     return replace(broadcast, returning=frozenset(np.flatnonzero(is_returning).tolist()))
 
 
-def _count_traffic(session: Session, messages: Messages, arrived: int, links: Links, pulls: Pulls) -> Traffic:
+def _count_traffic(session: Session, messages: Messages, arrived: int, transfers: Transfers, pulls: Pulls) -> Traffic:
     """Return the bytes of a synchronous round, in which so many messages have arrived."""
     if session.federation.experiment.compresses:
-        arrived_bytes = int(links.sizes[links.arrive].sum())
+        arrived_bytes = int(transfers.sizes[transfers.arrives].sum())
     else:
         arrived_bytes = arrived * messages.models.shape[1] * messages.models.itemsize
     pulled_bytes = int(pulls.sizes.sum())
-    return Traffic(up=int(links.sizes.sum()) + pulled_bytes, down=arrived_bytes + pulled_bytes)
+    return Traffic(up=int(transfers.sizes.sum()) + pulled_bytes, down=arrived_bytes + pulled_bytes)
 
 
 def shard_state(federation: Federation, state: Tensors) -> Tensors:

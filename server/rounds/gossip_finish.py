@@ -16,13 +16,13 @@ from fedgen.contracts import Broadcast
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.finish import RoundResult, finish_round
-from fedgen.server.rounds.links import Links
+from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Session, Stopwatch
 from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers, run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_merging import PeersAfterMerge
 from fedgen.server.rounds.peer_statistics import consensus_distance, honest_means, mean_variances
 from fedgen.server.rounds.peer_training import PeersAfterTraining
-from fedgen.server.rounds.peers import inbox_of_all
+from fedgen.server.rounds.peers import build_accounting_inbox
 from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.training_metrics import average_training_metrics
@@ -39,7 +39,7 @@ class MessageCounts:
 
     merged: int
     traffic: Traffic
-    links: Links
+    transfers: Transfers
 
 
 def finish_gossip_round(
@@ -78,7 +78,7 @@ def finish_gossip_round(
     # The rule's diagnostics, such as the factors of variance correction.
     means = honest_means(session.peer_storage, counted, merged.diagnostics)
     # With compression, the next round has to know which receivers have missed a message.
-    link_state = message_counts.links.next_state(session, is_away)
+    link_state = message_counts.transfers.next_state(session, is_away)
     variances: Metrics = {}  # filled by `measure`, if the round is evaluated
 
     def measure(state: Tensors) -> tuple[Metrics, Tensors]:
@@ -97,10 +97,10 @@ def finish_gossip_round(
     result = RoundResult(
         state=state,
         broadcast=broadcast,
-        inbox=inbox_of_all(trained.peers),
+        inbox=build_accounting_inbox(trained.peers),
         asked=trained.peers,
         reports=trained.reports,
-        counts=trained.count_outcomes(merged.refused),
+        counts=trained.count_outcomes(merged.rejected),
         metrics=client_metrics,
         commit=commit,
     )

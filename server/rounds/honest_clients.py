@@ -19,7 +19,7 @@ def honest_participants(federation: Components, round: int) -> Tensor:
     return everyone[honest_among(federation, everyone, round)]
 
 
-def without_absent(federation: Components, clients: Tensor, round: int) -> Tensor:
+def without_away(federation: Components, clients: Tensor, round: int) -> Tensor:
     """Return those of clients[n] that are present in this round, or all of them if none is."""
-    is_present = ~torch.from_numpy(federation.participants.find_absent(round))[clients]
+    is_present = ~torch.from_numpy(federation.participants.find_away(round))[clients]
     return clients[is_present] if is_present.any() else clients

@@ -21,7 +21,7 @@ OUT_OF_SYNC = "behind"
 
 
 @dataclass(frozen=True)
-class Links:
+class Transfers:
     """The e messages of a round.
 
     Attributes:
@@ -34,19 +34,19 @@ class Links:
     receivers: Array
     senders: Array
     sizes: Array
-    arrive: Array
+    arrives: Array
     out_of_sync: Array
 
     @classmethod
     def of(
-        cls, session: Session, trained_peers: PeersAfterTraining, receivers: Array, senders: Array, arrive: Array
-    ) -> Links:
+        cls, session: Session, trained_peers: PeersAfterTraining, receivers: Array, senders: Array, arrives: Array
+    ) -> Transfers:
         """Find the sizes of the messages that these senders[e] send after their training."""
         federation = session.federation
         models = trained_peers.sent.models
         full_sizes = np.full(len(senders), models.shape[1] * models.itemsize, np.int64)
         if not federation.experiment.compresses:
-            return cls(receivers, senders, full_sizes, arrive, np.empty(0, np.int64))
+            return cls(receivers, senders, full_sizes, arrives, np.empty(0, np.int64))
         if OUT_OF_SYNC in session.run_state.schedule:
             out_of_sync = session.run_state.schedule[OUT_OF_SYNC].numpy()
         else:
@@ -58,15 +58,15 @@ class Links:
         compressed_sizes[list(trained_peers.sizes)] = list(trained_peers.sizes.values())
         is_uncompressed = np.isin(_edge_ids(receivers, senders, len(models)), out_of_sync)
         sizes = np.where(is_uncompressed, full_sizes, compressed_sizes[senders])
-        return cls(receivers, senders, sizes, arrive, out_of_sync)
+        return cls(receivers, senders, sizes, arrives, out_of_sync)
 
     def next_state(self, session: Session, is_away: Array) -> Tensors:
         """Return the edges that are out of sync after this round, including those of the peers in is_away bool[N]."""
         if not session.federation.experiment.compresses:
             return {}
         edges = _edge_ids(self.receivers, self.senders, len(is_away))
-        still_out_of_sync = np.setdiff1d(self.out_of_sync, edges[self.arrive])
-        missed = [still_out_of_sync, edges[~self.arrive], _edges_of(session, is_away)]
+        still_out_of_sync = np.setdiff1d(self.out_of_sync, edges[self.arrives])
+        missed = [still_out_of_sync, edges[~self.arrives], _edges_of(session, is_away)]
         return {OUT_OF_SYNC: torch.from_numpy(np.unique(np.concatenate(missed)))}
 
 

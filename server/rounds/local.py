@@ -13,15 +13,15 @@ from pathlib import Path
 import torch
 
 from fedgen.clients.cohort import BlockClients
-from fedgen.clients.evaluate import Measuring, PeersMetrics, PeersPart, evaluate_peers
+from fedgen.clients.evaluate import PeersMetrics, PeersToEvaluate, StateToEvaluate, evaluate_peers
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors, canonical
-from fedgen.server.pools.pool import Placed
+from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.client_tests import evaluate_clients
-from fedgen.server.rounds.honest_clients import without_absent
+from fedgen.server.rounds.honest_clients import without_away
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import average_over_peers
-from fedgen.server.rounds.pending_state import PendingState, state_after
+from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.rounds.undefined import SOME_BATCHES, note_undefined
 from fedgen.server.store.checkpoint import RunState
@@ -34,19 +34,19 @@ class LocalLoop(StarLoop):
     def evaluate_state(self, session: Session, state: Tensors, pending_states: Sequence[PendingState]) -> Metrics:
         """Evaluate the clients' models on the workers, with the client state that this round has yet to commit."""
         federation = session.federation
-        scored_clients = without_absent(federation, federation.cross_evaluated, session.run_state.round)
+        scored_clients = without_away(federation, federation.cross_evaluated, session.run_state.round)
         all_blocks = federation.cohort(round=0, everyone=True)  # the same in every round
         blocks = [clients[torch.isin(clients, scored_clients)] for clients in all_blocks]
         blocks = [clients for clients in blocks if len(clients)]
 
         def with_client_state(clients: torch.Tensor) -> BlockClients:
-            return BlockClients(clients, client_state=state_after(session, clients, pending_states))
+            return BlockClients(clients, client_state=client_state_after_commit(session, clients, pending_states))
 
         # On a cluster, each block is evaluated on the node that has its client state.
         nodes = [session.node_of(clients) for clients in blocks] if session.pool.remote else []
-        block_inputs = Placed.of_blocks(blocks, with_client_state, nodes)
+        block_inputs = TaskItems.of_blocks(blocks, with_client_state, nodes)
         next_round = session.run_state.round + 1  # the models are those with which the clients would begin it
-        shared_inputs = Measuring(round=next_round, state=session.shared_state(state))
+        shared_inputs = StateToEvaluate(round=next_round, state=session.shared_state(state))
         results = session.run_evaluation(evaluate_own_models, block_inputs, shared_inputs)  # one task for each block
         by_client = _merge_results(session, blocks, results)
         return average_over_peers(session, by_client, scored_clients) | evaluate_clients(session, state, pending_states)
@@ -70,25 +70,29 @@ def _merge_results(session: Session, blocks: list[torch.Tensor], results: list[P
     return by_client
 
 
-def evaluate_own_models(federation: Federation, measuring: Measuring, block_clients: BlockClients) -> PeersMetrics:
+def evaluate_own_models(
+    federation: Federation, evaluated: StateToEvaluate, block_clients: BlockClients
+) -> PeersMetrics:
     """Evaluate the models of a block of clients on all held-out sets, with the tallies of the test set."""
     block = federation.block(
-        block_clients.clients, measuring.state["model"], block_clients.client_state, measuring.round
+        block_clients.clients, evaluated.state["model"], block_clients.client_state, evaluated.round
     )
     models = {"model": canonical(federation.method.personalised_models(block))}
     everyone = torch.arange(len(block_clients.clients))
     nobody = everyone[:0]
     # Set 0 is the test set. Only for it are tallies, such as confusion matrices, reported.
-    test_request = PeersPart(
-        number=0,
+    test_request = PeersToEvaluate(
+        set_number=0,
         peers=slice(None),
-        tallied=everyone,
+        tallied_positions=everyone,
         state=models,
         client_state=block.client_state,
-        round=measuring.round - 1,  # the round that has just ended
+        round=evaluated.round - 1,  # the round that has just ended
     )
     test_result = evaluate_peers(federation, models, test_request)
     metrics = dict(test_result.metrics)
     for number in range(1, len(federation.evaluations)):
-        metrics |= evaluate_peers(federation, models, replace(test_request, number=number, tallied=nobody)).metrics
+        metrics |= evaluate_peers(
+            federation, models, replace(test_request, set_number=number, tallied_positions=nobody)
+        ).metrics
     return replace(test_result, metrics=metrics)

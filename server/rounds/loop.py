@@ -30,9 +30,9 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.early_stopping import Stopping
-from fedgen.server.pools.placement import most_common
-from fedgen.server.pools.pool import Item, Pool, Result, Shared, results_of
-from fedgen.server.pools.shared_memory import Spare
+from fedgen.server.pools.placement import most_common_node
+from fedgen.server.pools.pool import Item, Pool, Result, Shared, results_or_raise
+from fedgen.server.pools.shared_memory import ReusableBuffers
 from fedgen.server.pools.transport import Transport
 from fedgen.server.rounds.node_storage import NodePeerStorage
 from fedgen.server.rounds.peer_storage import LocalPeerStorage, PeerStorage
@@ -73,7 +73,7 @@ class Session:
     run_state: RunState
     journal: Journal
     failed_blocks: dict[tuple[int, int], str] = field(default_factory=dict)
-    buffers: Spare = field(default_factory=Spare)
+    buffers: ReusableBuffers = field(default_factory=ReusableBuffers)
     stopping: Stopping = field(default_factory=Stopping)
     tallies: Tensors = field(default_factory=dict)
     noted_undefined: set[str] = field(default_factory=set)
@@ -123,7 +123,7 @@ class Session:
         """The node that has the models or the state of these clients."""
         if self.federation.experiment.federation.mode == "gossip":
             return self.peer_storage.node_of(clients)
-        return most_common(self.run_state.clients.nodes(clients))
+        return most_common_node(self.run_state.clients.nodes(clients))
 
     @property
     def participant_noun(self) -> str:
@@ -167,7 +167,7 @@ class Session:
             reason = format_exception(error)
             reason += self.custom_code_hint(reason)
             raise FedgenError(f"{round_name(self.run_state.round)}: evaluation failed: {reason}") from error
-        return results_of(results, f"{round_name(self.run_state.round)}: evaluation failed")
+        return results_or_raise(results, f"{round_name(self.run_state.round)}: evaluation failed")
 
 
 class Stopwatch:

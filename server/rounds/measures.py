@@ -17,9 +17,9 @@ from torch import Tensor
 
 from fedgen.clients.evaluate import (
     EvaluationTarget,
-    PeersPart,
+    PeersToEvaluate,
     SampleRange,
-    assess_state,
+    call_state_evaluator,
     evaluate_peers,
     evaluate_state,
 )
@@ -30,11 +30,11 @@ from fedgen.federation import Federation
 from fedgen.federation.evaluation_sets import Evaluation, with_domain_means
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
-from fedgen.server.metric_directions import directions, spread
-from fedgen.server.pools.pool import Placed
+from fedgen.server.metric_directions import directions, worst_case_names
+from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.pending_state import PendingState, state_after
+from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
 from fedgen.server.rounds.undefined import SOME_BATCHES, SOME_MODELS, may_be_undefined, note_undefined
 from fedgen.server.store.client_store import PIECE_BYTES
 from fedgen.tracking.record import Metrics
@@ -53,9 +53,9 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
     measures = session.federation.measures
     blocks_by_set: list[list[Tensors]] = [[] for _ in evaluations]
     for request, measured in zip(requests, session.run_evaluation(evaluate_state, requests, state), strict=True):
-        blocks_by_set[request.number].append(measured)
+        blocks_by_set[request.set_number].append(measured)
         incomplete = [name for name, values in measured.items() if leaves_out_batches(measures.get(name), values)]
-        note_undefined(session, map(evaluations[request.number].report_name, incomplete), SOME_BATCHES)
+        note_undefined(session, map(evaluations[request.set_number].report_name, incomplete), SOME_BATCHES)
     session.tallies = {}
     # Only the test set has tallies. They get their own copy of the values, as a custom measure may work in place.
     for name, values in _join_blocks(blocks_by_set[0]).items():
@@ -92,16 +92,18 @@ def evaluate_all_peers(
     for number, evaluation in enumerate(federation.evaluations):
         max_peers = PEERS_PER_TASK * BLOCK // max(BLOCK, len(evaluation.y))  # fewer for a larger set
         for peer_range in columns_of(peer_count, _rows_per_task(state["model"], max_peers)):
-            request = PeersPart(
-                number=number,
+            request = PeersToEvaluate(
+                set_number=number,
                 peers=peer_range,
-                tallied=_positions_within(counted, peer_range) if number == 0 else counted[:0],
+                tallied_positions=_positions_within(counted, peer_range) if number == 0 else counted[:0],
                 state=session.select_peer_state(state_of_peers, everyone[peer_range]),
-                client_state=state_after(session, everyone[peer_range], pending_states) if has_local_statistics else {},
+                client_state=client_state_after_commit(session, everyone[peer_range], pending_states)
+                if has_local_statistics
+                else {},
                 round=session.run_state.round,
             )
             requests.append(request)
-    items = Placed.of(requests, [session.node_of(everyone[request.peers]) for request in requests])
+    items = TaskItems.of(requests, [session.node_of(everyone[request.peers]) for request in requests])
     results = session.run_evaluation(evaluate_peers, items, session.shared_state(state_of_peers))
     session.tallies = {}
     metrics: Tensors = {}
@@ -132,7 +134,7 @@ def run_method_evaluator(session: Session, state: Tensors, pending_states: Seque
     clients = honest_participants(session.federation, session.run_state.round)
     targets = [_evaluation_target(session, number, clients, pending_states) for number in _find_whole_sets(session)]
     metrics: Metrics = {}
-    for result in session.run_evaluation(assess_state, targets, state):
+    for result in session.run_evaluation(call_state_evaluator, targets, state):
         metrics |= result
     return metrics
 
@@ -147,8 +149,8 @@ def run_method_evaluator_on_peers(session: Session, state: Tensors, pending_stat
         for peer, as_block in enumerate(torch.arange(peer_count).split(1)):
             target = _evaluation_target(session, number, as_block, pending_states)
             targets.append(replace(target, peer=peer, state=session.select_peer_state(state, as_block)))
-    items = Placed.of(targets, [session.node_of(torch.tensor([target.peer])) for target in targets])
-    results = session.run_evaluation(assess_state, items, session.shared_state(state))
+    items = TaskItems.of(targets, [session.node_of(torch.tensor([target.peer])) for target in targets])
+    results = session.run_evaluation(call_state_evaluator, items, session.shared_state(state))
     metrics: Tensors = {}
     for target, result in zip(targets, results, strict=True):
         for name, value in result.items():
@@ -167,7 +169,11 @@ def _evaluation_target(
 ) -> EvaluationTarget:
     """Return the input of the method's evaluator for one held-out set, with the client state that it asks for."""
     needed_names = session.federation.evaluator_client_state
-    state = {**state_after(session, clients, pending_states, needed_names), CLIENT: clients} if needed_names else {}
+    state = (
+        {**client_state_after_commit(session, clients, pending_states, needed_names), CLIENT: clients}
+        if needed_names
+        else {}
+    )
     return EvaluationTarget(number, state)
 
 
@@ -182,7 +188,7 @@ def average_over_peers(session: Session, by_peer: Tensors, peers: Tensor) -> Met
             note_undefined(session, [name], SOME_MODELS)
             counted_values = counted_values[is_defined]
         metrics[name] = float(counted_values.mean())
-        spread_names = spread(name)
+        spread_names = worst_case_names(name)
         if name in lower_is_better and spread_names:
             p10_name, worst_name = spread_names
             sign = -1 if lower_is_better[name] else 1

@@ -35,12 +35,12 @@ from fedgen.contracts import ChunkFunction, Columns, Rows
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host
 from fedgen.machine.libraries import sparse
-from fedgen.machine.memory import BLOCK_BYTES_MOST
+from fedgen.machine.memory import MAX_BLOCK_BYTES
 from fedgen.parameters import Tensors
 from fedgen.rows import apply, columns_of
-from fedgen.server.pools.placement import PLAN_BYTES, most_common, partition_graph, plans_of
-from fedgen.server.pools.pool import Item, Placed, Result, Shared, results_of
-from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, reduce_stripe
+from fedgen.server.pools.placement import PLAN_BYTES, most_common_node, partition_graph, split_into_plans
+from fedgen.server.pools.pool import Item, Result, Shared, TaskItems, results_or_raise
+from fedgen.server.pools.sliced_rows import Reorder, SliceComputation, SlicedRows, Stripe, compute_slices
 from fedgen.server.pools.transport import Transport
 from fedgen.server.rounds.peer_storage import PeerStorage, concatenate_tables
 from fedgen.server.rounds.plans import Plan
@@ -65,7 +65,7 @@ class NodePeerStorage(PeerStorage):
 
     def node_of(self, peers: Tensor) -> str:
         home_nodes = self.home_nodes
-        return most_common(home_nodes[peer] for peer in peers.tolist())
+        return most_common_node(home_nodes[peer] for peer in peers.tolist())
 
     def convert(self, table: Tensor) -> Tensor:
         return as_sharded(table)
@@ -81,7 +81,7 @@ class NodePeerStorage(PeerStorage):
         equal_costs = np.ones(max(blocks, default=0) + 1)
         block_bytes = row_bytes * max(map(len, blocks.values()), default=1)
         max_blocks_per_plan = PLAN_BYTES // max(1, block_bytes)
-        return plans_of(node_of_block, equal_costs, self._pool.nodes, max_blocks_per_plan)
+        return split_into_plans(node_of_block, equal_costs, self._pool.nodes, max_blocks_per_plan)
 
     def summarise(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
         arguments_by_block = self._place_arguments(peers, tables, self._split_into_blocks(len(peers)))
@@ -118,7 +118,7 @@ class NodePeerStorage(PeerStorage):
         positions_by_node = defaultdict(list)
         for position, node in enumerate(table.nodes):
             positions_by_node[node].append(position)
-        max_group_size = max(1, BLOCK_BYTES_MOST // (column_count * table.itemsize))
+        max_group_size = max(1, MAX_BLOCK_BYTES // (column_count * table.itemsize))
         groups = []
         nodes = []
         for node, positions in positions_by_node.items():
@@ -128,7 +128,7 @@ class NodePeerStorage(PeerStorage):
 
         # 2. The nodes cut each group into one chunk per stripe.
         stripes = columns_of(column_count, stripe_width)
-        rows_by_group = Placed(count=len(groups), make=lambda index: select_rows(table, groups[index]), nodes=nodes)
+        rows_by_group = TaskItems(count=len(groups), make=lambda index: select_rows(table, groups[index]), nodes=nodes)
         chunks_by_group = self._run(cut_into_stripes, rows_by_group, (stripes, to_host), max_references=len(stripes))
 
         # 3. A stripe consists of one chunk of each group. `Reorder` undoes the grouping whenever the rows are read.
@@ -154,7 +154,7 @@ class NodePeerStorage(PeerStorage):
         nodes = [self.node_of(peers[block]) for block in blocks]
         paging = Paging.of(blocks, row_bytes=torch.float32.itemsize * rows.size)
         pages_by_block = self._run(
-            join_stripes, Placed.of(chunks_by_block, nodes), paging, max_references=paging.pages_per_block
+            join_stripes, TaskItems.of(chunks_by_block, nodes), paging, max_references=paging.pages_per_block
         )
         return concatenate_tables([join_pages(pages, self._pool.fetch) for pages in pages_by_block])[MODEL]
 
@@ -162,12 +162,14 @@ class NodePeerStorage(PeerStorage):
         if not isinstance(rows, SlicedRows):  # they are in this process
             return super().replace_rows(rows, positions, replacements)
         # Stored chunks never change. The replacements are appended to each stripe, and swapped in when it is read.
-        keeps_rows_on_gpu = self._transport.resident
+        keeps_rows_on_gpu = self._transport.keeps_on_device
         stripe_width = rows.chunk_width
         appended = self._split_by_columns(as_sharded(replacements), stripe_width, to_host=not keeps_rows_on_gpu)
-        chunks_by_stripe = tuple((*old, *new) for old, new in zip(rows.parts, appended.parts, strict=True))
+        chunks_by_stripe = tuple(
+            (*old, *new) for old, new in zip(rows.chunks_by_stripe, appended.chunks_by_stripe, strict=True)
+        )
         swap = SwapInAppendedRows(positions, old_functions=rows.functions, new_functions=appended.functions)
-        return replace(rows, parts=chunks_by_stripe, functions=(swap,))
+        return replace(rows, chunks_by_stripe=chunks_by_stripe, functions=(swap,))
 
     def _run(
         self,
@@ -177,8 +179,8 @@ class NodePeerStorage(PeerStorage):
         max_references: int = 0,
     ) -> list[Result]:
         """Run a task for each item. A result may refer to `max_references` values that stay on its node."""
-        results = self._pool.map(task, items, shared, keep=max_references)
-        return results_of(results, "the models of the peers could not be processed")
+        results = self._pool.map(task, items, shared, max_references=max_references)
+        return results_or_raise(results, "the models of the peers could not be processed")
 
 
 def assign_home_nodes(components: Components, worker_nodes: Sequence[str]) -> list[str]:
@@ -219,7 +221,7 @@ def cut_into_blocks(
 ) -> tuple[RemoteRef[Tensor], ...]:
     """Apply the pending functions of `Rows.map` to a stripe, and cut the result into one chunk per block."""
     computation, block_size = shared
-    column_slices = reduce_stripe(components, computation, stripe)
+    column_slices = compute_slices(components, computation, stripe)
     values = torch.cat(column_slices, dim=1)
     return tuple(RemoteRef(chunk) for chunk in values.split(block_size))
 

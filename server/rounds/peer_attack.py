@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.aggregation.admission import AsSent
 from fedgen.clients.attacking import apply_attack, build_attack_context
-from fedgen.clients.compressing import PUBLIC, ROWS, Resend, resent_sizes
+from fedgen.clients.compressing import DECODED_ROWS, PUBLIC_COPY, CompressCrafted, crafted_message_sizes
 from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.compression.channel import DecodedRows
 from fedgen.parameters import Array, Layout, Tensors
@@ -94,18 +94,18 @@ def _compress_crafted(
     storage = session.peer_storage
     messages_before_attack = select_rows(messages, attackers)
     start_models = extend_to_messages(storage, start, attackers, layout.size)
-    client_state = session.run_state.clients.handles(attackers, {PUBLIC})
-    public_models = client_state.get(PUBLIC, start_models)  # there are no copies before the first message
+    client_state = session.run_state.clients.handles(attackers, {PUBLIC_COPY})
+    public_models = client_state.get(PUBLIC_COPY, start_models)  # there are no copies before the first message
 
-    compress = Resend(layout, local=frozenset(), round=session.run_state.round)
+    compress = CompressCrafted(layout, local=frozenset(), round=session.run_state.round)
     results = storage.transform(compress, attackers, messages_before_attack, crafted, public_models, start_models)
-    bytes_by_sender = resent_sizes(attackers, results)
+    bytes_by_sender = crafted_message_sizes(attackers, results)
     if not bytes_by_sender:
         return None
     sender_positions = torch.isin(attackers, torch.tensor(list(bytes_by_sender))).nonzero().flatten()
     return DecodedRows(
-        rows=select_rows(results[ROWS], sender_positions),
+        rows=select_rows(results[DECODED_ROWS], sender_positions),
         sizes=bytes_by_sender,
         malformed={},
-        state={PUBLIC: select_rows(results[PUBLIC], sender_positions)},
+        state={PUBLIC_COPY: select_rows(results[PUBLIC_COPY], sender_positions)},
     )

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedgen.parameters import Array
 from fedgen.server.rounds.dispatch import NOW, clock_of, scalar, with_time
-from fedgen.server.rounds.links import Links
+from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.rejoin import Pulls
 from fedgen.tracking.record import RoundRecord
@@ -58,7 +58,7 @@ class PeerClock:
 
         The latter also include the peers that drop out or miss the deadline.
         """
-        is_away = self._federation.participants.find_absent(self._round)
+        is_away = self._federation.participants.find_away(self._round)
         if not self._is_simulated:
             return is_away, is_away
         devices = self._federation.devices
@@ -80,15 +80,17 @@ class PeerClock:
         is_absent[training_peers] = misses_deadline | drops_out
         return is_away, is_absent
 
-    def wait_for_messages(self, links: Links) -> Links:
+    def wait_for_messages(self, transfers: Transfers) -> Transfers:
         """Extend the round until its last message arrives. Return the links, without arrivals after the deadline."""
         if not self._is_simulated:
-            return links
+            return transfers
         devices = self._federation.devices
-        arrival_s = devices.training_s[links.senders] + devices.transfer_s(links.receivers, links.senders, links.sizes)
-        last_arrival_s = float(arrival_s[links.arrive].max(initial=0))
+        arrival_s = devices.training_s[transfers.senders] + devices.transfer_s(
+            transfers.receivers, transfers.senders, transfers.sizes
+        )
+        last_arrival_s = float(arrival_s[transfers.arrives].max(initial=0))
         self._duration_s = min(self._deadline_s, max(self._duration_s, last_arrival_s))
-        return replace(links, arrive=links.arrive & (arrival_s <= self._deadline_s))
+        return replace(transfers, arrives=transfers.arrives & (arrival_s <= self._deadline_s))
 
     def wait_for_pulls(self, pulls: Pulls) -> None:
         """Extend the round by the time in which returning peers have pulled models. No deadline applies to that."""
@@ -115,7 +117,7 @@ class PeerClock:
 
     def begin_tick(self) -> Array:
         """Let one tick pass, and return bool[N], the peers that are away in it."""
-        is_away = self._federation.participants.find_absent(self._round)
+        is_away = self._federation.participants.find_away(self._round)
         if not self._is_simulated:
             return is_away
         self._duration_s = self._federation.experiment.virtual_time.tick_s or 1.0

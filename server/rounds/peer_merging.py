@@ -16,7 +16,14 @@ from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
 from fedgen.basics.used_settings import mark_used
-from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport, Refused, count_refusal
+from fedgen.clients.merge_records import (
+    BlockInboxes,
+    Memories,
+    MergeInputs,
+    MergeReport,
+    RejectedSenders,
+    count_rejection,
+)
 from fedgen.clients.merging import merge_peers
 from fedgen.clients.peer_tasks import (
     MergeInPlace,
@@ -28,11 +35,11 @@ from fedgen.clients.peer_tasks import (
 )
 from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
-from fedgen.clients.sharded import Paging, columns, place, prune_pages
+from fedgen.clients.sharded import Paging, prune_pages, select_columns, write_rows
 from fedgen.contracts import Broadcast, Diagnostics
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
-from fedgen.server.pools.pool import BlockFailure, Placed
+from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.pools.shared_memory import is_in_shared_memory
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peers import TableBuilder, copy_table, place_plans, run_plans_by_block
@@ -47,7 +54,7 @@ class PeersAfterMerge:
 
     Attributes:
         state: {name: [N, ...]}, their next state.
-        refused: The senders whose messages a receiver has rejected.
+        rejected: The senders whose messages a receiver has rejected.
         alone: The receivers that had too few messages to merge.
         batched_memory: {name: [N, ...]}, the memory of a rule that merges all inboxes at once.
         memories: The memories of any other rule, and of an attack on single inboxes.
@@ -55,7 +62,7 @@ class PeersAfterMerge:
     """
 
     state: Tensors
-    refused: Refused
+    rejected: RejectedSenders
     alone: list[int]
     batched_memory: Tensors
     memories: Memories
@@ -69,7 +76,7 @@ def merge_inboxes(
     own_models: Tensor,
     messages: Messages,
     received: Matrix,
-    own_statistics: Tensors | None = None,
+    own_observations: Tensors | None = None,
     public: Tensor | None = None,
 ) -> PeersAfterMerge:
     """Let peers merge the messages that they have received.
@@ -81,9 +88,9 @@ def merge_inboxes(
         own_models: [N, d], the peers' own models after training.
         messages: The m messages.
         received: [N, m] as CSR, the mixing weight that each peer gives to each message.
-        own_statistics: What the rule has measured of `own_models`, such as their variances, if it is known.
+        own_observations: What the rule has measured of `own_models`, such as their variances, if it is known.
         public: [N, d], with compression the copies of the models that the neighbours hold. Peers then merge into
-            these copies, to which `own_statistics` does not apply.
+            these copies, to which `own_observations` does not apply.
     """
     federation = session.federation
     run_state = session.run_state
@@ -97,13 +104,13 @@ def merge_inboxes(
         own=own_models,
         other_state=other_state,
         messages=messages,
-        own_seen=own_statistics if public is None else None,
+        own_observations=own_observations if public is None else None,
         public=public,
         mixing=federation.network.mixing_in(run_state.round),
     )
 
     # The new tables start as copies, unless every row will be overwritten.
-    old_tables = {"model": columns(own_models, 0, broadcast.start.shape[1]), **other_state}
+    old_tables = {"model": select_columns(own_models, 0, broadcast.start.shape[1]), **other_state}
     if sum(len(block) for block in blocks) == peer_count:
         new_tables = {name: session.peer_storage.create_table(table) for name, table in old_tables.items()}
     else:
@@ -127,13 +134,13 @@ class _MergeCollector:
         self._inbox_memories: list[Memories] = []
         self._scalar_diagnostics = TableBuilder(peer_count, fill_value=torch.nan)
         self._diagnostics_by_weight = TableBuilder(peer_count, fill_value=torch.nan)
-        self._refused: Refused = {}
+        self._refused: RejectedSenders = {}
         self._unmerged_peers: list[int] = []
         self._lowered_f: dict[int, int] = {}  # receiver -> the f that its inbox still tolerates
 
     def add(self, report: MergeReport) -> None:
         for name, rows in report.state.items():
-            place(self._new_tables[name], report.receivers, rows)
+            write_rows(self._new_tables[name], report.receivers, rows)
         self._batched_memory.write(report.receivers, report.batched_memory)
         self._inbox_memories.append(with_leaves(report.memories, Tensor, _detach_from_report))
         self._scalar_diagnostics.write(report.receivers, _to_float64(report.diagnostics.scalars))
@@ -141,8 +148,8 @@ class _MergeCollector:
         mark_used(*report.used)
         self._unmerged_peers += report.alone
         self._lowered_f |= report.lowered
-        for sender, (reason, receivers) in report.refused.items():
-            count_refusal(self._refused, sender, reason, receivers)
+        for sender, (reason, receivers) in report.rejected.items():
+            count_rejection(self._refused, sender, reason, receivers)
 
     def finish(self) -> PeersAfterMerge:
         """Log the events of the merge, and return the peers."""
@@ -151,7 +158,7 @@ class _MergeCollector:
         _log_events(self._session, self._refused, unmerged_peers, self._lowered_f)
         return PeersAfterMerge(
             state={name: prune_pages(self._new_tables.get(name, table)) for name, table in run_state.state.items()},
-            refused=self._refused,
+            rejected=self._refused,
             alone=unmerged_peers,
             batched_memory=self._batched_memory.tensors,
             memories=run_state.memories.with_updates(self._inbox_memories),
@@ -166,7 +173,7 @@ def _merge_blocks(
 ) -> Iterator[MergeReport | BlockFailure]:
     """Yield each block's report. It lacks the state that a worker has written into `new_tables` by itself."""
     run_state = session.run_state
-    all_inboxes = Delivery(
+    all_inboxes = BlockInboxes(
         receivers=torch.arange(len(inputs.own)),
         received=received,
         batched_memory=run_state.rule_memory,
@@ -174,7 +181,7 @@ def _merge_blocks(
     )
     if session.pool.remote:
         return _merge_on_nodes(session, inputs, blocks, all_inboxes)
-    deliveries = Placed.of_blocks(blocks, all_inboxes.select)
+    deliveries = TaskItems.of_blocks(blocks, all_inboxes.select)
     in_shared_memory = {name: table for name, table in new_tables.items() if is_in_shared_memory(table)}
     if in_shared_memory:
         return session.pool.map(merge_in_place, deliveries, MergeInPlace(inputs, into=in_shared_memory))
@@ -182,7 +189,7 @@ def _merge_blocks(
 
 
 def _merge_on_nodes(
-    session: Session, inputs: MergeInputs, blocks: list[Tensor], all_inboxes: Delivery
+    session: Session, inputs: MergeInputs, blocks: list[Tensor], all_inboxes: BlockInboxes
 ) -> Iterator[MergeReport | BlockFailure]:
     """Merge each block on the node of its peers, which gets only the messages that they have received."""
     federation = session.federation
@@ -214,11 +221,13 @@ def _to_float64(tensors: Tensors) -> Tensors:
     return {name: value.double() for name, value in tensors.items()}
 
 
-def _log_events(session: Session, refused: Refused, unmerged_peers: list[int], lowered_f: Mapping[int, int]) -> None:
+def _log_events(
+    session: Session, rejected: RejectedSenders, unmerged_peers: list[int], lowered_f: Mapping[int, int]
+) -> None:
     """Log rejected senders, receivers with too few messages to merge, and those whose rule withstands less than f."""
     journal = session.journal
     round = session.run_state.round
-    for sender, (reason, receivers) in sorted(refused.items()):
+    for sender, (reason, receivers) in sorted(rejected.items()):
         journal.event("rejected", round, client=sender, reason=reason, receivers=receivers)
     if unmerged_peers:
         journal.event("alone", round, clients=unmerged_peers, reason="too few messages to merge")

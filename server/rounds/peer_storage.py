@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from fedgen.clients.compressing import Put
+from fedgen.clients.compressing import OverwriteRows
 from fedgen.clients.remote import fetch_remote
 from fedgen.clients.row_tasks import RowFunction
 from fedgen.clients.sharded import concat_rows, select_rows
@@ -21,8 +21,8 @@ from fedgen.contracts import Rows
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.rows import LocalRows
-from fedgen.server.pools.pool import Placed
-from fedgen.server.pools.shared_memory import Spare
+from fedgen.server.pools.pool import TaskItems
+from fedgen.server.pools.shared_memory import ReusableBuffers
 from fedgen.server.rounds.plans import Plan
 
 
@@ -58,7 +58,7 @@ class PeerStorage(ABC):
 
     def replace_rows(self, rows: Rows, positions: Tensor, replacements: Tensor) -> Rows:
         """Return the rows with the table replacements[k, d] at positions[k]."""
-        return rows.map(Put(positions, fetch_remote(replacements)))
+        return rows.map(OverwriteRows(positions, fetch_remote(replacements)))
 
     @abstractmethod
     def summarise(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
@@ -84,7 +84,7 @@ class PeerStorage(ABC):
 
     def _place_arguments(
         self, peers: Tensor, tables: Sequence[Tensor], groups: Sequence[Tensor]
-    ) -> Placed[tuple[Tensor, ...]]:
+    ) -> TaskItems[tuple[Tensor, ...]]:
         """Return the arguments of a `RowFunction` for each group of row positions, with the node of its peers."""
 
         def select_arguments(index: int) -> tuple[Tensor, ...]:
@@ -93,15 +93,15 @@ class PeerStorage(ABC):
             return (peers[positions], *selected_tables)
 
         nodes = [self.node_of(peers[positions]) for positions in groups]
-        return Placed(count=len(groups), make=select_arguments, nodes=nodes)
+        return TaskItems(count=len(groups), make=select_arguments, nodes=nodes)
 
 
 class LocalPeerStorage(PeerStorage):
     """Stores tables as ordinary tensors. `buffers` allocates them, in shared memory if there are worker processes."""
 
-    def __init__(self, components: Components, buffers: Spare | None = None) -> None:
+    def __init__(self, components: Components, buffers: ReusableBuffers | None = None) -> None:
         super().__init__(components)
-        self._buffers = buffers or Spare()
+        self._buffers = buffers or ReusableBuffers()
 
     def convert(self, table: Tensor) -> Tensor:
         return table

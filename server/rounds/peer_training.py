@@ -17,9 +17,9 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.cohort import BlockReport
-from fedgen.clients.compressing import PUBLIC
+from fedgen.clients.compressing import PUBLIC_COPY
 from fedgen.clients.peers import Messages, observe
-from fedgen.clients.sharded import place, prune_pages
+from fedgen.clients.sharded import prune_pages, write_rows
 from fedgen.compression.channel import DecodedRows
 from fedgen.contracts import Broadcast
 from fedgen.federation.components import Components
@@ -31,7 +31,7 @@ from fedgen.server.rounds.peer_attack import AttackedMessages, attack_all_messag
 from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.rounds.peer_workers import BlockResult, train_blocks
 from fedgen.server.rounds.peers import TableBuilder, copy_table, extend_to_messages
-from fedgen.server.rounds.pending_state import PendingState, commit_clients, state_after
+from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit, commit_clients
 from fedgen.server.store.checkpoint import RunState
 
 
@@ -41,7 +41,7 @@ class AlteredMessages:
 
     peers: Tensor
     rows: Tensor
-    statistics: Tensors
+    observations: Tensors
 
 
 @dataclass(frozen=True)
@@ -49,21 +49,21 @@ class PeersAfterTraining:
     """All peers after local training, before anything is committed.
 
     Attributes:
-        own: [N, d], their models, in the layout of a message.
-        own_statistics: {name: [N, ...]}, the statistics of these.
-        sent: One message per peer. Without an attack or compression, its models are `own` itself.
-        silent: The peers that send no readable message.
-        failed: The number of peers whose training failed.
+        own_models: [N, d], their models, in the layout of a message.
+        own_observations: {name: [N, ...]}, the statistics of these.
+        sent: One message per peer. Without an attack or compression, its models are `own_models` itself.
+        silent_peers: The peers that send no readable message.
+        failed_count: The number of peers whose training failed.
         reports: The report of each block.
         attack_memory: The attack's memory for the next round.
         crafted: With compression, the messages that an omniscient attack has replaced, as receivers decode them.
     """
 
-    own: Tensor
-    own_statistics: Tensors
+    own_models: Tensor
+    own_observations: Tensors
     sent: Messages
-    silent: list[int]
-    failed: int
+    silent_peers: list[int]
+    failed_count: int
     reports: list[BlockReport]
     attack_memory: Tensors
     crafted: DecodedRows | None = None
@@ -76,7 +76,7 @@ class PeersAfterTraining:
     @property
     def senders(self) -> Tensor:
         """Those of them whose message is readable."""
-        return torch.from_numpy(np.setdiff1d(self.peers.numpy(), self.silent))
+        return torch.from_numpy(np.setdiff1d(self.peers.numpy(), self.silent_peers))
 
     @property
     def pending_states(self) -> list[PendingState]:
@@ -95,20 +95,22 @@ class PeersAfterTraining:
         """With compression (CHOCO-SGD), return the copies [N, d] of the models that neighbours hold, if any yet."""
         if not session.federation.experiment.compresses:
             return None
-        return state_after(session, torch.arange(len(self.own)), self.pending_states, {PUBLIC}).get(PUBLIC)
+        return client_state_after_commit(
+            session, torch.arange(len(self.own_models)), self.pending_states, {PUBLIC_COPY}
+        ).get(PUBLIC_COPY)
 
-    def count_outcomes(self, refused: Collection[int]) -> dict[str, int]:
-        """Count the admitted, rejected and failed peers. `refused` are the senders that a receiver has rejected."""
-        # `refused` may include senders of late messages, who have not trained in this round.
-        rejected = _find_unreadable_senders(self.reports) | set(refused)
+    def count_outcomes(self, rejected_senders: Collection[int]) -> dict[str, int]:
+        """Count the admitted, rejected and failed peers, given the senders that any receiver has rejected."""
+        # `rejected_senders` may include senders of late messages, who have not trained in this round.
+        rejected = _find_unreadable_senders(self.reports) | set(rejected_senders)
         admitted = set(self.peers.tolist()) - rejected
-        return {"admitted": len(admitted), "rejected": len(rejected), "failed": self.failed}
+        return {"admitted": len(admitted), "rejected": len(rejected), "failed": self.failed_count}
 
     def commit(self, run_state: RunState) -> None:
         commit_clients(run_state, self.reports)
         if self.crafted:
             attackers = torch.tensor(list(self.crafted.sizes.keys()))
-            run_state.clients.commit(attackers, {PUBLIC: self.crafted.state[PUBLIC]})
+            run_state.clients.commit(attackers, {PUBLIC_COPY: self.crafted.state[PUBLIC_COPY]})
         run_state.attack_memory = self.attack_memory
 
 
@@ -146,14 +148,14 @@ def train_and_send(
     trained_peers = torch.cat([NO_CLIENTS, *(report.clients for report in reports)]).sort().values
     idle_peers = torch.from_numpy(np.setdiff1d(np.arange(peer_count), trained_peers.numpy()))
     if len(idle_peers):
-        place(own_models, idle_peers, extend_to_messages(storage, start, idle_peers, layout.size, last_updates))
+        write_rows(own_models, idle_peers, extend_to_messages(storage, start, idle_peers, layout.size, last_updates))
 
     trained = PeersAfterTraining(
-        own=own_models,
-        own_statistics=results.own_statistics.tensors,
+        own_models=own_models,
+        own_observations=results.own_observations.tensors,
         sent=results.build_messages(storage),
-        silent=sorted(_find_unreadable_senders(reports) | set(idle_peers.tolist())),
-        failed=failed_count,
+        silent_peers=sorted(_find_unreadable_senders(reports) | set(idle_peers.tolist())),
+        failed_count=failed_count,
         reports=reports,
         attack_memory=session.run_state.attack_memory,
     )
@@ -176,12 +178,12 @@ class _ResultCollector:
 
     Attributes:
         outcomes: The report or the failure of each block.
-        own_statistics: The statistics of the peers' own models.
+        own_observations: The statistics of the peers' own models.
     """
 
     def __init__(self, own_models: Tensor) -> None:
         self.outcomes: list[BlockReport | BlockFailure] = []
-        self.own_statistics = TableBuilder(len(own_models))
+        self.own_observations = TableBuilder(len(own_models))
         self._own_models = own_models
         self._weights = np.ones(len(own_models))
         self._altered_messages: list[AlteredMessages] = []
@@ -194,35 +196,37 @@ class _ResultCollector:
         self.outcomes.append(report)
         is_written_by_worker = len(models.own) == 0
         if not is_written_by_worker:
-            place(self._own_models, report.clients, models.own)
+            write_rows(self._own_models, report.clients, models.own)
         self._weights[report.clients.numpy()] = report.weights.numpy()
-        self.own_statistics.write(report.clients, models.seen)
+        self.own_observations.write(report.clients, models.observations)
         if models.sent is not None:
-            assert models.sent_seen is not None
-            self._altered_messages.append(AlteredMessages(report.clients, models.sent, models.sent_seen))
+            assert models.sent_observations is not None
+            self._altered_messages.append(AlteredMessages(report.clients, models.sent, models.sent_observations))
 
     def build_messages(self, storage: PeerStorage) -> Messages:
         """Return the messages of all peers: their models, unless compression or an attack in a block altered them."""
         peer_count = len(self._own_models)
         models = self._own_models
-        statistics = self.own_statistics
+        observations = self.own_observations
         if self._altered_messages:
             models = copy_table(storage, self._own_models)
-            statistics = TableBuilder(peer_count, initial=self.own_statistics.tensors)
+            observations = TableBuilder(peer_count, initial=self.own_observations.tensors)
             for altered in self._altered_messages:
-                place(models, altered.peers, altered.rows)
-                statistics.write(altered.peers, altered.statistics)
+                write_rows(models, altered.peers, altered.rows)
+                observations.write(altered.peers, altered.observations)
         senders = np.arange(peer_count)
-        return Messages(models=prune_pages(models), senders=senders, weights=self._weights, seen=statistics.tensors)
+        return Messages(
+            models=prune_pages(models), senders=senders, weights=self._weights, observations=observations.tensors
+        )
 
 
 def _replace_messages(storage: PeerStorage, messages: Messages, peers: Tensor, attacked: AttackedMessages) -> Messages:
     """Return the messages in which those of peers[n] are the attacked ones, with their statistics measured again."""
     models = copy_table(storage, messages.models)
-    place(models, peers, attacked.models)
-    statistics = TableBuilder(len(models))
-    statistics.write(peers, storage.summarise(_observe_rows, peers, attacked.models))
-    return replace(messages, models=prune_pages(models), weights=attacked.weights, seen=statistics.tensors)
+    write_rows(models, peers, attacked.models)
+    observations = TableBuilder(len(models))
+    observations.write(peers, storage.summarise(_observe_rows, peers, attacked.models))
+    return replace(messages, models=prune_pages(models), weights=attacked.weights, observations=observations.tensors)
 
 
 def _observe_rows(components: Components, peers: Tensor, models: Tensor) -> Tensors:

@@ -93,11 +93,11 @@ def _run_plans(
     """Call `train_on_worker` for each plan, and yield the results of its blocks."""
     plan_inputs = place_plans(session, plans, blocks, make_input=partial(_build_plan_input, session, start))
     # The pool sends a result on to the nodes that will read it, as soon as it is ready.
-    plan_inputs.readers = _plan_prefetches(session, training.paging)
+    plan_inputs.find_prefetches = _plan_prefetches(session, training.paging)
     max_pages = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
     # The transport first distributes `training` to all workers, and then runs the tasks as `Pool.map` does.
-    # `keep` is the number of pages that a task may leave on its node.
-    return session.transport.broadcast(train_on_worker, plan_inputs, shared=training, keep=max_pages)
+    # `max_references` is the number of pages that a task may leave on its node.
+    return session.transport.broadcast(train_on_worker, plan_inputs, shared=training, max_references=max_pages)
 
 
 def _build_plan_input(session: Session, start: Tensor, peers: Tensor, block_sizes: list[int]) -> TrainingPlan:

@@ -19,7 +19,7 @@ from fedgen.contracts import Aggregation, Inbox
 from fedgen.federation.components import Components
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Tensors
-from fedgen.server.pools.pool import BlockFailure, Item, Placed, Result
+from fedgen.server.pools.pool import BlockFailure, Item, Result, TaskItems
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.rounds.plans import Plan, run_plans
@@ -79,7 +79,7 @@ def _append_updates(components: Components, peers: Tensor, models: Tensor, updat
 
 def place_plans(
     session: Session, plans: list[Plan], blocks: list[Tensor], make_input: Callable[[Tensor, list[int]], Item]
-) -> Placed[Item]:
+) -> TaskItems[Item]:
     """Return the items of a call to the pool: one for each plan, to be computed on the node of its peers.
 
     An item is built only when it is sent, as make_input(all peers of the plan, the sizes of its blocks).
@@ -92,7 +92,7 @@ def place_plans(
 
     nodes = [session.node_of(peers) for peers in peers_of_plans]
     sizes = [len(peers) for peers in peers_of_plans]
-    return Placed(count=len(plans), make=make_item, nodes=nodes, sizes=sizes)
+    return TaskItems(count=len(plans), make=make_item, nodes=nodes, sizes=sizes)
 
 
 def run_plans_by_block(
@@ -109,7 +109,7 @@ def run_plans_by_block(
     return results
 
 
-def inbox_of_all(senders: Tensor) -> Inbox:
+def build_accounting_inbox(senders: Tensor) -> Inbox:
     """Build an inbox that only names all senders of a round, for privacy accounting. Peers merge their own inboxes."""
 
     def combine() -> Aggregation:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.cohort import BlockReport
-from fedgen.clients.sharded import Sharded, as_sharded, place, prune_pages, select_rows
+from fedgen.clients.sharded import Sharded, as_sharded, prune_pages, select_rows, write_rows
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.loop import Session
@@ -55,7 +55,7 @@ def commit_clients(run_state: RunState, reports: list[BlockReport], admitted: Te
         reports[number] = replace(report, client_state={})  # frees the block's copy before the next one is made
 
 
-def state_after(
+def client_state_after_commit(
     session: Session, clients: Tensor, pending_states: Sequence[PendingState], names: Collection[str] | None = None
 ) -> Tensors:
     """Return the state {name: [k, ...]} that clients[k] will have after the commit; zeros if they have none."""
@@ -76,7 +76,7 @@ def state_after(
             elif isinstance(value, Sharded):
                 state[name] = as_sharded(state[name])
             new_rows = on_host(select_rows(value, pending.rows[positions_in_block]))
-            place(state[name], torch.from_numpy(target_rows), new_rows)
+            write_rows(state[name], torch.from_numpy(target_rows), new_rows)
     return state
 
 

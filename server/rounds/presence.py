@@ -109,7 +109,7 @@ def _estimate_presence(session: Session) -> PeerPresence:
     federation = session.federation
     run_state = session.run_state
     devices = federation.devices
-    is_away = federation.participants.find_absent(run_state.round - 1) | (devices.online_s(clock_of(session)) == 0)
+    is_away = federation.participants.find_away(run_state.round - 1) | (devices.online_s(clock_of(session)) == 0)
     if federation.experiment.gossip.clock == "events":
         has_trained = run_state.loop_state["trained"].numpy() > 0
     else:

@@ -195,18 +195,18 @@ def begin(
         failed_blocks=failed_blocks,
         make_transport=make_transport,
     )
-    rank.resident = RankState(loop=loop, session=session, journal=journal, clients=clients)
+    rank.state = RankState(loop=loop, session=session, journal=journal, clients=clients)
 
 
 def load_piece(rank: Rank, number: int, rows: Tensor) -> None:
     """Receive the next rows of a sharded tensor in the state tree."""
-    rank.resident.loaded_pieces[number].append(_distribute_rows(rank, rows))
+    rank.state.loaded_pieces[number].append(_distribute_rows(rank, rows))
 
 
 def load_clients(rank: Rank, name: str, clients: Tensor, rows: Tensor) -> None:
     """Receive one tensor of the state of some clients."""
-    rank.resident.clients.commit(clients, {name: _distribute_rows(rank, rows)})
-    rank.resident.clients.changed.clear()  # the coordinator knows these values
+    rank.state.clients.commit(clients, {name: _distribute_rows(rank, rows)})
+    rank.state.clients.changed.clear()  # the coordinator knows these values
 
 
 def _distribute_rows(rank: Rank, rows: Tensor) -> Tensor:
@@ -215,7 +215,7 @@ def _distribute_rows(rank: Rank, rows: Tensor) -> Tensor:
     Any rank will do as the owner of a page, since it sends the page to another rank whose task reads it.
     """
     pool = rank.pool
-    rank_state: RankState = rank.resident
+    rank_state: RankState = rank.state
     rows_per_page = max(1, OWN_PAGE_BYTES * len(rows) // max(1, rows.nbytes))
     only_key = ""  # a rank holds dictionaries of tensors, and each of these pages has just one
     remote_pages: list[Tensor] = []
@@ -232,7 +232,7 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
 
     `host_names` are the names of the state's tensors that stay on the host in a GPU run.
     """
-    rank_state: RankState = rank.resident
+    rank_state: RankState = rank.state
     session = rank_state.session
     run_state = session.run_state
 
@@ -267,7 +267,7 @@ def run_round(
         stopping: The state of early stopping.
         allow_nondeterminism: Whether GPU kernels that are not deterministic are allowed.
     """
-    rank_state: RankState = rank.resident
+    rank_state: RankState = rank.state
     session = rank_state.session
     run_state = session.run_state
     if allow_nondeterminism:
@@ -311,7 +311,7 @@ def _prepare_for_report(number: int, tensor: Tensor) -> Tensor | TensorPlacehold
 
 def read_unfinished_calls(rank: Rank) -> JournalCalls:
     """Return the journal's entries of a round that failed."""
-    rank_state: RankState = rank.resident
+    rank_state: RankState = rank.state
     return rank_state.journal.calls
 
 
@@ -329,7 +329,7 @@ def read_clients(rank: Rank, round: int, name: str, clients: Tensor) -> Tensor |
 
 
 def _state_before(rank: Rank, round: int) -> RunState:
-    run_state: RunState = rank.resident.session.run_state
+    run_state: RunState = rank.state.session.run_state
     if run_state.round != round:
         raise WorkLost("the workers no longer have the state of this round")
     return run_state
@@ -348,15 +348,15 @@ def _gather_on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
 
 def read_model(rank: Rank) -> Tensor:
     """Return the model [d] that the run would save now."""
-    rank_state: RankState = rank.resident
+    rank_state: RankState = rank.state
     return on_host(rank_state.loop.current_model(rank_state.session))
 
 
 def read_whole_state(rank: Rank, round: int) -> Any:
     """Rescue the state tree before `round` after another rank has died. Return None if parts of it were on others."""
-    if rank.resident is None:
+    if rank.state is None:
         return None
-    run_state: RunState = rank.resident.session.run_state
+    run_state: RunState = rank.state.session.run_state
     has_client_state = run_state.clients.is_remote or run_state.clients.row_bytes > 0
     _, spread_tensors = extract_leaves(run_state.state_tree, (Sharded, NodeTensor))
     if run_state.round != round or has_client_state or spread_tensors:

@@ -93,7 +93,7 @@ def _expected_ledger(federation: Federation, ledger: Ledger, round: int, attempt
     return _charge_ledger(federation, ledger, round, attempts, method.planned(round), asked, method.aggregates, steps)
 
 
-def overspent(federation: Federation, ledger: Ledger, round: int, attempts: int = 1) -> str:
+def explain_overspending(federation: Federation, ledger: Ledger, round: int, attempts: int = 1) -> str:
     """Return a message if so many attempts of the next exchange would exceed the privacy budget, else ""."""
     privacy = federation.experiment.privacy
     if privacy.budget == inf:

@@ -6,7 +6,7 @@ from torch import Tensor
 
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors, canonical
-from fedgen.server.pools.pool import results_of
+from fedgen.server.pools.pool import results_or_raise
 from fedgen.server.rounds.loop import Session
 from fedgen.server.words import round_name
 from fedgen.training.unlearning import unlearn_backdoors
@@ -19,7 +19,7 @@ def unlearn_if_wanted(session: Session, state: Tensors) -> Tensors:
     if not experiment.aggregation.unlearning_samples:
         return state
     results = session.pool.map(_unlearn, [round], {"model": state["model"]})
-    (model,) = results_of(results, f"{round_name(round)}: the server could not unlearn backdoors")
+    (model,) = results_or_raise(results, f"{round_name(round)}: the server could not unlearn backdoors")
     return {**state, "model": canonical(model.to(state["model"].device))}
 
 

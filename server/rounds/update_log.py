@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
-from fedgen.server.pools.pool import results_of
+from fedgen.server.pools.pool import results_or_raise
 from fedgen.server.rounds.loop import Session
 from fedgen.server.store.checkpoint import digest
 
@@ -33,7 +33,7 @@ def admit_newcomers(session: Session) -> None:
         return
     log_bytes = session.journal.updates()
     digests = session.pool.map(_digests, [log_bytes], run_state.state)
-    ((replayed_hash, current_hash),) = results_of(digests, f"clients {newcomers} could not replay the log")
+    ((replayed_hash, current_hash),) = results_or_raise(digests, f"clients {newcomers} could not replay the log")
     if replayed_hash != current_hash:
         raise FedgenError(f"clients {newcomers} reach a different model than the others by replaying the log")
     session.journal.event(

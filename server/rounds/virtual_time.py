@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.peers import Messages
-from fedgen.clients.sharded import Sharded, columns
+from fedgen.clients.sharded import Sharded, select_columns
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
 from fedgen.machine.libraries import sparse
@@ -27,7 +27,7 @@ from fedgen.parameters import Array
 from fedgen.server.rounds.gossip import Gossip, broadcast_after_pulls, run_setup_exchange
 from fedgen.server.rounds.gossip_finish import MessageCounts, finish_gossip_round
 from fedgen.server.rounds.link_queues import LinkQueues
-from fedgen.server.rounds.links import Links
+from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Session, Stopwatch
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import merge_inboxes
@@ -86,14 +86,14 @@ class VirtualTime(Gossip):
         finishing = simulated_clock.remove_dropouts(ready)
         blocks = _split_into_blocks(federation, finishing)
         trained = train_and_send(session, broadcast, blocks, tick_state.changed, raise_if_all_fail=False)
-        tick_state = tick_state.mark_silent(finishing, trained.silent)
-        tick_state, links = _send_messages(session, tick_state, queues, trained, ready, is_absent)
+        tick_state = tick_state.mark_silent(finishing, trained.silent_peers)
+        tick_state, transfers = _send_messages(session, tick_state, queues, trained, ready, is_absent)
         stopwatch.lap("train")
 
         # 3. Messages arrive. Peers with a full inbox merge it and run `server_update`.
         refreshed_bytes = int(queues.refresh_bytes[(queues.refresh_tick == tick) & ~is_absent].sum())
         traffic = Traffic(
-            up=int(links.sizes.sum() + refreshes.sizes.sum()),
+            up=int(transfers.sizes.sum() + refreshes.sizes.sum()),
             down=tick_state.count_arriving_bytes(tick, is_absent) + refreshed_bytes,
         )
         tick_state = tick_state.deliver(tick, is_absent)
@@ -105,11 +105,13 @@ class VirtualTime(Gossip):
         log_if_inboxes_exceed_f(session, received, tick_state.messages.senders)
         public = trained.public_models(session) if len(receivers) else None
         blocks = _split_into_blocks(federation, receivers)
-        merged = merge_inboxes(session, broadcast, blocks, trained.own, tick_state.messages, received, public=public)
+        merged = merge_inboxes(
+            session, broadcast, blocks, trained.own_models, tick_state.messages, received, public=public
+        )
         stopwatch.lap("aggregate")
 
         # 4. The new state is evaluated and committed.
-        counts = MessageCounts(merged=len(deliveries), traffic=traffic, links=links)
+        counts = MessageCounts(merged=len(deliveries), traffic=traffic, transfers=transfers)
         loop_state = tick_state.remove_deliveries(indices).reset_changes(receivers).to_tensors() | queues.to_tensors()
         record = finish_gossip_round(
             session,
@@ -144,7 +146,7 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
         is_silent=np.zeros(peers, bool),
         deliveries=np.empty((0, 6), np.int64),
         mixing_weights=np.empty(0),
-        messages=Messages(models=no_models, senders=np.empty(0, np.int64), weights=np.empty(0), seen={}),
+        messages=Messages(models=no_models, senders=np.empty(0, np.int64), weights=np.empty(0), observations={}),
         changed=make_zero_table(broadcast.start, peers, layout.size - model_size),
     )
 
@@ -187,13 +189,13 @@ def _enqueue_refreshes(federation: Federation, tick: int, queues: LinkQueues, re
 
 def _send_messages(
     session: Session, state: TickState, queues: LinkQueues, trained: PeersAfterTraining, ready: Array, absent: Array
-) -> tuple[TickState, Links]:
+) -> tuple[TickState, Transfers]:
     """Let the `ready` peers push and pull models. Return the new state and all messages, including lost ones."""
     federation = session.federation
     network = federation.network
     tick = session.run_state.round
     protocol = federation.experiment.gossip.protocol
-    sending_peers = np.setdiff1d(ready, trained.silent)
+    sending_peers = np.setdiff1d(ready, trained.silent_peers)
     new_messages = trained.sent.select(sending_peers)
     previous_message = np.where(absent, NO_MESSAGE, state.latest)  # an absent peer answers no request
     newest_message = previous_message.copy()
@@ -208,13 +210,13 @@ def _send_messages(
     used_edges = np.concatenate([pushes, pulls])
     receivers = edges.row[used_edges].astype(np.int64)
     senders = edges.col[used_edges].astype(np.int64)
-    links = Links.of(session, trained, receivers, senders, ~network.draw_lost(tick, receivers, senders))
+    transfers = Transfers.of(session, trained, receivers, senders, ~network.draw_lost(tick, receivers, senders))
     is_pull = np.arange(len(used_edges)) >= len(pushes)
-    arrival_s, busy_s = queues.enqueue(federation.devices, receivers, senders, links.sizes)
-    arrival = tick + _convert_to_ticks(federation, arrival_s) + _draw_total_delays(federation, tick, links, is_pull)
+    arrival_s, busy_s = queues.enqueue(federation.devices, receivers, senders, transfers.sizes)
+    arrival = tick + _convert_to_ticks(federation, arrival_s) + _draw_total_delays(federation, tick, transfers, is_pull)
     message_indices = np.where(is_pull, previous_message[senders], newest_message[senders])
     deliveries = np.column_stack(
-        [arrival, receivers, senders, np.full_like(arrival, tick), message_indices, links.sizes]
+        [arrival, receivers, senders, np.full_like(arrival, tick), message_indices, transfers.sizes]
     )
 
     # The ready peers begin their next training, whose result waits for the transfers that they have just started.
@@ -223,31 +225,31 @@ def _send_messages(
     due = state.due.copy()
     due[ready] = tick + _draw_durations(federation, ready, training_counts[ready])
     np.maximum.at(due, np.where(is_pull, receivers, senders), tick + _convert_to_ticks(federation, busy_s))
-    message_size = trained.own.shape[1]
+    message_size = trained.own_models.shape[1]
     update_size = state.changed.shape[1]  # for some rules, a message ends with the peer's local update
-    changed = columns(trained.own, message_size - update_size, message_size)
+    changed = select_columns(trained.own_models, message_size - update_size, message_size)
     new_state = TickState(
         due=due,
         trained=training_counts,
         latest=np.full_like(newest_message, NO_MESSAGE) if protocol == "push" else newest_message,
         is_silent=state.is_silent,
-        deliveries=np.concatenate([state.deliveries, deliveries[links.arrive]]),
-        mixing_weights=np.concatenate([state.mixing_weights, edges.data[used_edges][links.arrive]]),
+        deliveries=np.concatenate([state.deliveries, deliveries[transfers.arrives]]),
+        mixing_weights=np.concatenate([state.mixing_weights, edges.data[used_edges][transfers.arrives]]),
         messages=state.messages + new_messages,
         changed=changed if isinstance(changed, Sharded) else changed.clone(),
     )
-    return new_state, links
+    return new_state, transfers
 
 
-def _draw_total_delays(federation: Federation, tick: int, links: Links, is_pull: Array) -> Array:
+def _draw_total_delays(federation: Federation, tick: int, transfers: Transfers, is_pull: Array) -> Array:
     """Return the ticks int64[e] that each message takes besides its transfer. A pull has a request and an answer."""
     network = federation.network
-    edge_numbers = links.receivers * network.peers + links.senders
+    edge_numbers = transfers.receivers * network.peers + transfers.senders
     delays = _draw_delays(federation, tick, edge_numbers, leg=0)
     delays[is_pull] += _draw_delays(federation, tick, edge_numbers[is_pull], leg=1)
     # A late message is further delayed by the longest training, after which its receiver has merged.
     _, longest_training = federation.experiment.virtual_time.training_ticks
-    delays[network.draw_late(tick, links.receivers, links.senders)] += longest_training
+    delays[network.draw_late(tick, transfers.receivers, transfers.senders)] += longest_training
     return delays
 
 

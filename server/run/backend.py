@@ -21,7 +21,7 @@ from fedgen.files.progress import say
 from fedgen.machine.device import chosen_gpu, gpus, has_gpu
 from fedgen.machine.linux import is_linux
 from fedgen.machine.ray_task import TaskResources, inherited_address, task_resources
-from fedgen.server.pools.pool import Interrupt, cores, default_workers, results_of
+from fedgen.server.pools.pool import Interrupt, cores, default_workers, results_or_raise
 from fedgen.server.words import format_count
 from fedgen.settings.experiment import Experiment
 
@@ -180,7 +180,9 @@ def _tried_on_worker(experiment: Experiment) -> Federation:
     alone = experiment.replace(runtime={"workers_per_gpu": 1})
     untried = Federation(alone, probe=ProbeResult.without_trial("a worker is to try it"), on_host=True)
     with closing(RayPool(untried, 1, Interrupt(), registry.search_folders(), _show_wait, is_trial=True)) as pool:
-        (probe,) = results_of(pool.map(_probe_on_worker, [experiment], None), "the model could not be tried on a GPU")
+        (probe,) = results_or_raise(
+            pool.map(_probe_on_worker, [experiment], None), "the model could not be tried on a GPU"
+        )
     return Federation(experiment, untried.data, untried.client_split, probe=probe, on_host=True)
 
 

@@ -15,7 +15,7 @@ from fedgen.custom.tracebacks import format_exception, trace_in
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
-from fedgen.server.pools.pool import BlockFailure, Item, Placed, PoolWrapper, Shared
+from fedgen.server.pools.pool import BlockFailure, Item, PoolWrapper, Shared, TaskItems
 from fedgen.server.pools.pool import Result as Answer
 from fedgen.server.run.tracebacks import Tracebacks
 from fedgen.server.screen.view_base import ProgressView
@@ -38,7 +38,7 @@ class Backlog:
 
     def begin(self, items: Sequence[object]) -> None:
         self.blocks = len(items)
-        self.sizes = items.sizes if isinstance(items, Placed) else ()
+        self.sizes = items.sizes if isinstance(items, TaskItems) else ()
 
     def estimate(self, share: float, clients: int, blocks: int) -> None:
         """Report a call that other processes dispatch, from the share of it that is finished."""
@@ -60,10 +60,16 @@ class Counted(PoolWrapper):
     backlog: Backlog
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Answer], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Answer],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Answer | BlockFailure]:
         self.backlog.begin(items)
-        return map(self.backlog.without, self.pool.map(task, items, shared, keep))  # a generator would keep a result
+        return map(
+            self.backlog.without, self.pool.map(task, items, shared, max_references)
+        )  # a generator would keep a result
 
 
 Call = Callable[[Observer], None]

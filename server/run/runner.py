@@ -35,11 +35,11 @@ from fedgen.machine.process import deterministic_if_possible
 from fedgen.server.memory_plan.cluster_plan import check_needs
 from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import Interrupt, Pool, StopRequested, TaskFailed, WorkLost
-from fedgen.server.pools.shared_memory import Spare
+from fedgen.server.pools.shared_memory import ReusableBuffers
 from fedgen.server.pools.worker_output import append_output, copying_output
 from fedgen.server.rounds.collect_exhibits import note_exhibits
 from fedgen.server.rounds.loop import Control, Session
-from fedgen.server.rounds.spending import draws_noise, overspent
+from fedgen.server.rounds.spending import draws_noise, explain_overspending
 from fedgen.server.run import guard
 from fedgen.server.run.backend import Backend
 from fedgen.server.run.deployment import Deployment
@@ -291,7 +291,9 @@ class Runner:
                 run_state=run_state,
                 journal=journal,
                 failed_blocks=self.recovery.failed_blocks,
-                buffers=Spare(common=backend.name == "processes"),  # reusable buffers, which local workers share
+                buffers=ReusableBuffers(
+                    common=backend.name == "processes"
+                ),  # reusable buffers, which local workers share
                 stopping=self.recovery.stopping,
             )
             self._log_initial_metrics(session)
@@ -388,7 +390,7 @@ class Runner:
             )
         is_affordable = session.attempts == 1 and session.affordable_round == run_state.round
         if not is_affordable and (
-            reason := overspent(self.federation, run_state.ledger, run_state.round, session.attempts)
+            reason := explain_overspending(self.federation, run_state.ledger, run_state.round, session.attempts)
         ):
             self._log_event(session.journal, BUDGET_SPENT, reason)
             self.recovery.save(run_state, session.journal)

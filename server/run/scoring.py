@@ -36,7 +36,7 @@ from fedgen.models.saved import SavedModel
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
 from fedgen.server.pools.limits import free_bytes
-from fedgen.server.pools.pool import Interrupt, Item, Pool, results_of
+from fedgen.server.pools.pool import Interrupt, Item, Pool, results_or_raise
 from fedgen.server.pools.worker_records import SHIPPED_BYTES_MOST
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import reduce_to_metrics
@@ -155,7 +155,7 @@ class Scorer:
         try:
             if not self.federation.only_workers_have_gpus:
                 return compute_task(task, self.federation, self.interrupt, item)
-            (answer,) = results_of(self.workers().map(task, [item], None), "a worker failed")
+            (answer,) = results_or_raise(self.workers().map(task, [item], None), "a worker failed")
             return answer
         except FedgenError:
             raise

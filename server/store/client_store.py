@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.remote import fetch_remote
-from fedgen.clients.sharded import Sharded, as_sharded, place
+from fedgen.clients.sharded import Sharded, as_sharded, write_rows
 from fedgen.errors import FedgenError
 from fedgen.files.atomic import sync, writing
 from fedgen.machine.device import on_host, place_rows
@@ -274,7 +274,7 @@ class ClientStore:
         older = {client for client in clients if client not in remote.rows and any(client in part for part in stored)}
         here = [position for position, client in enumerate(clients) if client in older]
         if here:
-            place(table, torch.tensor(here), self._take(name, [clients[at] for at in here]))
+            write_rows(table, torch.tensor(here), self._take(name, [clients[at] for at in here]))
         return table
 
     def _take(self, name: str, clients: list[int]) -> Tensor:

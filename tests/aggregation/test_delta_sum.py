@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen import Experiment, Result
 from fedgen.aggregation.delta_sum import DeltaSum, with_delta
 from fedgen.aggregation.mean import Mean
-from fedgen.clients.merge_records import Delivery, Memories, MergeInputs
+from fedgen.clients.merge_records import BlockInboxes, Memories, MergeInputs
 from fedgen.clients.merging import merge_peers
 from fedgen.clients.peers import Messages, observe
 from fedgen.contracts import Broadcast, Context, Inboxes
@@ -70,7 +70,7 @@ def test_peers_merge_as_the_reference_of_one_receiver_says(rule: str, wrappers: 
     merge = MergeInputs(0, layout, rows, {}, Messages(rows, np.arange(PEERS), np.ones(PEERS), seen), seen)
     for receivers in torch.arange(PEERS).split(5):
         report = merge_peers(
-            federation, merge, Delivery(receivers, graph.in_weights[receivers.numpy()], {}, Memories())
+            federation, merge, BlockInboxes(receivers, graph.in_weights[receivers.numpy()], {}, Memories())
         )
         for receiver, merged in zip(receivers.tolist(), report.state["model"], strict=True):
             near = torch.from_numpy(graph.inbox(receiver))

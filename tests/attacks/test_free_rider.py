@@ -68,7 +68,7 @@ def test_a_free_rider_answers_a_returning_peer_with_its_model() -> None:
     federation = riding([])
     models = {"model": torch.randn(PEERS, federation.method.layout.size, generator=torch.Generator().manual_seed(0))}
     for round in range(1, 20):
-        is_returning = federation.participants.find_absent(round - 1)
+        is_returning = federation.participants.find_away(round - 1)
         after = pull_models(LocalPeerStorage(federation), models, round, is_returning, ~is_returning)[0]["model"]
         assert all((row == models["model"]).all(1).any() for row in after), "every model is somebody's"
 

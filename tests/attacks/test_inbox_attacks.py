@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedgen import Experiment, Result, registry, resume, run
 from fedgen.clients.inbox_attacks import attack_inboxes
-from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, Receivers
+from fedgen.clients.merge_records import BlockInboxes, Memories, MergeInputs, Receivers
 from fedgen.clients.merging import merge_peers
 from fedgen.clients.peers import Mail, Messages, observe
 from fedgen.contracts import AttackContext, Context
@@ -74,7 +74,7 @@ def test_every_inbox_is_attacked_as_the_reference_of_one_receiver_says(attack: A
     messages = Messages(own, np.arange(PEERS), weights.numpy(), seen)
     merge = MergeInputs(0, federation.method.layout, own, {}, messages, seen)
     for receivers in torch.arange(PEERS).split(5):
-        report = merge_peers(federation, merge, Delivery(receivers, received[receivers.numpy()], {}, Memories()))
+        report = merge_peers(federation, merge, BlockInboxes(receivers, received[receivers.numpy()], {}, Memories()))
         for receiver, merged in zip(receivers.tolist(), report.state["model"], strict=True):
             senders, rows, attack_context = inbox_of(federation, receiver, own, weights)
             if attack_context.byzantine.any():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from scipy import sparse
 
 from fedgen.basics.tree_sum import Subtree, TreeSum
-from fedgen.server.pools.placement import Volumes, groups_of, in_ranges, partition_graph
+from fedgen.server.pools.placement import Volumes, assign_consecutive_to_nodes, partition_graph, split_into_subtrees
 
 
 def pairwise(leaves):
@@ -52,11 +52,11 @@ def test_leaves_in_order_keep_few_sums():
 @settings(max_examples=100)
 def test_groups_cover_all_blocks_and_nodes_get_equal_shares(costs, workers, most):
     costs = np.array(costs)
-    groups = [list(group.leaves(len(costs))) for group in groups_of(costs, workers, most)]
+    groups = [list(group.leaves(len(costs))) for group in split_into_subtrees(costs, workers, most)]
     assert sum(groups, []) == list(range(len(costs)))  # noqa: RUF017
     assert max(map(len, groups)) <= most
     of_groups = np.array([costs[group].sum() for group in groups])
-    nodes = in_ranges(of_groups, [str(worker) for worker in range(workers)])
+    nodes = assign_consecutive_to_nodes(of_groups, [str(worker) for worker in range(workers)])
     assert nodes == sorted(nodes)
     for node in set(nodes):
         assert of_groups[np.array(nodes) == node].sum() <= costs.sum() / workers + of_groups.max()

@@ -20,7 +20,7 @@ from fedgen.federation.blocks import (
     ClientCost,
     block_size,
 )
-from fedgen.machine.memory import BLOCK_BYTES_LEAST, BLOCK_BYTES_MOST
+from fedgen.machine.memory import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from fedgen.server.experiment_file import load_experiment
 
 WEIGHTS = 225_034
@@ -49,7 +49,7 @@ def test_light_clients_share_few_blocks() -> None:
 
 def four(cohort: int, row_bytes: int) -> int:
     """Clients of a block where more than four blocks would cost too much."""
-    least, most = BLOCK_BYTES_LEAST // row_bytes, BLOCK_BYTES_MOST // row_bytes
+    least, most = MIN_BLOCK_BYTES // row_bytes, MAX_BLOCK_BYTES // row_bytes
     return max(1, min(max(ceil(cohort / 4), least), most, cohort))
 
 

@@ -13,7 +13,7 @@ from paths import ROOT
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.clients.evaluate import Measuring
+from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.clients.merge_records import MergeInputs
 from fedgen.clients.peers import Mail
 from fedgen.contracts import Block, Broadcast, Update
@@ -118,14 +118,16 @@ class Sites(SerialPool):
         self.pools = [SerialPool(apart(whole, client), Interrupt()) for client in range(CLIENTS)]
         self.common = server.common_state
 
-    def map(self, task: Callable[..., Any], items: Sequence[Any], shared: Any, keep: int = 0) -> Iterator[Any]:
+    def map(
+        self, task: Callable[..., Any], items: Sequence[Any], shared: Any, max_references: int = 0
+    ) -> Iterator[Any]:
         for item in items:
             who = getattr(item, "clients", getattr(item, "receivers", None))
-            if who is None or isinstance(shared, Measuring):  # the server has the test set
-                yield from super().map(task, [item], shared, keep)
+            if who is None or isinstance(shared, StateToEvaluate):  # the server has the test set
+                yield from super().map(task, [item], shared, max_references)
             else:
                 (client,) = who.tolist()
-                yield from self.pools[client].map(task, *self.seen(who, item, shared), keep)
+                yield from self.pools[client].map(task, *self.seen(who, item, shared), max_references)
 
     def seen(self, who: Tensor, item: Any, shared: Any) -> tuple[list[Any], Any]:
         """Items and what they share, as the one peer sees them; in a star all see the same."""
@@ -134,9 +136,15 @@ class Sites(SerialPool):
             own = {
                 name: value if name in self.common else alone(value, who) for name, value in shared.other_state.items()
             }
-            own_seen = shared.own_seen and {name: alone(value, who) for name, value in shared.own_seen.items()}
+            own_observations = shared.own_observations and {
+                name: alone(value, who) for name, value in shared.own_observations.items()
+            }
             shared = replace(
-                shared, own=alone(shared.own, who), other_state=own, messages=mail.messages, own_seen=own_seen
+                shared,
+                own=alone(shared.own, who),
+                other_state=own,
+                messages=mail.messages,
+                own_observations=own_observations,
             )
             return [replace(item, received=mail.received)], shared
         if shared.broadcast.start.dim() == 2:

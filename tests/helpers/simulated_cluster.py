@@ -14,7 +14,7 @@ from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
 from fedgen.machine.device import on_host
 from fedgen.parameters import canonical
-from fedgen.server.pools.pool import Placed, WorkLost
+from fedgen.server.pools.pool import TaskItems, WorkLost
 from fedgen.server.pools.ray_broadcast import INLINE_BYTES
 from fedgen.server.run.pool_factory import PoolFactory
 
@@ -60,29 +60,29 @@ class SimulatedCluster:
             worker.federation = Federation(federation.experiment, *data, probe=federation.probe, on_host=False)
         return worker
 
-    def map(self, task, items, shared, keep=0):
+    def map(self, task, items, shared, max_references=0):
         shared = portable(shared)
         for tensor in extract_leaves(shared, Tensor)[1]:  # as in Ray's pool, a large one is sent once while it lives
             self.sent_by_coordinator += tensor.nbytes * (tensor not in self._shared)
             if tensor.nbytes >= INLINE_BYTES:
                 self._shared[tensor] = True
-        places = items.nodes if isinstance(items, Placed) and items.nodes else [""] * len(items)
+        places = items.nodes if isinstance(items, TaskItems) and items.nodes else [""] * len(items)
         for number, place in enumerate(places):
             node = place or self.nodes[number % len(self.nodes)]
             self.items += 1
             if self.items in self._lose_at:
                 self._stores[node].clear()
                 self._workers[node] = self._worker()
-            yield self._computed(node, task, shared, portable(items[number]), keep)
+            yield self._computed(node, task, shared, portable(items[number]), max_references)
 
-    def _computed(self, node, task, shared, item, keep):
+    def _computed(self, node, task, shared, item, max_references):
         self.sent_by_coordinator += size_of(item)
         inputs = with_leaves(copied((shared, item)), RemoteRef, lambda held: RemoteRef(self._pulled(node, held)))
         before = copied(inputs)
         result = self._workers[node].run(task, *inputs)
         for now, then in zip(extract_leaves(inputs, Tensor)[1], extract_leaves(before, Tensor)[1], strict=True):
             assert held_bytes(now) == held_bytes(then), "a task has changed its inputs"
-        assert len(extract_leaves(result, RemoteRef)[1]) <= keep
+        assert len(extract_leaves(result, RemoteRef)[1]) <= max_references
         result = with_leaves(copied(result), RemoteRef, lambda held: self._stored(node, held.value))
         self.received[COORDINATOR] += size_of(result)
         return with_leaves(result, Tensor, on_host)
@@ -124,7 +124,7 @@ class OneGpuCluster(SimulatedCluster):
     def _only_worker(self):
         return super()._worker()
 
-    def _computed(self, node, task, shared, item, keep):
+    def _computed(self, node, task, shared, item, max_references):
         inputs = with_leaves((shared, item), RemoteRef, lambda held: RemoteRef(self._uploaded(held)))
         result = self._only_worker.run(task, *inputs)
         result = with_leaves(

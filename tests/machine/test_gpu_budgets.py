@@ -18,7 +18,7 @@ from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
 from fedgen.machine.device import on_host
 from fedgen.rows import SLICE
-from fedgen.server.pools.pool import Placed
+from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run.recovery import Recovery
@@ -50,10 +50,10 @@ class GpuCluster:
             worker.federation = Federation(federation.experiment, probe=federation.probe, on_host=False)
         tracer.role = "coordinator"
 
-    def map(self, task: Any, items: Any, shared: Any, keep: int = 0) -> Iterator[Any]:
+    def map(self, task: Any, items: Any, shared: Any, max_references: int = 0) -> Iterator[Any]:
         shared = portable(shared)
         copies = {node: with_leaves(shared, Tensor, Tensor.clone) for node in self.nodes}
-        places = items.nodes if isinstance(items, Placed) and items.nodes else [""] * len(items)
+        places = items.nodes if isinstance(items, TaskItems) and items.nodes else [""] * len(items)
         for number, place in enumerate(places):
             node = self._tracer.role = place or self.nodes[number % len(self.nodes)]
             inputs = with_leaves((copies[node], portable(items[number])), RemoteRef, self._pulled)

@@ -22,7 +22,7 @@ from fedgen.flower import private
 from fedgen.flower.messages import call, context_of
 from fedgen.flower.method import FlowerApp
 from fedgen.machine.generator import own_global_generators
-from fedgen.server.pools.pool import BlockFailure, Placed
+from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.rounds.loop import Session
 
 POLLING_S = 5.0
@@ -160,7 +160,7 @@ class SimulatedGrid(Grid):
             return NodeMessage(client, pickle.dumps(batch[number]), self._states[client], seed)
 
         results = self._session.pool.map(
-            handle_message, Placed(len(batch), delivery, sizes=[1] * len(batch)), self.run.run_id
+            handle_message, TaskItems(len(batch), delivery, sizes=[1] * len(batch)), self.run.run_id
         )
         replies = []
         for client, message, result in zip(clients, batch, results, strict=True):

@@ -33,7 +33,7 @@ from fedgen.machine.generator import seed_global_generators
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Control, Session, Stopwatch
-from fedgen.server.rounds.peers import inbox_of_all
+from fedgen.server.rounds.peers import build_accounting_inbox
 from fedgen.server.rounds.star import StarLoop, log_resampled_attackers
 from fedgen.server.rounds.undefined import note_not_finite
 from fedgen.server.store.checkpoint import RunState
@@ -277,7 +277,9 @@ class RoundRecorder:
         current.seconds["aggregate"] = perf_counter() - current.began - sum(current.seconds.values())
         counts = {"admitted": len(admitted), "rejected": len(screened.rejected), "failed": len(current.failed)}
         asked, nothing = torch.tensor(admitted), Broadcast(torch.empty(0), session.federation.method.layout)
-        result = RoundResult(state | digest, nothing, inbox_of_all(asked), asked, (), counts, metrics, lambda _: None)
+        result = RoundResult(
+            state | digest, nothing, build_accounting_inbox(asked), asked, (), counts, metrics, lambda _: None
+        )
         no_more: tuple[Metrics, Tensors] = {}, {}  # the app has evaluated already
         by_app = (lambda _: no_more) if evaluated or not self._has_evaluated else None
         details: dict[str, Any] = {"bytes": Traffic(**current.traffic), "aggregation": screened.diagnostics}

@@ -13,7 +13,7 @@ from torch import Tensor
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.wire import DTYPES
 from fedgen.clients.cohort import BlockReport, ExchangeInputs, SentUpdates
-from fedgen.clients.evaluate import Measuring
+from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.contracts import Aggregation, Broadcast, Inbox, PrivacyCost
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -141,7 +141,7 @@ class Gate:
             raise Refused(f"round {round}: the server sent tensors that do not match the accepted experiment")
         return ExchangeInputs(round, replace(broadcast, start=start, tensors=sent))
 
-    def measuring(self, head: Mapping[str, Any], tensors: Tensors) -> Measuring:
+    def measuring(self, head: Mapping[str, Any], tensors: Tensors) -> StateToEvaluate:
         """Validate an evaluation request. In gossip it has no tensors, because each peer evaluates its own model."""
         round = require_int(head["round"], "round")
         if self.requires_noise:
@@ -150,7 +150,7 @@ class Gate:
             raise Refused(f"the experiment has no evaluation at the sites before round {round}")
         if not self.gossips:
             self.check_state(tensors)
-        return Measuring(round, tensors)
+        return StateToEvaluate(round, tensors)
 
     def check_state(self, tensors: Tensors) -> None:
         """Raise Refused for tensors whose names, types, shapes or values do not fit the state of the method."""

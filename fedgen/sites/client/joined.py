@@ -13,7 +13,7 @@ import torch
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.wire import Malformed, bundle, encode
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, compute_updates
-from fedgen.clients.evaluate import Measuring, measure_clients
+from fedgen.clients.evaluate import StateToEvaluate, measure_clients
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
@@ -163,13 +163,13 @@ class JoinedRun:
         message = encode(row, float(weight), broadcast.reply_layout, round, gate.client)
         return SiteOutput(Answer({"token": token, **gate.update_metadata(update)}, message), spent)
 
-    def _evaluate_model(self, measuring: Measuring, state: Tensors) -> SiteOutput:
+    def _evaluate_model(self, measuring: StateToEvaluate, state: Tensors) -> SiteOutput:
         round = measuring.round
         if self.gate.gossips:
             peer = self._mailbox.peer
             peer_state = PeerState.of(state) if state else peer.initial_state()
             state = peer_state.client_state
-            measuring = Measuring(round, peer.expand_to_all_peers(peer_state.state))
+            measuring = StateToEvaluate(round, peer.expand_to_all_peers(peer_state.state))
         metrics = measure_clients(self.federation, measuring, self._members(state))
         summary = ", ".join(f"{name} {value[0]:.4g}" for name, value in metrics.items())
         self.log.note("judged", f"Evaluated before round {round}: {summary}.", round=round, told=[*metrics])
@@ -192,7 +192,7 @@ class JoinedRun:
         def compute() -> SiteOutput:
             local_metrics: dict[str, float] = {}
             if len(federation.client_tests[self.gate.client]):
-                measured = measure_clients(federation, Measuring(round, {"model": row}), self._members({}))
+                measured = measure_clients(federation, StateToEvaluate(round, {"model": row}), self._members({}))
                 local_metrics = {name: float(value[0]) for name, value in measured.items()}
             common = CommonModel(self.manifest, row, round, {**facts, "here": local_metrics})
             self.states.store_common_model(common)

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedgen.basics.wire import Malformed, bundle, decode, encode
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs
-from fedgen.clients.merge_records import Delivery, Memories, MergeInputs, MergeReport
+from fedgen.clients.merge_records import BlockInboxes, Memories, MergeInputs, MergeReport
 from fedgen.clients.merging import merge_peers
 from fedgen.clients.peers import Messages, observe, train_peers
 from fedgen.federation import Federation
@@ -130,7 +130,9 @@ class Peer:
         round_mixing = federation.network.mixing_in(round)
         merge = MergeInputs(round, self.layout(before, round), own_rows, others, messages, mixing=round_mixing)
         memories = Memories({self.client: before.memory} if before.memory else {})
-        report = merge_peers(federation, merge, Delivery(torch.tensor([self.client]), inbox, before.stacked, memories))
+        report = merge_peers(
+            federation, merge, BlockInboxes(torch.tensor([self.client]), inbox, before.stacked, memories)
+        )
         state = {**before.state, **{name: value[0] for name, value in report.state.items()}}
         after = PeerState(state, client_state, report.batched_memory, report.memories.rule.get(self.client, {}))
         return after, report
@@ -189,7 +191,7 @@ class Mailbox:
             except Malformed as error:
                 malformed[sender] = str(error)
         merged, report = self.peer.merged(before, after, round, received)
-        refused = malformed | {sender: reason for sender, (reason, _) in report.refused.items()}
+        refused = malformed | {sender: reason for sender, (reason, _) in report.rejected.items()}
         return merged, {
             "digest": merged.digest,
             "alone": bool(report.alone),

@@ -12,7 +12,7 @@ from torch import Tensor
 from fedgen.basics.json_types import Json
 from fedgen.basics.wire import DTYPES, Malformed, bundle, unbundle
 from fedgen.clients.cohort import ExchangeInputs
-from fedgen.clients.evaluate import Measuring
+from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.sites.client.offer import Offer, RunManifest
 from fedgen.version import PROTOCOL, __version__
 
@@ -81,7 +81,7 @@ def heading(inputs: ExchangeInputs) -> dict[str, Json]:
     }
 
 
-def evaluation_request(measuring: Measuring) -> bytes:
+def evaluation_request(measuring: StateToEvaluate) -> bytes:
     """Encode the request to evaluate a state on the held-out samples."""
     return bundle({"kind": "measure", "round": measuring.round}, measuring.state)
 

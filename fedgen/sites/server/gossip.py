@@ -20,7 +20,7 @@ from fedgen.server.rounds.collect_results import note_failures
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Session, Stopwatch
-from fedgen.server.rounds.peers import inbox_of_all
+from fedgen.server.rounds.peers import build_accounting_inbox
 from fedgen.server.rounds.pending_state import PendingState, commit_clients
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
@@ -86,7 +86,7 @@ class EncryptedGossip(Gossip):
         result = RoundResult(
             state,
             Broadcast(torch.empty(0), federation.method.layout),
-            inbox_of_all(trained),
+            build_accounting_inbox(trained),
             trained,
             reports,
             {"admitted": federation.experiment.data.clients - failed, "rejected": 0, "failed": failed},

@@ -14,7 +14,7 @@ from torch import Tensor
 from fedgen.basics.json_types import Json
 from fedgen.basics.wire import Malformed, unbundle
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, TrainedBlock
-from fedgen.clients.evaluate import Measuring
+from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.parameters import Tensors
 from fedgen.privacy.fixed_point import off_grid
 from fedgen.server.words import round_name
@@ -154,10 +154,10 @@ class SecureAggregation:
         state, total = self._run_protocol(items, inputs.round, training_request(inputs))
         yield from _blocks(items, state, total, inputs.broadcast.reply_layout.size)
 
-    def evaluate(self, items: Sequence[BlockClients], measuring: Measuring) -> dict[int, dict[str, float]]:
+    def evaluate(self, items: Sequence[BlockClients], measuring: StateToEvaluate) -> dict[int, dict[str, float]]:
         """Return the mean of each metric for each site in the sum. Metrics that a site lacks are omitted."""
         last = self._experiment.federation.rounds  # even if the run stops early
-        state, total = self._run_protocol(items, last, evaluation_request(Measuring(last, measuring.state)))
+        state, total = self._run_protocol(items, last, evaluation_request(StateToEvaluate(last, measuring.state)))
         if total is None:
             return {}
         sums, undefined = total.tensor_split(2)

@@ -14,7 +14,7 @@ from fedgen.basics.json_types import Json
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.wire import Malformed, bundle, decode
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, SentUpdates, TrainedBlock, admit_block, train_block
-from fedgen.clients.evaluate import Measuring, measure_clients
+from fedgen.clients.evaluate import StateToEvaluate, measure_clients
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.server.metric_directions import reported_metrics
@@ -83,7 +83,11 @@ class SitePool:
         self._server_metrics = {name for name in reported_metrics(federation) if not name.startswith("train_")}
 
     def map(
-        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared, keep: int = 0
+        self,
+        task: Callable[[Federation, Shared, Item], Result],
+        items: Sequence[Item],
+        shared: Shared,
+        max_references: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         members = cast("Sequence[BlockClients]", items)
         if task is train_block:
@@ -91,8 +95,8 @@ class SitePool:
         if task is ask_directly:
             return cast("Iterator[Result | BlockFailure]", self._direct(cast("Sequence[DirectRequest]", items)))
         if task is measure_clients:
-            return cast("Iterator[Result | BlockFailure]", self._evaluate_sites(members, cast(Measuring, shared)))
-        return self._local_pool.map(task, items, shared, keep)
+            return cast("Iterator[Result | BlockFailure]", self._evaluate_sites(members, cast(StateToEvaluate, shared)))
+        return self._local_pool.map(task, items, shared, max_references)
 
     def fetch(self, ref: RemoteRef[Kept]) -> Kept:
         return self._local_pool.fetch(ref)
@@ -193,7 +197,7 @@ class SitePool:
             noisy_steps=details.noisy_steps,
         )
 
-    def _evaluate_sites(self, items: Sequence[BlockClients], measuring: Measuring) -> Iterator[Tensors]:
+    def _evaluate_sites(self, items: Sequence[BlockClients], measuring: StateToEvaluate) -> Iterator[Tensors]:
         """Yield {metric: float64[n]} per block: NaN for silent sites, and the overall mean with secure aggregation."""
         single_sites = [
             BlockClients(client[None], {name: value[index : index + 1] for name, value in item.client_state.items()})

@@ -8,7 +8,7 @@ from simulated_cluster import SimulatedCluster, simulate
 from benchmarks.traffic.cases import experiment_of
 from benchmarks.traffic.control import cost_of
 from fedgen import Observer, run
-from fedgen.server.pools.placement import plans_of
+from fedgen.server.pools.placement import split_into_plans
 from fedgen.server.pools.pool import BlockFailure
 from fedgen.server.store.journal import read_lines
 
@@ -39,14 +39,14 @@ def test_a_node_gets_at_most_twelve_ray_calls_per_round(tmp_path):
 
 def test_plans_are_cut_by_cost_and_by_size():
     nodes, costs = dict.fromkeys(range(6), "a"), np.array([4.0, 4, 1, 1, 1, 1])
-    assert plans_of(nodes, costs, ["a"], most_blocks=6) == [[0], [1], [2, 3, 4, 5]]
-    assert plans_of(nodes, costs, ["a"], most_blocks=2) == [[0], [1], [2, 3], [4, 5]]
+    assert split_into_plans(nodes, costs, ["a"], most_blocks=6) == [[0], [1], [2, 3, 4, 5]]
+    assert split_into_plans(nodes, costs, ["a"], most_blocks=2) == [[0], [1], [2, 3], [4, 5]]
 
 
 @pytest.mark.parametrize("changes", [[rule("median")], CASES["gossip"]], ids=["median", "gossip"])
 def test_a_failing_block_does_not_fail_the_other_blocks_of_its_plan(changes, tmp_path, monkeypatch):
     def computed(cluster, node, task, shared, item, keep, plain=SimulatedCluster._computed):
-        blocks = {"train_group": lambda: item.members.values(), "train_on_worker": lambda: item[:1]}.get(
+        blocks = {"train_plan": lambda: item.members.values(), "train_on_worker": lambda: item[:1]}.get(
             task.__name__, list
         )()
         if any(5 in block.clients for block in blocks):

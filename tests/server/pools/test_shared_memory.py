@@ -16,7 +16,7 @@ from fedgen import run
 from fedgen.clients import peer_tasks
 from fedgen.federation import Federation
 from fedgen.server.pools import process_pool, shared_memory
-from fedgen.server.pools.shared_memory import Memory, Spare, is_in_shared_memory
+from fedgen.server.pools.shared_memory import Memory, ReusableBuffers, is_in_shared_memory
 from fedgen.server.store.journal import read_lines
 
 pytestmark = pytest.mark.usefixtures("copying")
@@ -26,7 +26,7 @@ ROWS = torch.zeros(40, 1000)
 
 @pytest.mark.parametrize("common", [False, True])
 def test_memory_is_used_again_when_its_last_view_has_gone(common: bool) -> None:
-    spare = Spare(common)
+    spare = ReusableBuffers(common)
     first = spare.empty_like(ROWS).fill_(1)
     address, view = first.data_ptr(), first[3:5].numpy()
     assert (first.shape, address % 64, is_in_shared_memory(first[3:])) == (ROWS.shape, 0, common)
@@ -51,7 +51,7 @@ def writes(federation: Federation, rows: torch.Tensor, number: int) -> tuple[flo
 @pytest.mark.parametrize("anew", [False, True])
 def test_workers_read_and_write_in_place(anew: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "can_fork", lambda threads: not anew)
-    spare = Spare(common=True)
+    spare = ReusableBuffers(common=True)
     with pool_of(1, experiment()) as (pool, _):
         for value in (-1, -2, -3):
             rows = spare.empty_like(ROWS).fill_(value)
@@ -62,7 +62,7 @@ def test_workers_read_and_write_in_place(anew: bool, monkeypatch: pytest.MonkeyP
 
 
 def test_cleared_memory_is_released_even_if_a_worker_has_mapped_it() -> None:
-    spare = Spare(common=True)
+    spare = ReusableBuffers(common=True)
     kept, dropped = (spare.empty_like(ROWS).fill_(7) for _ in range(2))
     parcel = shared_memory.Window.of(dropped).message
     with pool_of(1, experiment()) as (pool, _):

@@ -92,7 +92,7 @@ def test_clients_are_evaluated_with_the_model_that_they_use(
 def test_absent_clients_are_not_plotted_as_byzantine(tiny, run_in):
     faults = {"churn": 0.3, "away": 5}
     experiment = tiny(data=HELD, federation={"rounds": 2}, byzantine=ATTACKED, faults=faults, tracking={"report": True})
-    absent = np.delete(Federation(experiment).participants.find_absent(1), ATTACKED["clients"]).sum()
+    absent = np.delete(Federation(experiment).participants.find_away(1), ATTACKED["clients"]).sum()
     shown = {each.exhibit.name: each.exhibit for each in RunFolder.read(run_in(experiment).folder).exhibits}
     sizes = {curve.name: len(curve.y) for curve in shown["each-client-accuracy"].curves}
     assert sizes == {"honest": 10 - absent, "Byzantine": 2, "absent": absent}

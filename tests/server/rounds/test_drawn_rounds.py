@@ -88,7 +88,7 @@ def compare_server(case, folder, watch):
             script.append({flight.client: flight.version for flight in plan.buffer})
         else:
             script.append({int(client): round for block in plan.blocks for client in block})
-        assert not session.federation.participants.find_absent(round)[list(script[-1])].any()
+        assert not session.federation.participants.find_away(round)[list(script[-1])].any()
     assert_agrees(case, session.run_state.state["model"], plain_rounds.run_server(case, script))
     return records
 
@@ -131,8 +131,8 @@ def test_every_asynchronous_message_is_merged_lost_replaced_or_in_flight(seed, t
     case.rounds = 30
     sendings, arrivals = watch(virtual_time, "_send_messages"), watch(TickState, "deliver")
     session, records = run_rounds(case, tmp_path)
-    sent = sum(len(links.senders) for _, (_, links) in sendings)
-    lost = sum((~links.arrive).sum() for _, (_, links) in sendings)
+    sent = sum(len(transfers.senders) for _, (_, transfers) in sendings)
+    lost = sum((~transfers.arrives).sum() for _, (_, transfers) in sendings)
     replaced = 0
     for (state, tick, is_absent), _ in arrivals:
         edges = state.deliveries[state.deliveries[:, ARRIVAL] <= tick][:, [RECEIVER, SENDER]]

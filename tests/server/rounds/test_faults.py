@@ -106,6 +106,12 @@ def test_peers_may_join_late(clock: str, tiny: Callable[..., Experiment], run_in
 def test_a_rejected_late_message_does_not_lower_the_admitted_count_if_its_sender_is_away():
     report = BlockReport(clients=torch.tensor([0, 1]), weights=torch.ones(2))
     trained = PeersAfterTraining(
-        own=None, own_statistics={}, sent=None, silent=[2], failed=0, reports=[report], attack_memory={}
+        own_models=None,
+        own_observations={},
+        sent=None,
+        silent_peers=[2],
+        failed_count=0,
+        reports=[report],
+        attack_memory={},
     )
-    assert trained.count_outcomes(refused=[1, 2]) == {"admitted": 1, "rejected": 2, "failed": 0}
+    assert trained.count_outcomes(rejected_senders=[1, 2]) == {"admitted": 1, "rejected": 2, "failed": 0}

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from fedgen import Experiment, Result, registry, resume, run
-from fedgen.clients.merge_records import Delivery, Memories, MergeInputs
+from fedgen.clients.merge_records import BlockInboxes, Memories, MergeInputs
 from fedgen.clients.merging import merge_peers
 from fedgen.clients.peers import Messages, observe
 from fedgen.contracts import Broadcast, Context, Inbox, Update
@@ -113,7 +113,9 @@ def merge_in_blocks(federation: Federation, own: Tensor, sent: Tensor, counts: T
     merge = MergeInputs(0, federation.method.layout, own, {}, messages, own_statistics)
     result = torch.empty_like(own)
     for receivers in torch.arange(PEERS).split(blocks):
-        report = merge_peers(federation, merge, Delivery(receivers, mixing_weights[receivers.numpy()], {}, Memories()))
+        report = merge_peers(
+            federation, merge, BlockInboxes(receivers, mixing_weights[receivers.numpy()], {}, Memories())
+        )
         result[report.receivers] = report.state["model"]
     return result
 
@@ -179,9 +181,9 @@ def test_a_message_is_refused_by_its_distance_from_the_receiver() -> None:
     sent_statistics = observe(federation, own)
     messages = Messages(own, np.arange(PEERS), ones.numpy(), sent_statistics)
     merge = MergeInputs(0, federation.method.layout, own, {}, messages)
-    report = merge_peers(federation, merge, Delivery(torch.arange(PEERS), mixing_weights, {}, Memories()))
-    assert {sender: times for sender, (_, times) in report.refused.items()} == {0: 1, PEERS - 1: 1}
-    assert "above aggregation.norm_limit 3" in report.refused[0][0]
+    report = merge_peers(federation, merge, BlockInboxes(torch.arange(PEERS), mixing_weights, {}, Memories()))
+    assert {sender: times for sender, (_, times) in report.rejected.items()} == {0: 1, PEERS - 1: 1}
+    assert "above aggregation.norm_limit 3" in report.rejected[0][0]
     assert report.state["model"][0, 0] == pytest.approx(1.0), "the mean of its own model and its remaining neighbour's"
 
 
@@ -348,8 +350,8 @@ def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
 @settings(max_examples=100)
 def test_a_peer_that_leaves_is_absent_for_the_configured_rounds(seed: int, away: int, first: int) -> None:
     churn = Churn(FaultsSection(churn=0.2, away=away, churn_rounds=(first, first + 8)), 40, Streams(seed))
-    assert not churn.find_absent(first + 8 + away).any()
-    gone = np.array([churn.find_absent(round) for round in range(first + 9 + away)])
+    assert not churn.find_away(first + 8 + away).any()
+    gone = np.array([churn.find_away(round) for round in range(first + 9 + away)])
     assert not gone[:first].any()
     has_just_left = gone & ~np.vstack([np.zeros(40, bool), gone[:-1]])
     for round, peer in np.argwhere(has_just_left):
@@ -370,7 +372,7 @@ def test_an_absent_peer_keeps_its_model_and_a_returning_peer_pulls_one(tmp_path:
         states.append(load_peer_states(resume(tmp_path / "run", rounds=rounds))["model"])
     returned = 0
     for round in range(1, 11):
-        has_returned = federation.participants.find_absent(round - 1) & ~federation.participants.find_absent(round)
+        has_returned = federation.participants.find_away(round - 1) & ~federation.participants.find_away(round)
         for peer in range(PEERS):
             model = states[round][peer]
             neighbours_models = [states[round - 1][neighbour] for neighbour in network.graph(round).inbox(peer)]

@@ -30,12 +30,12 @@ def leaving(**byzantine: Any) -> Federation:
 
 
 def returning(federation, round):
-    find_absent = federation.participants.find_absent
-    return np.flatnonzero(find_absent(round - 1) & ~find_absent(round))
+    find_away = federation.participants.find_away
+    return np.flatnonzero(find_away(round - 1) & ~find_away(round))
 
 
 def pulled(federation, state, round):
-    was_away, is_away = map(federation.participants.find_absent, (round - 1, round))
+    was_away, is_away = map(federation.participants.find_away, (round - 1, round))
     return pull_models(LocalPeerStorage(federation), state, round, was_away & ~is_away, ~was_away & ~is_away)[0]
 
 
@@ -66,7 +66,7 @@ def test_only_returning_peers_pull_a_model() -> None:
     for peer in back:
         source = honest_source(federation, state, round, peer)
         assert source in federation.network.graph(round).inbox(peer)
-        assert not federation.participants.find_absent(round)[source]
+        assert not federation.participants.find_away(round)[source]
     assert pulled(federation, state, 0) is state
 
 
@@ -114,7 +114,7 @@ def test_under_a_robust_rule_a_returning_peer_takes_the_median_of_several_neighb
     federation = Federation(experiment.replace(gossip={"topology": "complete"}, aggregation={"rule": "median", "f": 2}))
     for round in range(1, 12):
         back = returning(federation, round)
-        stayed = ~federation.participants.find_absent(round) & ~federation.participants.find_absent(round - 1)
+        stayed = ~federation.participants.find_away(round) & ~federation.participants.find_away(round - 1)
         state = torch.ones(PEERS, federation.method.layout.size).index_fill(0, torch.from_numpy(back), 0)
         after = pulled(federation, {"model": state}, round)["model"][back]
         assert set(after.unique().tolist()) <= ({1.0} if stayed.sum() >= 5 else {0.0, 1.0})

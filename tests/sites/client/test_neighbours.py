@@ -29,7 +29,7 @@ from sites import NAMES, write
 
 from fedgen.basics.wire import bundle, encode, unbundle
 from fedgen.clients.cohort import ExchangeInputs
-from fedgen.clients.evaluate import Measuring
+from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.contracts import Broadcast, Method
 from fedgen.privacy import dp_sgd, local, noise
 from fedgen.settings.experiment import parse_experiment
@@ -235,7 +235,7 @@ class Server:
             return self.send(model_request(len(gate.rounds), broadcast_of(method, ask, round).start, {}))
         if ask.kind == "measure":
             round = gate.federation.experiment.federation.rounds
-            request = evaluation_request(Measuring(round, method.initial_state(0)))
+            request = evaluation_request(StateToEvaluate(round, method.initial_state(0)))
         elif gate.gossips:
             return self.gossip(ask, round, token)
         else:

@@ -22,7 +22,7 @@ from paths import ROOT
 from fedgen import Experiment
 from fedgen.basics.wire import Malformed, bundle, unbundle
 from fedgen.clients.cohort import ExchangeInputs
-from fedgen.clients.evaluate import Measuring
+from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
 from fedgen.sites.client.check import check
@@ -356,7 +356,7 @@ def test_a_target_epsilon_keeps_losses_at_the_site(site: Callable[..., Site]) ->
     assert response["metrics"] == {}
     assert (
         "would break the privacy guarantee"
-        in there.answer(evaluation_request(Measuring(1, state)), own).reply["refused"]
+        in there.answer(evaluation_request(StateToEvaluate(1, state)), own).reply["refused"]
     )
 
 

@@ -26,7 +26,7 @@ from fedgen import Experiment
 from fedgen import run as play
 from fedgen.basics.wire import bundle
 from fedgen.clients.cohort import ExchangeInputs
-from fedgen.clients.evaluate import Measuring
+from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.contracts import PrivacyCost
 from fedgen.errors import SettingError
 from fedgen.parameters import Layout
@@ -203,7 +203,9 @@ def test_the_model_is_evaluated_as_often_as_the_experiment_says(site: Callable[.
     offer = offer_to(NAMES, federation=often, data={"client_test": 0.2}, training={"steps": 1})
     server = Asking(site(), offer, samples=24, tested=(6, 6, 6))
     state = server.federation.method.initial_state(0)
-    replies = [server.site.answer(evaluation_request(Measuring(round, state)), server.own).reply for round in range(7)]
+    replies = [
+        server.site.answer(evaluation_request(StateToEvaluate(round, state)), server.own).reply for round in range(7)
+    ]
     assert [round for round in range(7) if not replies[round]] == [2, 4, 5]
 
 
