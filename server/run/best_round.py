@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from fedgen.basics.notes import WarningNote
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.generators import GeneratorState
 from fedgen.contracts.method import CLIENT
@@ -20,11 +21,11 @@ from fedgen.server.metric_directions import directions, reported_metrics
 from fedgen.server.rounds.loop import Loop, Session
 from fedgen.server.rounds.presence import counted_participants
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.file_names import BEST
+from fedgen.server.store.file_names import BEST, MODEL
 from fedgen.server.store.model_file import needs_frozen_weights, write_model
-from fedgen.server.words import leading_metric
+from fedgen.server.words import leading_metric, metric_words
 from fedgen.tracking.record import RoundRecord
-from fedgen.tracking.result import Best
+from fedgen.tracking.result import Best, Result
 
 
 def generators_of(federation: Federation, run_state: RunState, holders: Tensor | None = None) -> GeneratorState | None:
@@ -126,6 +127,20 @@ class BestModel:
         facts = json.dumps({"round": self._lead.round, self._lead.by: self._lead.value})
         write_model(self._file, self._federation, run_state.best["model"], {"fedgen": facts})
         self._written = self._lead.round
+
+    def warnings_if_beaten(self, result: Result) -> list[WarningNote]:
+        """Return a warning if the evaluation after an interruption is better than the best round.
+
+        That evaluation does not choose the best model, because a resumed run must equal an uninterrupted one.
+        """
+        lead = self._lead
+        if lead is None or result.records[-1].evaluated or lead.after(result.rounds - 1, result.metrics) is lead:
+            return []
+        text = (
+            f"the last round has a better {metric_words(lead.by)} than {BEST}, which is chosen only among the "
+            f"scheduled evaluations; use the final model, {MODEL}"
+        )
+        return [WarningNote(text)]
 
     def among(self, records: Iterable[RoundRecord]) -> Best | None:
         if self._lead is None:

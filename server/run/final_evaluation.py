@@ -24,7 +24,7 @@ from fedgen.server.run.scoring import Scorer, is_scored, scores_rows, with_saved
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal
 from fedgen.server.store.stored_warnings import logged_warnings
-from fedgen.server.words import format_count
+from fedgen.server.words import after_rounds
 from fedgen.tracking.record import Metrics
 from fedgen.tracking.result import Result
 
@@ -50,11 +50,11 @@ class FinalEvaluation:
     def result(self) -> Result:
         """The result so far, with a warning if its metrics are older than the saved model."""
         result = self._result
-        evaluated = [record.round for record in result.records if record.evaluated and record.round >= 0]
+        evaluated = [record.round for record in result.records if record.evaluated]
         if not (self._is_outdated and evaluated):
             return result
         text = (
-            f"the metrics were measured after {format_count(evaluated[-1] + 1, 'round')}, and do not describe the "
+            f"the metrics were measured {after_rounds(evaluated[-1] + 1)}, and do not describe the "
             f"saved model, which has had {result.rounds:,}; finish the run to evaluate its model"
         )
         return replace(result, warnings=(*result.warnings, WarningNote(text)))
@@ -109,8 +109,11 @@ class FinalEvaluation:
             scorer = replace(scorer, rows=(on_host(loop.final_model(federation, run_state)), best))
         if federation.declared.traits.replicated and federation.experiment.training.on_gpu:
             run_state.state = {}  # it is saved, and the scored module needs its memory
-        self._result, self.mismatch = with_saved_metrics(self._result, scorer, replaces_metrics=self._is_outdated)
-        self._is_outdated = False
+        # The metrics of gossip are means over the peers, which can be far from the scores of their mean model.
+        replaces_metrics = self._is_outdated and federation.experiment.federation.mode != "gossip"
+        self._result, self.mismatch = with_saved_metrics(self._result, scorer, replaces_metrics)
+        if replaces_metrics:
+            self._is_outdated = False
 
     def _update_metrics(self, held_out_metrics: Metrics) -> None:
         training_metrics = self._result.records[-1].metrics

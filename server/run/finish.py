@@ -103,6 +103,8 @@ def _evaluate(
         return evaluation.result
     if is_interrupted:  # a second signal may end the process during the evaluation
         write_json(recovery.folder / file_names.RESULT, evaluation.result.to_json())
+    if result.state == "failed" and result.records and not result.records[-1].evaluated:  # this has no time limit
+        observers.doing("evaluating the last round of the failed run; Ctrl-C skips this")
     evaluation.run(scorer, recovery.loop, run_state, journal)
     if evaluation.obstacle:
         reason = f"the saved model was not scored: {evaluation.obstacle}"
@@ -112,7 +114,9 @@ def _evaluate(
     mismatch = evaluation.mismatch
     if not (is_interrupted or is_scored(federation)) and has_custom_networks(federation.experiment):
         mismatch = _check_generator(federation, run_state)
-    return _with_mismatch(evaluation.result, mismatch, journal)
+    result = evaluation.result
+    result = replace(result, warnings=(*result.warnings, *recovery.best.warnings_if_beaten(result)))
+    return _with_mismatch(result, mismatch, journal)
 
 
 @skipped_when_debugging("")

@@ -196,10 +196,12 @@ def _score_row(federation: Federation, interrupt: Interrupt | None, saved: tuple
 def _score_module(
     federation: Federation, interrupt: Interrupt | None, preparation: Preparation, build: Callable[[], nn.Module]
 ) -> Scores:
+    interrupt = interrupt or Interrupt()
     sets = federation.adaptation_to(build).evaluations if federation.attack.adapts else federation.evaluations
     if (custom := federation.custom_evaluation) is not None:
 
         def run_test_loop(number: int, _: Evaluation) -> list[Tensors]:
+            interrupt.check()
             samples = sets[number]
             eval_data = EvalData(
                 federation.dataset.x, federation.dataset.y, samples.x, samples.y, samples.split == "test"
@@ -208,7 +210,7 @@ def _score_module(
 
         return without_undefined(federation, reduce_to_metrics(federation, run_test_loop)), None
     module = build()
-    measure = partial(_measure, federation, module, preparation, interrupt or Interrupt())
+    measure = partial(_measure, federation, module, preparation, interrupt)
     metrics = without_undefined(federation, reduce_to_metrics(federation, lambda number, _: measure(sets[number])))
     intake = preparation.intake
     is_own = has_own_model(federation.experiment) or (isinstance(intake, EncodedInputReader) and ":" in intake.encoder)

@@ -10,6 +10,7 @@ from fedgen.server.pools.pool import Interrupt, StopRequested, TaskFailed
 from fedgen.server.rounds import unlearning
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run import final_evaluation
+from fedgen.server.run.observers import Observers
 from fedgen.server.run.runner import Runner
 
 NEVER_BETTER = {"on": "train_loss", "patience": 2, "min_delta": 100.0}
@@ -156,3 +157,62 @@ def test_a_stop_is_postponed_only_up_to_the_limit():
         assert not interrupt.is_due
     with interrupt.postpone(0):
         assert interrupt.is_due
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(("last_score", "is_better"), [(1.0, True), (0.5, False)])
+def test_an_interrupted_run_says_if_its_last_model_beats_the_best(last_score, is_better, interrupted):
+    def evaluate(model, loader, context):
+        return {"accuracy": 0.5 if context.round == 1 else last_score}
+
+    result = interrupted(press_ctrl_c, training={"evaluate": evaluate}, data={"validation": 0.2})
+    assert result.best.round == 1
+    assert any("best.safetensors" in warning for warning in fedgen.Result.open(result.folder).warnings) == is_better
+
+
+@pytest.mark.extra
+def test_metrics_of_the_setup_phase_are_called_older(tiny, tmp_path, monkeypatch):
+    class StopAfterOneRound(fedgen.Observer):
+        def round(self, record):
+            if record.round == 0:
+                press_ctrl_c()
+
+    monkeypatch.setattr(final_evaluation, "STOPPED_EVALUATION_S", 0.0)
+    experiment = tiny(
+        model={"name": "logistic"}, training={"wrappers": ["ggeur"]}, federation={"rounds": 5, "evaluate_every": 5}
+    )
+    with pytest.raises(fedgen.RunStopped) as raised:
+        fedgen.run(experiment, tmp_path / "run", observers=[StopAfterOneRound()])
+    assert "accuracy" in raised.value.result.metrics
+    assert any("measured before training" in warning for warning in raised.value.result.warnings)
+
+
+@pytest.mark.extra
+def test_the_mean_model_does_not_stand_in_for_peers_that_only_workers_can_evaluate(interrupted, monkeypatch):
+    monkeypatch.setattr(final_evaluation.FinalEvaluation, "_evaluate_last_round", Mock())
+    result = interrupted(press_ctrl_c, **GOSSIP | {"data": {"clients": 4, "validation": 0.2}})
+    assert result.metrics == result.records[1].metrics
+    assert is_warned(result)
+    assert result.saved_metrics
+    assert result.best.saved_metrics
+
+
+@pytest.mark.extra
+def test_no_test_loop_begins_after_the_time_limit(interrupted, monkeypatch):
+    def evaluate(model, loader, context):
+        return {"accuracy": 0.5}
+
+    def exceed_limit(loop, session):
+        monkeypatch.setattr(f"{Interrupt.__module__}.monotonic", lambda: 1e18)
+        return {"accuracy": 0.75}
+
+    monkeypatch.setattr(StarLoop, "evaluate_committed", exceed_limit)
+    result = interrupted(press_ctrl_c, training={"evaluate": evaluate})
+    assert (result.metrics["accuracy"], result.saved_metrics) == (0.75, None)
+
+
+@pytest.mark.extra
+def test_a_failed_run_says_that_it_is_evaluating(interrupted):
+    with patch.object(Observers, "doing") as doing:
+        interrupted(raising(fedgen.FedgenError))
+    assert any("Ctrl-C" in call.args[0] for call in doing.call_args_list)

@@ -150,10 +150,11 @@ def test_a_tick_in_which_nobody_trained_has_no_training_loss(tiny: Any, run_in: 
 
 
 def test_a_stopped_run_reports_its_last_evaluated_round(tiny: Any, run_in: Callable[..., Result]) -> None:
-    folder = run_in(tiny(federation={"rounds": 4}), "whole").folder.parent / "run"
+    whole = run_in(tiny(federation={"rounds": 4, "evaluate_every": 2}), "whole")
+    folder = whole.folder.parent / "run"
     with pytest.raises(RunStopped) as ended:
         run(tiny(federation={"rounds": 4, "evaluate_every": 4}), folder, observers=[Stopping()])
-    assert (ended.value.result.state, ended.value.result.metrics) == ("stopped", {})
+    assert (ended.value.result.state, ended.value.result.metrics) == ("stopped", whole.records[1].metrics)
     assert resume(folder).metrics["accuracy"] is not None
 
 

@@ -83,7 +83,12 @@ def test_a_gossip_run_that_was_never_scored_has_no_metrics_on_its_card_until_it_
     assert fedgen.resume(folder).saved_metrics == gossip.saved_metrics
 
 
-def test_a_run_that_stopped_between_evaluations_has_no_metrics_on_its_card(tiny, tmp_path):
+@pytest.mark.extra
+@pytest.mark.parametrize("has_time", [True, False])
+def test_the_card_of_a_stopped_run_has_only_metrics_of_its_last_round(has_time, tiny, tmp_path, monkeypatch):
+    if not has_time:
+        monkeypatch.setattr("fedgen.server.run.final_evaluation.STOPPED_EVALUATION_S", 0.0)
+
     class Stop(fedgen.Observer):
         def round(self, record):
             if record.round == 2:
@@ -92,7 +97,8 @@ def test_a_run_that_stopped_between_evaluations_has_no_metrics_on_its_card(tiny,
     with pytest.raises(fedgen.RunStopped) as stopped:
         fedgen.run(tiny(federation={"rounds": 6, "evaluate_every": 2}), tmp_path / "run", observers=[Stop()])
     assert "accuracy" in stopped.value.result.metrics
-    assert card_metrics(fedgen.export(tmp_path / "run", tmp_path / "exported")) == {}
+    expected = fedgen.run(tiny(federation={"rounds": 3}), tmp_path / "short").metrics if has_time else {}
+    assert card_metrics(fedgen.export(tmp_path / "run", tmp_path / "exported")) == pytest.approx(expected)
 
 
 def test_predict_and_the_export_normalise_as_ggeur_does(tiny, run_in, digits, tmp_path):
