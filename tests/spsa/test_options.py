@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from fedgen.federation import Federation
+from fedgen.spsa.flooding_network import FloodingNetwork
 from fedgen.spsa.replica import Replica, SpsaMessages
 
 pytestmark = pytest.mark.quick
@@ -45,3 +46,10 @@ def test_a_derivative_is_the_central_difference_at_the_scheduled_eps(tiny):
     expected = (np.exp(weights + 0.25 * direction).sum() - np.exp(weights - 0.25 * direction).sum()) / 0.5
     derivatives, _ = replica.measure(1, 4, lambda: replica.weights.double().exp().sum())
     assert derivatives.item() == pytest.approx(expected, rel=1e-5)
+
+
+def test_an_absent_peer_neither_forwards_nor_receives_messages(tiny):
+    tables = {"federation": {"mode": "gossip"}, "data": {"clients": 4}, "gossip": {"topology": "ring"}}
+    federation = Federation(tiny(training={"method": "spsa", "steps": None}, **tables))
+    hop = FloodingNetwork(federation, round=0, clock=None, payload_bytes=1)._draw_hop(0, 0, np.arange(4) == 3)
+    assert set(zip(hop.senders, hop.receivers, strict=True)) == {(0, 1), (1, 0), (1, 2), (2, 1)}

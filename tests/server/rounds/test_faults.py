@@ -79,6 +79,7 @@ def test_the_server_counts_late_and_lost_updates_separately(
         records = run_in(tiny(training=training, federation={"rounds": 40}, faults={fault: 0.5}), fault).records
         clients = [record.clients for record in records]
         assert all(each.admitted + each.late + each.lost == 4 for each in clients)
+        assert {record.bytes.up for record in records} == {4}, "every client has sent its byte"
         counts[fault] = np.array([[each.late, each.lost] for each in clients]).sum(0).tolist()
     assert counts["loss"][0] == counts["late"][1] == 0
     assert min(counts["loss"][1], counts["late"][0]) > 40

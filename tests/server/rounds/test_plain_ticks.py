@@ -10,6 +10,7 @@ from small_runs import (
     INITIAL,
     SIZES,
     assert_close,
+    cohorts_of,
     final_state,
     loss_of,
     small_experiment,
@@ -79,6 +80,13 @@ def test_the_training_loss_is_the_weighted_mean_of_the_honest_clients(run_in):
     (record,) = run_in(small_experiment(byzantine=byzantine, **tables)).records
     honest = [0, 1, 3, 4, 5]
     assert_close(record.metrics["train_loss"], np.average([loss_of(INITIAL, k) for k in honest], weights=SIZES[honest]))
+
+
+def test_a_robust_run_stops_by_the_median_training_loss(run_in):
+    federation = {"rounds": 2, "cohort": 5, "stop": {"on": "train_loss", "patience": 1}}
+    result = run_in(small_experiment(federation=federation, aggregation={"rule": "median"}))
+    losses = [loss_of(INITIAL, client) for client in cohorts_of(result)[0]]
+    assert_close(result.records[0].metrics["train_loss"], np.median(losses))
 
 
 def test_the_metrics_of_gossip_summarise_the_honest_peers(run_in):

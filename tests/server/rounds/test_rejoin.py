@@ -129,3 +129,12 @@ def test_each_peer_asks_as_many_neighbours_as_its_own_degree_needs():
     after, pulls = pull_models(LocalPeerStorage(federation), {"model": before}, 1, is_returning, ~is_returning)
     assert (after["model"] == 1).all()
     assert np.bincount(pulls.receivers)[is_returning].tolist() == [5, 1, 3]
+
+
+def test_the_own_model_stands_in_for_a_missing_answer():
+    experiment = leaving().experiment.replace(gossip={"topology": "complete"}, aggregation={"rule": "median", "f": 1})
+    federation = Federation(experiment)
+    state = models(federation)
+    peers = np.arange(PEERS)
+    after, _ = pull_models(LocalPeerStorage(federation), state, 1, peers == 0, np.isin(peers, [3, 7]))
+    assert torch.equal(after["model"][0], state["model"][[0, 3, 7]].median(0).values)
