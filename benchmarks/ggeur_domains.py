@@ -183,7 +183,7 @@ def score_head(federation: Federation, head: Head) -> Score:
     def accuracy(x: Tensor, y: Tensor) -> float:
         return 100 * float((head(x).argmax(1) == y).double().mean())
 
-    domains = [each for each in federation.evaluations if each.domain]
+    domains = [each for each in federation.evaluations if each.is_domain]
     return Score(
         *(mean(accuracy(each.x, each.y) for each in domains if each.split == split) for split in Score._fields)
     )
@@ -266,7 +266,7 @@ def pooling(seeds: list[int], tiny: bool) -> str:
         data = federation.dataset
         classes = len(data.classes)
         honest = uploads_of(federation, minimum_count=8)
-        stolen = federation.training[::CLIENTS]
+        stolen = federation.training_indices[::CLIENTS]
         forged = statistics_of(data.x[stolen], (data.y[stolen] + 1) % classes, classes)
         results = {}
         for situation, uploads in {"no attacker": honest, "one attacker": [forged, *honest[1:]]}.items():

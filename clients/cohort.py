@@ -299,7 +299,7 @@ def train_root(federation: Federation, inputs: ExchangeInputs, block_clients: Bl
     """Compute the server's own update on its trusted (root) samples, as FLTrust needs. It is never attacked."""
     broadcast = inputs.broadcast
     block = federation.block(block_clients.clients, broadcast.start, block_clients.client_state, inputs.round)
-    if inputs.round >= 0 and federation.declared.traits.gradients:
+    if inputs.round >= 0 and federation.method_traits.gradients:
         block = match_client_steps(block, federation.learner.trainer, federation.client_split.counts)
     update = federation.method.client_update(broadcast, block)
     check_update(update, broadcast.reply_layout, 1)

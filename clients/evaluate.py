@@ -160,7 +160,9 @@ def _metrics_per_sample(
         return {name: torch.cat([part[name] for part in parts], state["model"].dim() - 1) for name in parts[0]}
     # The user's test loop gets a whole set, so lazy samples stay lazy.
     x = subset(evaluation.x, samples) if federation.custom_evaluation else evaluation.x[samples]
-    values = evaluation.wanted(_evaluate_samples(federation, state, x, y, SampleOrigin(evaluation.split, round)))
+    values = evaluation.select_reported(
+        _evaluate_samples(federation, state, x, y, SampleOrigin(evaluation.split, round))
+    )
     expected = (*state["model"].shape[:-1], len(y))
     for name, value in values.items():
         if value.shape[: len(expected)] != expected:
@@ -268,7 +270,7 @@ def _rate_attack(federation: Federation, evaluation: Evaluation, models: list[Cl
     for batch in selection.split(federation.whole_batches(MIN_TRIGGERED_SAMPLES)):
         x = evaluation.x[batch]
         y = evaluation.y[batch]
-        by_model = [evaluation.wanted(_score(federation, model, x, y, origin)) for model in models]
+        by_model = [evaluation.select_reported(_score(federation, model, x, y, origin)) for model in models]
         blocks.append({name: on_host(torch.stack([values[name] for values in by_model])) for name in by_model[0]})
     metrics = {}
     for name in blocks[0]:

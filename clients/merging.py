@@ -233,7 +233,9 @@ def _prepare_aggregations(
 def _update_peers(components: Components, state: Tensors, inbox: Inbox, round: int) -> Tensors:
     """Run `server_update` on the states {name: [k, ...]}. Custom code gets one peer at a time."""
     method = components.method
-    is_custom = has_custom_hook(method, "server_update") or "federation.server_optimizer" in components.custom
+    is_custom = (
+        has_custom_hook(method, "server_update") or "federation.server_optimizer" in components.custom_components
+    )
     if not is_custom:
         return method.server_update(state, inbox, round)
 

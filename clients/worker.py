@@ -167,7 +167,7 @@ HASHED_VALUES = 4096
 def _hash_frozen_weights(federation: Federation) -> str:
     """Hash the weights that every process makes for itself, and never receives. A pretrained model has a revision."""
     model = federation.learner.model
-    if ":" not in federation.experiment.model.name or federation.declared.traits.own_data or not model.settled:
+    if ":" not in federation.experiment.model.name or federation.method_traits.own_data or not model.settled:
         return ""
     changing = {*model.layout.shapes, *model.kept}
     samples = []

@@ -34,19 +34,19 @@ def reported_metrics(federation: Federation) -> dict[str, bool | None]:
     scalars = [name for objective in federation.learner.model.objectives for name in objective.scalars]
     metrics |= {str(MetricName(name, "train")): declared.get(name) for name in scalars}
     for evaluation in federation.evaluations:
-        metrics |= {evaluation.report_name(name): declared[name] for name in evaluation.only or declared}
-        if evaluation.domain:
+        metrics |= {evaluation.report_name(name): declared[name] for name in evaluation.variant_metrics or declared}
+        if evaluation.is_domain:
             metrics[evaluation.domain_mean] = declared["accuracy"]
     evaluator = federation.method.state_evaluator()
     if evaluator is not None:
         for number, evaluation in enumerate(federation.evaluations):
             measured = [name for name in evaluator.lower_is_better if not number or name not in evaluator.first_only]
-            if evaluation.only is None:
+            if evaluation.variant_metrics is None:
                 metrics |= {evaluation.report_name(name): evaluator.lower_is_better[name] for name in measured}
     experiment = federation.experiment
     may_be_personalised = personalises_models(federation) or experiment.training.fit or experiment.model.local_tensors
     for evaluation in federation.evaluations:
-        for measure in (evaluation.only or ()) if evaluation.is_triggered else ():
+        for measure in (evaluation.variant_metrics or ()) if evaluation.is_triggered else ():
             name = evaluation.report_name(measure)
             # A good score on the attack's targets is a bad result.
             metrics[name] = None if declared[measure] is None else not declared[measure]

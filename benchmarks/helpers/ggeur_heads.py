@@ -158,7 +158,7 @@ def as_published(case: Case, seed: int, generated: bool) -> float:
         others = [torch.stack(means[:k] + means[k + 1 :]) if case.office else None for k in range(len(means))]
         pairs = enumerate(zip(clients, others, strict=True))
         clients = [published.augmented(own, other, geometry, case.published_target, k) for k, (own, other) in pairs]
-    sets = [each for each in federation.evaluations if each.domain] or federation.evaluations[:1]
+    sets = [each for each in federation.evaluations if each.is_domain] or federation.evaluations[:1]
     tests = [(each.x.flatten(1), each.y) for each in sets]
     rounds, epochs, batch = (20, 1 if generated else 10, 16) if case.office else (15, 3, 64)  # as its scripts set
     return published.best_accuracy(clients, tests, rounds, epochs, batch, seed)

@@ -52,42 +52,48 @@ def pass_memory(federation: Federation, plan: MemoryPlan | None) -> PassMemory |
         return None if is_too_slow else _try_passes(federation)
     if plan.step_bytes is None or plan.evaluation_bytes is None:
         return None
-    if not federation.declared.traits.gradients:
+    if not federation.method_traits.gradients:
         return PassMemory(plan.frozen_bytes, plan.step_bytes, plan.evaluation_bytes)
     # Subtract the rows that the plan's step holds, so that only activations remain.
     rows_per_client = 1 + 2 * optimizer_rows(federation)  # its result, and the optimiser's old and new state
-    held_rows = 3 + int(federation.experiment.training.block) * rows_per_client
+    rows_per_block = 3  # the start model, and the gradients of this step and of the one before
+    clients_per_block = int(federation.experiment.training.block)
+    held_rows = rows_per_block + clients_per_block * rows_per_client
     step_bytes = plan.step_bytes - held_rows * plan.trained_bytes
     return PassMemory(plan.frozen_bytes, max(0, step_bytes), plan.evaluation_bytes - plan.trained_bytes)
 
 
 def optimizer_rows(federation: Federation) -> int:
-    """Return the size of the optimiser's state, in models."""
+    """Return the size of the optimiser's state in rows, such as 2 for Adam. Scalars such as its step do not count."""
     optimizer = federation.learner.trainer.optimizer
-    if isinstance(optimizer, TorchOptimizer):  # whose state has the shapes of the parameters, not that of a probe
-        return round(sum(prod(slot.shape) for slot in optimizer.slots if slot.shape) / max(1, optimizer.layout.size))
-    probe = torch.zeros(1, 2)
-    return sum(value.shape == probe.shape for value in optimizer.state(probe).values())
+    if isinstance(optimizer, TorchOptimizer):  # each of its slots is one tensor of the state
+        state_size = sum(prod(slot.shape) for slot in optimizer.slots if slot.shape)
+        return round(state_size / max(1, optimizer.layout.size))
+    example_row = torch.zeros(1, 2)
+    return sum(value.shape == example_row.shape for value in optimizer.state(example_row).values())
 
 
 def _try_passes(federation: Federation) -> PassMemory | None:
-    """Run one step and a short evaluation on the host."""
+    """Run one step and a short evaluation on the CPU."""
     model = federation.learner.model.replace(device=HOST)
     training = federation.experiment.training
     on_gpu = training.on_gpu
-    has_gradients = federation.declared.traits.gradients
+    has_gradients = federation.method_traits.gradients
+    uses_dp_sgd = federation.learner.trainer.noisy is not None
     x, y = longest_sample(federation.dataset.x[:TRIAL_SAMPLES], federation.dataset.y[:TRIAL_SAMPLES])
     batch_size = min(training.micro_batch_size or training.batch_size, int(federation.counts.max()))
-    evaluation_size = min(max(len(federation.dataset.test_y), len(federation.validation)), BLOCK)
+    largest_set_size = max(len(federation.dataset.test_y), len(federation.validation_indices))
+    evaluation_size = min(largest_set_size, BLOCK)
     if x.dim() > 3 or not x.is_floating_point():  # images and tokens are evaluated in smaller batches
         evaluation_size = min(evaluation_size, part_size(x, on_gpu))
 
     def peak_of(module: nn.Module, samples: int, trains: bool) -> int:
         """Return the peak bytes of a pass over so many samples, with the run's kernels and without the gradients."""
-        is_private = federation.learner.trainer.noisy is not None
-        is_vectorised = trains and (training.engine == "vmap" or is_private)  # whose backward pass keeps its graph
-        convolution_mode = AsProducts() if is_vectorised and on_gpu and not is_private else nullcontext()
-        attention_mode = unfused_attention() if is_vectorised else nullcontext()
+        # Under torch's vmap, the backward pass keeps its graph, attention is not fused, and a GPU computes
+        # convolutions as matrix products.
+        uses_vmap = trains and (training.engine == "vmap" or uses_dp_sgd)
+        convolution_mode = AsProducts() if uses_vmap and on_gpu and not uses_dp_sgd else nullcontext()
+        attention_mode = unfused_attention() if uses_vmap else nullcontext()
         weights = [*module.parameters(), *module.buffers()]
         with (
             AllocationCounter(weights) as allocations,
@@ -99,7 +105,7 @@ def _try_passes(federation: Federation) -> PassMemory | None:
             trained = [weight for weight in weights if trains and weight.requires_grad]
             gradients: tuple[Tensor, ...] = ()
             if trained:
-                gradients = torch.autograd.grad(loss, trained, create_graph=is_vectorised, materialize_grads=True)
+                gradients = torch.autograd.grad(loss, trained, create_graph=uses_vmap, materialize_grads=True)
         return int(allocations.peak) - sum(gradient.nbytes for gradient in gradients)
 
     try:
@@ -107,7 +113,7 @@ def _try_passes(federation: Federation) -> PassMemory | None:
             own_global_generators(),
             model.trial_module() as module,
             computing_in(training.precision, HOST),
-            cuda_as_host(on_gpu and bool(custom_model_keys(federation.experiment))),
+            cuda_as_host(on_gpu and bool(custom_model_keys(federation.experiment))),  # custom code may call x.cuda()
         ):
             step_bytes = peak_of(module, batch_size, has_gradients)
             evaluation_bytes = peak_of(module.eval(), TRIAL_SAMPLES, trains=False) * evaluation_size // TRIAL_SAMPLES

@@ -43,12 +43,14 @@ def _reads_honest_updates(attack: Attack, rule: Rule, layout: Layout, round: int
     def run_attack(seed: int) -> Tensor:
         """Return the attack on honest rows that depend on the seed. All other random numbers are fixed."""
         seed_global_generators(seed)
-        rows = seed * torch.randn(HONEST_ROWS + 1, layout.size) + seed
+        rows = seed * torch.randn(HONEST_ROWS + 1, layout.size) + seed  # their mean and spread differ too
         seed_global_generators(0)
         rows[HONEST_ROWS] = torch.randn(layout.size)
-        context = Context.of_rows(rows, 1, layout, round=round)
-        attack_context = AttackContext(byzantine, torch.ones(HONEST_ROWS + 1).double(), context, rule)
-        return deepcopy(attack).corrupt(LocalRows(rows), attack_context)[0].collect()[HONEST_ROWS].nan_to_num()
+        context = Context.of_rows(rows, f=1, layout=layout, round=round)
+        weights = torch.ones(HONEST_ROWS + 1).double()
+        result = deepcopy(attack).corrupt(LocalRows(rows), AttackContext(byzantine, weights, context, rule))
+        sent_rows = result[0].collect()
+        return sent_rows[HONEST_ROWS].nan_to_num()
 
     try:
         with own_global_generators():

@@ -62,7 +62,7 @@ def low_f_note(federation: Components) -> str:
     attackers = len(set(named)) if isinstance(named, list) else named
     if not attackers or experiment.byzantine.start >= experiment.federation.rounds or not is_f_relevant(federation):
         return ""
-    if federation.declared.traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
+    if federation.method_traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
         return ""
     return _check_inboxes(federation) if experiment.merges_models else _check_cohorts(federation, attackers)
 
@@ -72,7 +72,7 @@ def _check_cohorts(federation: Components, attackers: int) -> str:
     cohort = federation.experiment.cohort_size
     per_cohort = federation.experiment.byzantine.per_cohort
     expected = attackers * cohort / clients if per_cohort is None else per_cohort
-    _, f = federation.tolerated
+    _, f = federation.f_setting_and_value
     if expected <= f:
         return ""
     if per_cohort is not None:
@@ -94,7 +94,7 @@ def _check_inboxes(federation: Components) -> str:
         return ""
     graph = federation.network.graph(start)
     counts = byzantine_exposure(federation.participants, graph.in_weights, torch.arange(graph.peers), start)
-    _, f = federation.tolerated
+    _, f = federation.f_setting_and_value
     exposed_peers = int((counts > f).sum())
     if not exposed_peers:
         return ""
@@ -108,7 +108,7 @@ def _describe_excess(federation: Components, finding: str, max_attackers: int, u
     aggregation = federation.experiment.aggregation
     rule = within(aggregation.rule, aggregation.wrappers)
     largest_f = next((f for f in range(max_attackers, 0, -1) if federation.rule.minimum(f) <= update_count), 0)
-    setting, f = federation.tolerated
+    setting, f = federation.f_setting_and_value
     remedy = f"set {setting} = {max_attackers}"
     if largest_f < max_attackers:
         remedy = (

@@ -1,4 +1,7 @@
-"""Notes on data that would give a misleading result, or on which a model would not learn."""
+"""Notes on data that would give a misleading result, or on which a model would not learn.
+
+A *one-shot* method trains no model. *Setup rounds* precede the training, and exchange statistics of the clients' data.
+"""
 
 from __future__ import annotations
 
@@ -20,19 +23,19 @@ from fedgen.federation.input_trial import has_custom_networks
 GAN_SAMPLES = 256
 """The number of training samples whose range is compared with that of a custom generator."""
 
-LARGE = 10.0
-"""Standard deviation of a feature with which models barely learn at the default learning rates."""
+MAX_SCALE = 10.0
+"""The size of features or targets above which models barely learn at the default learning rates."""
 
 
 def large_features_note(federation: Federation) -> str:
     dataset = federation.dataset
-    if federation.declared.traits.one_shot:  # nothing is trained
+    if federation.method_traits.one_shot:  # nothing is trained
         return ""
     if dataset.x.dim() != 2 or not dataset.x.is_floating_point():
         return ""
     deviations = dataset.x.std(0, correction=0)
     largest = float(deviations.max())
-    if largest <= LARGE:
+    if largest <= MAX_SCALE:
         return ""
     remedy = "scale it down" if federation.experiment.data.standardise is True else "set data.standardise = true"
     which = f"column {dataset.schema.features[int(deviations.argmax())]!r}" if dataset.schema else "a feature"
@@ -44,10 +47,10 @@ def large_features_note(federation: Federation) -> str:
 
 def large_targets_note(federation: Federation) -> str:
     dataset = federation.dataset
-    if federation.declared.traits.one_shot or dataset.kind != "numbers":
+    if federation.method_traits.one_shot or dataset.kind != "numbers":
         return ""
     size = float(dataset.y.double().square().mean().sqrt())
-    if not LARGE < size < inf:
+    if not MAX_SCALE < size < inf:
         return ""
     columns = dataset.schema.columns if dataset.schema else ()
     column = next((column.name for column in columns if column.role == "target"), "")
@@ -62,8 +65,8 @@ def large_targets_note(federation: Federation) -> str:
 
 def single_class_note(federation: Federation) -> str:
     dataset = federation.dataset
-    generates = federation.alternates  # which needs no classes
-    if dataset.kind != "classes" or generates or len(dataset.y.unique()) > 1:
+    trains_gan = federation.alternates  # a GAN needs no classes
+    if dataset.kind != "classes" or trains_gan or len(dataset.y.unique()) > 1:
         return ""
     return WarningNote(
         f"data.dataset {dataset.name!r}: all training samples are of one class, so that there is nothing to learn; "
@@ -73,7 +76,7 @@ def single_class_note(federation: Federation) -> str:
 
 def missing_training_classes_note(federation: Federation) -> str:
     held_by_clients = torch.cat(federation.shards)
-    has_unassigned_samples = len(federation.training) > len(held_by_clients)
+    has_unassigned_samples = len(federation.training_indices) > len(held_by_clients)
     subject = "no client's sample" if has_unassigned_samples else "no training sample"
     missing = _describe_missing(federation.dataset, federation.dataset.y[held_by_clients], subject)
     if not missing:
@@ -114,7 +117,7 @@ def _count_by_class(dataset: Dataset, y: Tensor) -> Tensor:
 
 def leaked_test_samples_note(federation: Federation) -> str:
     dataset = federation.dataset
-    is_compared = not federation.declared.traits.one_shot and dataset.kind != "custom"
+    is_compared = not federation.method_traits.one_shot and dataset.kind != "custom"
     duplicates = count_duplicates(dataset.x, dataset.test_x) if is_compared else 0
     if not duplicates:
         return ""
@@ -127,7 +130,7 @@ def leaked_test_samples_note(federation: Federation) -> str:
 def duplicate_samples_note(federation: Federation) -> str:
     """Name the classes of which a tenth or more are duplicates, if clients share class statistics."""
     dataset = federation.dataset
-    if not federation.method.setup_rounds or federation.declared.traits.one_shot or dataset.kind != "classes":
+    if not federation.method.setup_rounds or federation.method_traits.one_shot or dataset.kind != "classes":
         return ""
     hashes = torch.cat([fingerprints(chunk) for chunk in chunks(dataset.x)])
     is_first_copy = is_first(hashes + dataset.y)  # equal inputs of different classes are distinct
@@ -149,15 +152,16 @@ def duplicate_samples_note(federation: Federation) -> str:
 
 
 def transforms_drawn_once_note(federation: Federation) -> str:
-    if not (
-        is_random(federation.dataset.x) and federation.experiment.training.wrappers and federation.method.setup_rounds
-    ):
+    wrapper_reads_samples = federation.experiment.training.wrappers and federation.method.setup_rounds
+    has_random_transforms = is_random(federation.dataset.x)
+    if not wrapper_reads_samples or not has_random_transforms:
         return ""
     name = federation.dataset.name
     return f"the setup exchange reads {name!r} only once, so its random transforms are drawn once per sample"
 
 
 def old_reading_note(federation: Federation) -> str:
+    """Warn if the parameter `reading` selects an earlier version of a built-in reader."""
     dataset = federation.experiment.data.dataset
     if "reading" not in dataset.params:
         return ""
@@ -175,4 +179,6 @@ def old_reading_note(federation: Federation) -> str:
 def gan_notes(federation: Federation) -> list[str]:
     if not has_custom_networks(federation.experiment) or is_debugging():
         return []
-    return [*registry.plugin("gan_notes")(federation.learner.model.fresh(), federation.dataset.x[:GAN_SAMPLES])]
+    check_gan = registry.plugin("gan_notes")  # from a package that this one may not import
+    new_module = federation.learner.model.fresh()
+    return [*check_gan(new_module, federation.dataset.x[:GAN_SAMPLES])]

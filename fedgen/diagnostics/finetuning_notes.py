@@ -55,14 +55,16 @@ def _lora_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterat
         )
     targets = section.trained.params["target_modules"]
     paths = [path for path, _ in module.named_modules()]
-    names = () if isinstance(targets, str) else targets or ()  # a string is a pattern, and no list of layers
+    lists_layers = targets and not isinstance(targets, str)  # a string is a pattern
+    names = targets if lists_layers else ()
     absent = [name for name in names if not any(is_named(path, [name]) for path in paths)]
     if absent:
         yield WarningNote(
             f"model.trained.target_modules: the model has no layer {', '.join(map(repr, absent))}; "
             "use the names of model.named_modules()"
         )
-    if isinstance(module, Pretrained) and section.trained.params["patterns"] == ("*",):
+    has_default_patterns = section.trained.params["patterns"] == ("*",)
+    if isinstance(module, Pretrained) and has_default_patterns:
         with suppress(SettingError):  # what peft refuses is reported below, if it concerns the export
             adapted_by_peft = weights_adapted_by_peft(module, targets or ALL_LINEAR, rank=1)
             missing = adapted_by_peft - adapted_weights(module) - _trained_names(model)
@@ -89,7 +91,7 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     module = model.skeleton
     subject = f"the head of model.weights = {weights!r}"
     adapter = read_adapter(weights)
-    if adapter is None:
+    if adapter is None:  # the file has plain weights
         tensors = without_prefix(read_weights(weights), module.state_dict())
         if other_head(module, model.find_last_layer, tensors):
             yield WarningNote(f"{subject} has another number of outputs, and is not loaded; {NEW_HEAD_REMEDY}")
@@ -98,8 +100,9 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     config = module.model.config
     if isinstance(module, LanguageModel):
         return
-    head_name = head_of(module.model, config.num_labels)[0]
-    if f"{head_name}.weight" not in adapter.saved:
+    head_name, _ = head_of(module.model, config.num_labels)
+    adapter_has_head = f"{head_name}.weight" in adapter.saved
+    if not adapter_has_head:
         return
     if not adapter.classes:
         classes = ", ".join(name for _, name in sorted(config.id2label.items()))
@@ -107,7 +110,7 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
             f"{subject} does not name its classes; its outputs are taken to be, in this order: {classes:.200}; if it "
             "was trained with another order, number the labels of the data alike"
         )
-    elif head_order(module.model, adapter) is None:
+    elif head_order(module.model, adapter) is None:  # no order of its classes gives those of the data
         classes = ", ".join(adapter.classes)
         yield WarningNote(f"{subject} is for other classes ({classes:.200}), and is not loaded; {NEW_HEAD_REMEDY}")
 

@@ -1,9 +1,16 @@
 """Notes on the arguments that rules and attacks receive if they are functions.
 
 Most are about f, the number of Byzantine updates. fedgen has to guess which parameter of a function such as
-`rule(updates, n_byz=1)` should receive f, so the notes state the guess. It is recorded in the function's `Binding`
-(`fedgen/custom/arguments.py`), whose `further` parameters are those after the updates. `f_text` is how a message names
-the value of f.
+`rule(updates, n_byz=1, clip=0.1, weights=None)` should receive f, so the notes state the guess. If the experiment sets
+`clip`, that function's `binding` has:
+
+    further         n_byz, clip, weights: all parameters after the updates
+    settings        clip: those that the experiment sets
+    supplied        weights: those that fedgen knows by name, and fills in
+    f_parameter     n_byz: the one that stands for f
+    receiver_of_f   n_byz again, or "" if the experiment had set it
+
+`f_text` is how a message names the value of f, and `function.key` is the setting that names the function.
 """
 
 from __future__ import annotations
@@ -60,17 +67,14 @@ def _second_parameter_notes(function: CustomCallable, f_text: str) -> Iterator[s
 def _notes_on_names_like_f(function: CustomCallable, f_text: str) -> Iterator[str]:
     """Name the other parameters that look like f, but keep their default."""
     binding = function.binding
-    if binding.receiver_of_f or function.own_f is not None:
+    if binding.receiver_of_f or function.own_f is not None:  # it gets the run's f, or has one of its own
         return
     for position, parameter in enumerate(binding.further.values()):
-        is_noted_as_second = function.key == CONVENTIONS["rule"].key and position == 0 and parameter.kind in POSITIONAL
+        is_second_of_rule = function.key == CONVENTIONS["rule"].key and position == 0 and parameter.kind in POSITIONAL
+        if is_second_of_rule:  # `_second_parameter_notes` covers it
+            continue
         is_count = parameter.default is None or type(parameter.default) is int
-        if (
-            is_count
-            and NAME_LIKE_F.search(parameter.name)
-            and not is_noted_as_second
-            and parameter.name not in binding.settings
-        ):
+        if is_count and NAME_LIKE_F.search(parameter.name) and parameter.name not in binding.settings:
             yield _default_note(function, parameter, f_text)
 
 
@@ -100,7 +104,8 @@ def _gradient_notes(components: Components, function: CustomCallable) -> Iterato
     if not function.takes_gradients:
         return
     placeholder = torch.zeros(0)
-    step = function.step_size(components.context(placeholder, components.method.layout, placeholder, 0))
+    context = components.context(reference=placeholder, layout=components.method.layout, clients=placeholder, round=0)
+    step = function.step_size(context)
     if step is not None:
         yield (
             f"{function.name} takes gradients, so it gets the updates divided by {-step:.4g} in the first round; the "

@@ -55,7 +55,7 @@ def module_notes(federation: Federation) -> list[str]:
             _aggregated_buffers_note,
             _frozen_batch_norm_note,
             _local_buffers_note,
-            _attribute_note,
+            _changed_attribute_note,
             _outside_parameters_note,
             _weight_decay_note,
             *checks,
@@ -106,7 +106,7 @@ def _frozen_batch_norm_note(federation: Federation) -> str:
 
 def _local_buffers_note(federation: Federation) -> str:
     model = federation.learner.model
-    if not model.policy.is_checked:
+    if not model.policy.is_checked:  # only a custom module is watched for changes
         return ""
     names = model.local_statistics
     if not names:
@@ -129,13 +129,15 @@ def _trained_local_note(federation: Federation) -> str:
     """Say what happens to the trained parameters that `model.local_tensors` matches."""
     model = federation.learner.model
     names = model.policy.local_parameters(model.skeleton) if model.policy.local else []
-    method_keeps_them = federation.declared.traits.local or (model.policy.why_sent and federation.method.personal)
-    if not names or method_keeps_them:
+    why_sent = model.policy.why_sent  # why the run cannot follow that setting, or ""
+    clients_send_nothing = federation.method_traits.local
+    method_chooses_local_layers = why_sent and federation.method.personal  # as FedRep and FedBN do
+    if not names or clients_send_nothing or method_chooses_local_layers:
         return ""
-    if model.policy.why_sent:
+    if why_sent:
         return WarningNote(
             f"model.local_tensors matches the trained parameters {list_names(names)}, which are still aggregated, as "
-            f"{model.policy.why_sent}"
+            f"{why_sent}"
         )
     note = f"the parameters {list_names(names)} stay with each client, and common sets are scored with initial values"
     if federation.run_info.gossip:
@@ -152,9 +154,8 @@ def _legacy_head_note(federation: Federation) -> str:
         return ""
     try:
         with isolated_rng():
-            used_last = trace_head(
-                experiment, federation.dataset, build_module_factory(experiment, federation.dataset)()
-            )
+            make_module = build_module_factory(experiment, federation.dataset)
+            used_last = trace_head(experiment, federation.dataset, make_module())
     except SettingError:
         return ""
     legacy_head = federation.learner.model.last_layer
@@ -184,8 +185,9 @@ def _boost_note(federation: Federation) -> str:
 def _initial_statistics_note(federation: Federation) -> str:
     """Name the BatchNorm layers that have measured nothing, and never will under a method without gradients."""
     model = federation.learner.model
-    traits = federation.declared.traits
-    if traits.gradients or not traits.predicts or isinstance(model, SavedModel):
+    traits = federation.method_traits
+    is_pretrained = isinstance(model, SavedModel)
+    if traits.gradients or not traits.predicts or is_pretrained:
         return ""
     names = [path for path, part in model.skeleton.named_modules() if _has_initial_statistics(part)]
     if not names:
@@ -203,7 +205,7 @@ def _has_initial_statistics(layer: nn.Module) -> bool:
     return bool((layer.running_var == 1).all())
 
 
-def _attribute_note(federation: Federation) -> str:
+def _changed_attribute_note(federation: Federation) -> str:
     model = federation.learner.model
     return attribute_note(model.remembers) if model.remembers and model.policy.is_checked else ""
 
@@ -236,7 +238,8 @@ def _weight_decay_note(federation: Federation) -> str:
     names = federation.learner.model.reach.unused
     optimizer = federation.learner.trainer.optimizer
     skips = isinstance(optimizer, TorchOptimizer) and optimizer.skips_unused
-    if experiment.training.fit or not names or skips or not getattr(optimizer, "weight_decay", 0):
+    decays_unused = not skips and getattr(optimizer, "weight_decay", 0)
+    if experiment.training.fit or not names or not decays_unused:
         return ""
     return WarningNote(
         f"model.name {experiment.model.name!r}: {len(names)} parameters, such as {names[0]!r}, got no gradient in a "
@@ -262,11 +265,15 @@ def _parameter_groups_note(federation: Federation) -> str:
 
 
 def _fit_targets_note(federation: Federation) -> str:
+    """Say that a custom loop gets its targets with another dtype or shape than the user's data set has."""
     dataset = federation.dataset
     training = federation.experiment.training
-    if not training.fit or training.compute_loss or dataset.given_y is None or dataset.raw_test is None:
+    if not training.fit or training.compute_loss:
         return ""
-    _, y = federation.learner.model.batch_of(dataset.y[:1], dataset.y[:1])
+    if dataset.given_y is None or dataset.raw_test is None:  # the data set or the module is built in
+        return ""
+    placeholder_x = dataset.y[:1]
+    _, y = federation.learner.model.batch_of(placeholder_x, dataset.y[:1])
     original = _describe_target(dataset.given_y)
     converted = _describe_target(y)
     if original == converted:
@@ -302,7 +309,7 @@ def _lightning_note(federation: Federation) -> str:
     """Name the methods of a LightningModule that fedgen's own loop does not call."""
     experiment = federation.experiment
     module = federation.learner.model.skeleton
-    if experiment.training.fit or federation.declared.traits.own_data:
+    if experiment.training.fit or federation.method_traits.own_data:
         return ""
     remedies = {}
     if experiment.training.optimizer == TrainingSection().optimizer:

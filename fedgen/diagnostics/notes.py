@@ -98,27 +98,26 @@ DATA_SET_CHECKS: tuple[Check, ...] = (leaked_test_samples_note, duplicate_sample
 
 
 def notes(federation: Federation, of_data: bool = True, of_training_samples: bool = True) -> list[str]:
-    """Return the notes. The flags include those that need the data set, and those that need the training samples."""
+    """Return the notes, with the most urgent first.
+
+    Args:
+        federation: The components and the samples of the run.
+        of_data: Whether to include the notes on the data set itself, such as on duplicates.
+        of_training_samples: Whether to include those that read the training samples, which a cross-silo server lacks.
+    """
     experiment = federation.experiment
     urgent_notes = []  # on problems that spoil a run
     checks = GENERAL_CHECKS
     if of_training_samples:
         urgent_notes += _run_checks(federation, (large_features_note,))
-    if of_training_samples and not federation.declared.traits.own_data:
+    if of_training_samples and not federation.method_traits.own_data:
         urgent_notes += gan_notes(federation)
         checks += TRAINING_SAMPLE_CHECKS
         if of_data:
             checks += DATA_SET_CHECKS
     return [
         *urgent_notes,
-        *map(WarningNote, combination_notes(experiment, federation)),
-        *(
-            WarningNote(f"the run has noise, but reports no epsilon because of {reason}")
-            for reason in federation.why_no_epsilon
-        ),
-        *experiment.old.notes(),
-        *historical_notes(federation.unresolved.model_dump()),
-        *without_effect(experiment, refused=False, also=_list_ignored_by_rule(federation)),
+        *_notes_on_settings(federation),
         *(federation.dataset.remarks if of_data else ()),
         *(federation.devices.remarks if experiment.virtual_time.trace else ()),
         *gossip_notes(federation),
@@ -132,6 +131,19 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
     ]
 
 
+def _notes_on_settings(federation: Federation) -> list[str]:
+    experiment = federation.experiment
+    poor_combinations = [WarningNote(note) for note in combination_notes(experiment, federation)]
+    missing_epsilon = [
+        WarningNote(f"the run has noise, but reports no epsilon because of {reason}")
+        for reason in federation.why_no_epsilon
+    ]
+    renamed_keys = experiment.old.notes()
+    only_for_earlier_runs = historical_notes(federation.unresolved.model_dump())
+    ignored = without_effect(experiment, refused=False, also=_list_ignored_by_rule(federation))
+    return [*poor_combinations, *missing_epsilon, *renamed_keys, *only_for_earlier_runs, *ignored]
+
+
 def _run_checks(federation: Federation, checks: tuple[Check, ...]) -> list[str]:
     results = [check(federation) for check in checks]
     return [note for note in results if note]
@@ -139,7 +151,10 @@ def _run_checks(federation: Federation, checks: tuple[Check, ...]) -> list[str]:
 
 def _list_ignored_by_rule(federation: Federation) -> list[NoEffect]:
     """Return `aggregation.f` as a setting without effect if the rule is not robust."""
-    if federation.rule.replaces_sum or not (federation.rule.linear or federation.merges_batched):
+    if federation.rule.replaces_sum:  # a subclass of the mean with its own aggregation may use f
+        return []
+    only_averages = federation.rule.linear or federation.merges_batched
+    if not only_averages:
         return []
     aggregation = federation.experiment.aggregation
     rule = within(aggregation.rule, aggregation.wrappers)

@@ -52,8 +52,9 @@ def why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:
     module = model.skeleton
     assert isinstance(module, Pretrained)
     try:
-        config, _ = adapter_of(module, model.layout.shapes, section.trained.params["alpha"])
-        extra = weights_adapted_by_peft(module, config["target_modules"], config["r"]) - adapted_weights(module)
+        peft_config, _ = adapter_of(module, model.layout.shapes, section.trained.params["alpha"])
+        adapted_by_peft = weights_adapted_by_peft(module, peft_config["target_modules"], rank=peft_config["r"])
+        extra = adapted_by_peft - adapted_weights(module)
     except SettingError as error:
         return str(error).partition(";")[0]  # without the remedy
     if extra:
@@ -61,10 +62,10 @@ def why_not_exportable(section: ModelSection, model: Model, x: Tensor) -> str:
     if not (model.can_be_tried and len(x)):
         return ""
     bypassed = _bypassed_names(model, x) & adapted_weights(module)
+    if not bypassed:
+        return ""
     remedy = "leave their layers out of model.trained.target_modules"
-    return (
-        f"peft would ignore {join_weight_names(bypassed)}, which the model reads directly; {remedy}" if bypassed else ""
-    )
+    return f"peft would ignore {join_weight_names(bypassed)}, which the model reads directly; {remedy}"
 
 
 def weights_adapted_by_peft(module: Pretrained, targets: Any, rank: Any) -> set[str]:
@@ -85,6 +86,7 @@ def weights_adapted_by_peft(module: Pretrained, targets: Any, rank: Any) -> set[
 def adapted_weights(module: Pretrained) -> set[str]:
     """Return the names of the weights that have an adapter, under each of their names in the model."""
     layers = module.model.named_modules(remove_duplicate=False)
+    # "layer.parametrizations.weight.0" becomes "layer.weight".
     paths = (path.rpartition(".")[0] for path, layer in layers if isinstance(layer, LowRankUpdate))
     return {path.replace(".parametrizations.", ".") for path in paths}
 
@@ -111,5 +113,5 @@ def _bypassed_names(model: Model, x: Tensor) -> set[str]:
 
 
 def join_weight_names(names: Iterable[str]) -> str:
-    """Join names, without what precedes the number of their block."""
+    """Join names without their block, so that "h.0.attn.weight" and "h.1.attn.weight" give "attn.weight"."""
     return ", ".join(sorted({re.sub(r".*\.\d+\.", "", name) for name in names}))

@@ -15,7 +15,7 @@ from fedgen.federation.byzantine_bound import attackers_per_round
 def undefended_note(federation: Federation) -> str:
     """Warn if clients attack a run whose rule is a plain mean."""
     experiment = federation.experiment
-    traits = federation.declared.traits
+    traits = federation.method_traits
     byzantine = experiment.byzantine
     is_attacked = (
         byzantine.clients and byzantine.attack.name != "none" and byzantine.start < experiment.federation.rounds
@@ -113,7 +113,7 @@ def success_rate_note(federation: Federation) -> str:
     may_have_trigger = type(attack).triggered is not Attack.triggered
     if not may_have_trigger or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:
         return ""
-    if not federation.declared.traits.predicts:
+    if not federation.method_traits.predicts:
         method = federation.experiment.training.method.name
         why = f"training.method {method!r} trains no classifier; choose an attack without a trigger"
     elif "accuracy" not in federation.measures:

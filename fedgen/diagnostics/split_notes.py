@@ -24,13 +24,13 @@ TEST_REMEDIES = {
 
 
 def pooled_note(federation: Federation) -> str:
-    """Warn if the data have owners, and the partition divides their samples anew."""
+    """Warn if the data comes divided among clients, and the partition divides it again."""
     dataset = federation.dataset
     partition = federation.experiment.data.partition
     is_default = partition == DataSection().partition
-    if dataset.is_per_client and partition.name not in ("natural", "file"):
+    if dataset.is_per_client and partition.name not in ("natural", "file"):  # there is a data set for each client
         remedy = "leave out data.partition and data.clients"
-    elif dataset.client is not None and is_default:
+    elif dataset.client is not None and is_default:  # there is one data set, which names each sample's client
         remedy = f'set data.partition = "natural" and data.clients = {len(dataset.clients)}'
     else:
         return ""
@@ -45,7 +45,8 @@ def random_test_note(federation: Federation) -> str:
     if not _scores_users_data(federation):
         return ""
     dataset = federation.dataset
-    if dataset.places is not None and dataset.places.is_random:
+    is_test_set_drawn = dataset.places is not None and dataset.places.is_random
+    if is_test_set_drawn:
         remedy = TEST_REMEDIES.get(_reader_name(federation), 'give data.dataset as {"train": ..., "test": ...}')
         return WarningNote(
             f"the {len(dataset.test_y):,} test samples are held out at random, {OVERLAP}; in that case, {remedy}",
@@ -61,7 +62,8 @@ def random_test_note(federation: Federation) -> str:
 
 
 def random_validation_note(federation: Federation) -> str:
-    if not _scores_users_data(federation) or federation.dataset.validation or not len(federation.validation):
+    is_given_by_user = federation.dataset.validation > 0
+    if not _scores_users_data(federation) or is_given_by_user or not len(federation.validation_indices):
         return ""
     remedy = "set it to 0" if _reader_name(federation) in READERS else "give a validation set, or set it to 0"
     return Note(f"data.validation holds out samples at random, {OVERLAP}; in that case, {remedy}", Topic.RANDOM_SPLIT)
@@ -69,13 +71,15 @@ def random_validation_note(federation: Federation) -> str:
 
 def _scores_users_data(federation: Federation) -> bool:
     name = _reader_name(federation)
-    return federation.declared.traits.predicts and (names_custom_code(name) or name in READERS)
+    return federation.method_traits.predicts and (names_custom_code(name) or name in READERS)
 
 
 def _reader_name(federation: Federation) -> str:
     source = federation.experiment.data.dataset
-    inner = source.params.get("dataset", "") if source.name == "encoded" else source.name
-    return str(inner["name"] if isinstance(inner, dict) else inner)
+    if source.name != "encoded":
+        return source.name
+    wrapped = source.params.get("dataset", "")  # the data set that is encoded, as a name or a table
+    return str(wrapped["name"] if isinstance(wrapped, dict) else wrapped)
 
 
 def index_lists_note(federation: Federation) -> str:
@@ -94,9 +98,11 @@ def index_lists_note(federation: Federation) -> str:
 def small_validation_note(federation: Federation) -> str:
     fraction = federation.experiment.data.validation
     samples = len(federation.dataset.y)
-    held_out = samples - len(federation.training) - sum(map(len, federation.client_split.held_out_locally))
+    local_test_samples = sum(map(len, federation.client_split.held_out_locally))
+    held_out = samples - len(federation.training_indices) - local_test_samples
     planned = int(fraction * samples + 0.5)
-    if held_out >= planned or federation.dataset.validation:
+    is_given_by_user = federation.dataset.validation > 0
+    if held_out >= planned or is_given_by_user:
         return ""
     return (
         f"data.validation = {fraction} holds out {held_out:,} samples instead of {planned:,}, as every owner and every "

@@ -1,7 +1,8 @@
 """Plans the memory that a pretrained model needs for a training step and for evaluation, without reading its weights.
 
 The model runs on fake tensors, which have shapes but no values, while an `AllocationCounter` counts their bytes. A
-*row* is a flat float32 copy of the trained weights.
+*row* is a flat float32 copy of the trained weights. A `SavedModel` is a pretrained model, and its `skeleton` is its
+module without weights.
 """
 
 from __future__ import annotations
@@ -70,9 +71,10 @@ def memory_plan(federation: Federation) -> MemoryPlan | None:
     fake_model = model.as_a(_FakeModel, device=HOST, frozen=FrozenLayers())
     vars(fake_model)["skeleton"] = model.skeleton  # fills the lazy property, so that it is not built again
     x, y = longest_sample(federation.dataset.x, federation.dataset.y)
-    has_gradients = federation.declared.traits.gradients
+    has_gradients = federation.method_traits.gradients
     row_bytes = 4 * model.layout.size
-    copies_row = has_gradients or bool(frozen)  # in evaluation, or to score the saved model
+    # Evaluation copies the trained weights, unless a method without gradients trains all of them in place.
+    copies_row = has_gradients or bool(frozen)
     run_step = _train if has_gradients else _forward
     step_bytes = _peak_of(fake_model, lambda: run_step(federation, fake_model, x, y))
     evaluation_bytes = _peak_of(fake_model, lambda: _evaluate(federation, fake_model, x, y))
@@ -92,18 +94,21 @@ def count_frozen_bytes(model: Model) -> int:
     frozen = (weight for weight in model.skeleton.parameters() if not weight.requires_grad)
     if not isinstance(model, SavedModel):
         return sum(weight.nbytes for weight in frozen)
-    sizes: dict[Tensor, float] = {weight: stored_dtype(weight, model.frozen_dtype).itemsize for weight in frozen}
-    sizes |= {base_weight(layer): layer.bytes_per_weight for layer in marked_layers(model.skeleton).values()}
-    return round(sum(weight.numel() * size for weight, size in sizes.items()))
+    bytes_per_value: dict[Tensor, float] = {
+        weight: stored_dtype(weight, model.frozen_dtype).itemsize for weight in frozen
+    }
+    for layer in marked_layers(model.skeleton).values():
+        bytes_per_value[base_weight(layer)] = layer.bytes_per_weight
+    return round(sum(weight.numel() * size for weight, size in bytes_per_value.items()))
 
 
 class _FakeModel(SavedModel):
-    """A pretrained model with fake tensors."""
+    """A pretrained model with fake tensors. It overrides the members that would load or allocate real ones."""
 
     @lazy_property
     def module(self) -> nn.Module:
         module = self.fake_module()
-        self._equip(module)
+        self._equip(module)  # as for a real module, such as with activation checkpointing
         return module
 
     @lazy_property
@@ -118,7 +123,7 @@ class _FakeModel(SavedModel):
 
 
 def _train(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
-    """Run one client's step, while holding the memory that the rest of its block would take."""
+    """Run one client's step, while holding the memory that the other clients of its block would take."""
     trainer = replace(
         federation.learner.trainer, model=model, engine=Sequential(), epochs=None, steps=1, noisy=None, augmenter=None
     )
@@ -143,7 +148,7 @@ def _forward(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) ->
 
 
 def _evaluate(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
-    largest = max(len(federation.dataset.test_y), len(federation.validation))
+    largest = max(len(federation.dataset.test_y), len(federation.validation_indices))
     count = min(largest, part_size(x, on_gpu=federation.experiment.training.device != "cpu"))
     with torch.no_grad(), isolated_rng(), evaluating(model.module):
         model.batch_loss(model.module, repeat_sample(x, count), repeat_sample(y, count))

@@ -42,8 +42,11 @@ def frozen_cache_note(federation: Federation) -> str:
     frozen = federation.learner.model.frozen
     if not frozen.calls:  # no layer is cached
         return ""
-    size = frozen.size_bytes * (len(federation.dataset.y) + len(federation.dataset.test_y))
-    where = "of memory" if size <= IN_MEMORY else f"in each worker, {human_bytes(IN_MEMORY)} in memory and more on disk"
+    samples = len(federation.dataset.y) + len(federation.dataset.test_y)
+    size = frozen.size_bytes * samples
+    where = "of memory"
+    if size > IN_MEMORY:  # the cache's limit in bytes
+        where = f"in each worker, {human_bytes(IN_MEMORY)} in memory and more on disk"
     cost = f"which takes up to {human_bytes(size)} {where}"
     if frozen.in_training:
         return f"layers that are not trained are computed once for each sample, {cost}"
@@ -60,13 +63,17 @@ def missing_weights_note(federation: Federation) -> str:
     if not isinstance(module, Pretrained) or has_weights(module.home):
         return ""
     name = display_name(module.home)
-    remedy = "a run needs them in this folder" if name == module.home else "a run downloads them"
+    is_local_folder = name == module.home  # a folder in the Hub's cache is displayed as the model's name
+    remedy = "a run needs them in this folder" if is_local_folder else "a run downloads them"
     return f"the weights of {name!r} are not on this machine, and only its configuration was checked; {remedy}"
 
 
 def metric_direction_note(federation: Federation) -> str:
     evaluation = federation.custom_evaluation
-    if evaluation is None or not evaluation.names or evaluation.leading in evaluation.evaluator.lower_is_better:
+    if evaluation is None or not evaluation.names:
+        return ""
+    known_directions = evaluation.evaluator.lower_is_better
+    if evaluation.leading in known_directions:  # the metric that chooses the best round
         return ""
     return WarningNote(
         f"training.evaluate does not say in which direction {evaluation.leading!r} is better, so it cannot choose the "
@@ -76,7 +83,8 @@ def metric_direction_note(federation: Federation) -> str:
 
 def cross_evaluation_notes(federation: Federation) -> list[str]:
     clients = federation.run_info.clients
-    if not federation.declared.traits.local or len(federation.cross_evaluated) == clients:
+    clients_train_alone = federation.method_traits.local
+    if not clients_train_alone or len(federation.cross_evaluated) == clients:
         return []
     return [
         f"a random sample of {len(federation.cross_evaluated)} of the {clients:,} models is scored on the common test "

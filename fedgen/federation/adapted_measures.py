@@ -2,9 +2,10 @@
 
 Two conversions may be needed:
 
-- Built-in measures of classes take logits. Outputs of another *form* (`output_trial.py`) are converted for them.
-- fedgen may have changed the dtype, shape or values of the targets when it read them. Custom code gets the *given*
-  targets back, as the user's data set has them.
+- Built-in measures of classes take logits. Outputs of another *form*, such as probabilities, are converted for them.
+- fedgen may have converted the targets when it read them, as from float32[b, 1] of -1 and 1 to int64[b] of 0 and 1.
+  Custom code gets the *given* targets back. `dataset.given_y` is an empty tensor with their dtype and shape, and
+  `dataset.given_labels` has their values.
 """
 
 from __future__ import annotations
@@ -31,17 +32,20 @@ from fedgen.settings.sections import ModelSection
 def adapt_measures(section: ModelSection, model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
     """Return the model with a loss and metrics that take outputs of this form, and the targets of this data set."""
     padding = _find_padding(section, model.loss) if dataset.kind == "tokens" else None
-    loss_form = form
-    if form and names_custom_code(section.loss_name):
-        # A built-in loss may stand in for the user's loss of torch. Like that, it gets the values unconverted.
-        loss_form = replace(form, scale="logits")
-    loss = _adapt_measure(model.loss, loss_form, dataset, padding)
+    loss = _adapt_measure(model.loss, _form_for_loss(section, form), dataset, padding)
     metrics = {name: _adapt_measure(metric, form, dataset, padding) for name, metric in model.metrics.items()}
 
     model = _with_given_targets(model, form, dataset)
     if loss is model.loss and metrics == model.metrics:
         return model
     return model.replace(loss=loss, metrics=metrics)
+
+
+def _form_for_loss(section: ModelSection, form: OutputForm | None) -> OutputForm | None:
+    """Let a loss that the user has named, such as torch's cross-entropy, get the values of the outputs unchanged."""
+    if form and names_custom_code(section.loss_name):
+        return replace(form, scale="logits")  # logits are never converted
+    return form
 
 
 def _adapt_measure(measure: PerSample, form: OutputForm | None, dataset: Dataset, padding: int | None) -> PerSample:
@@ -60,18 +64,19 @@ def _adapt_measure(measure: PerSample, form: OutputForm | None, dataset: Dataset
 
 def _with_given_targets(model: Model, form: OutputForm | None, dataset: Dataset) -> Model:
     """Let the user's training loop get the given targets, if it has a binary classifier or labels of its own."""
-    template = dataset.given_y  # an empty tensor with their dtype and shape
-    if template is None or not dataset.is_converted:
+    if dataset.given_y is None or not dataset.is_converted:
         return model
     labels = dataset.given_labels
-    is_custom_module = dataset.raw_test is not None
-    is_custom_binary_classifier = is_custom_module and form is not None and form.binary
-    if not is_custom_binary_classifier:
-        if labels is None:
-            return model
-        if dataset.kind == "classes" and not labels.values:
-            # With one output per class, a loop gets class indices as [b], even if the data set has them as [b, 1].
-            template = dataset.y[:0].clone()
+    is_custom_module = dataset.raw_test is not None  # raw samples are kept only for such a module
+    if is_custom_module and form is not None and form.binary:
+        template = dataset.given_y
+    elif labels is None:
+        return model
+    elif dataset.kind == "classes" and not labels.values:
+        # The labels are class indices. A loop gets them as [b], even if the data set has them as [b, 1].
+        template = dataset.y[:0].clone()
+    else:
+        template = dataset.given_y
     return model.replace(given_targets=partial(as_given, template, labels=labels))
 
 
@@ -86,15 +91,18 @@ def adapt_measures_later(section: ModelSection, model: Model, dataset: Dataset) 
     """Adapt the measures when they get their first outputs. This is for debug mode, which makes no trials."""
     adapted_measures: dict[str, PerSample] = {}
 
-    def defer(name: str, measure: PerSample) -> PerSample:
+    def defer(name: str) -> PerSample:
         def call(outputs: Tensor, y: Tensor) -> Tensor:
             if not adapted_measures:
                 form = find_form(section, model, dataset, outputs)
                 adapted_measures.update(adapt_measures(section, model, form, dataset).measures)
             return adapted_measures[name](outputs, y)
 
-        return with_call(measure, call) if declared_traits(model.measures[name]).takes_logits else measure
+        return call
 
-    model_for_logits = adapt_measures(section, model, OutputForm(dataset.targets), dataset)  # supplies their traits
-    measures = {name: defer(name, measure) for name, measure in model_for_logits.measures.items()}
+    # Adapt all measures as if the outputs were logits, and then replace the calls of those that depend on the form.
+    measures = dict(adapt_measures(section, model, OutputForm(dataset.targets), dataset).measures)
+    for name, original in model.measures.items():
+        if declared_traits(original).takes_logits:
+            measures[name] = with_call(measures[name], defer(name))
     return model.replace(loss=measures.pop("loss"), metrics=measures)

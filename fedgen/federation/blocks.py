@@ -1,7 +1,7 @@
 """Automatic block sizes and slice widths, chosen identically on every machine.
 
 A *block* is the clients that a worker trains together. Most engines train them in *lockstep*, as one batched
-computation; the engines in `ALONE` train them one by one. More blocks keep more workers busy, but each has an overhead.
+computation; the others train them one by one. More blocks keep more workers busy, but each has an overhead.
 
 A *row* is one client's flattened model, and a *slice* is the columns of all rows that a rule reads at a time.
 """
@@ -36,7 +36,10 @@ MIN_LOCKSTEP_SIZE = 32
 
 @dataclass(frozen=True)
 class ClientCost:
-    """The cost of a client's round: its model's bytes, and its operations (0 if clients train in lockstep)."""
+    """The cost of a client's round: its model's bytes, and its floating-point operations.
+
+    The operations are counted only if the clients train one by one, and are otherwise 0.
+    """
 
     row_bytes: int
     operations: float = 0.0
@@ -78,6 +81,7 @@ def _smallest_efficient_size(experiment: Experiment, cost: ClientCost) -> int:
     if trains_in_lockstep and experiment.federation.mode != "gossip":
         rows_of_small_block = _small_block_bytes(experiment) // cost.row_bytes
         return max(MIN_LOCKSTEP_SIZE, 2 * rows_of_small_block)
+    # Without counted operations, as for gossip in lockstep, this gives one block, which `_largest_size` then divides.
     cohort = experiment.cohort_size
     overhead = OVERHEAD_PER_BLOCK + OVERHEAD_PER_WEIGHT * cost.row_bytes / 4  # a weight has 4 bytes
     affordable_blocks = 1 + int(MAX_OVERHEAD_SHARE * cohort * cost.operations / overhead)
@@ -85,13 +89,14 @@ def _smallest_efficient_size(experiment: Experiment, cost: ClientCost) -> int:
 
 
 def _largest_size(experiment: Experiment, cost: ClientCost) -> int:
-    """Return the largest block that fits into memory, or in gossip into a core's cache."""
+    """Return the largest size that leaves `MIN_BLOCKS` and fits into memory; in gossip, that fits a core's cache."""
     cohort = experiment.cohort_size
     small_block_bytes = _small_block_bytes(experiment)
     if experiment.federation.mode == "gossip":
         blocks_to_fit_cache = _divide_up(cohort * cost.row_bytes, 2 * small_block_bytes)
         return _divide_up(cohort, blocks_to_fit_cache)
-    size_for_min_blocks = max(_divide_up(cohort, MIN_BLOCKS), small_block_bytes // cost.row_bytes)
+    rows_of_small_block = small_block_bytes // cost.row_bytes
+    size_for_min_blocks = max(_divide_up(cohort, MIN_BLOCKS), rows_of_small_block)
     rows_in_memory = max(1, _max_block_bytes(experiment) // cost.row_bytes)
     return min(size_for_min_blocks, rows_in_memory)
 
@@ -112,7 +117,7 @@ def _divide_up(dividend: int, divisor: int) -> int:
 
 
 def slice_width(experiment: Experiment) -> int:
-    """Choose the columns per slice. A GPU synchronises once per slice, so it fills its budget."""
+    """Choose the columns per slice, a multiple of `SLICE`. A GPU synchronises once per slice, so it takes many."""
     if experiment.training.device == "cpu":
         return SLICE
     column_bytes = (4 + 8) * experiment.cohort_size  # each value as float32 and as float64

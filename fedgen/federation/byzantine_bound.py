@@ -35,9 +35,9 @@ def with_byzantine_bound(
     """Return the experiment with a number as `aggregation.f`."""
     if not experiment.aggregation.has_default_f:
         return experiment
-    if rule.linear or not derives_f(experiment.model_dump()):
+    if rule.linear or not derives_f(experiment.model_dump()):  # for example, the run has no attackers
         f = 0
-    elif experiment.merges_models:
+    elif experiment.merges_models:  # gossip, in which peers exchange their models
         attackers, inbox_size = _examine_inboxes(experiment, participants, get_network())
         f = _largest_bound(experiment, rule, attackers, inbox_size)
     else:
@@ -54,7 +54,10 @@ def attackers_per_round(experiment: Experiment, cohort: int) -> int:
 
 
 def byzantine_exposure(participants: Participants, received: Matrix, senders: Tensor, round: int) -> Array:
-    """Count the Byzantine messages int64[k] of each honest peer. received csr[N, m] has the messages of senders[m]."""
+    """Return the number of Byzantine messages in each honest peer's inbox.
+
+    `received` is a sparse matrix [peers, messages], whose entry (i, j) says that peer i got the message of senders[j].
+    """
     peers = received.shape[0]
     byzantine = participants.byzantine_among(senders, round).numpy()
     receivers, messages = list_edges(received)
@@ -66,28 +69,34 @@ def byzantine_exposure(participants: Participants, received: Matrix, senders: Te
 
 def _largest_bound(experiment: Experiment, rule: Rule, attackers: int, updates: int) -> int:
     """Return the largest f, up to `attackers`, for which so many updates are enough."""
-    is_star = experiment.federation.mode == "star"
-    if is_star and "root_samples" not in experiment.aggregation.rule.params:
+    has_server = experiment.federation.mode == "star"
+    if has_server and "root_samples" not in experiment.aggregation.rule.params:
         # Without trusted samples on the server, a rule needs an honest majority.
         attackers = min(attackers, (updates - 1) // 2)
     # SPSA's peers flood their messages, and a round must succeed even if the f attackers send none.
-    may_stay_silent = not is_star and not experiment.merges_models
+    may_stay_silent = not has_server and not experiment.merges_models
     for f in range(attackers, 0, -1):
-        if rule.minimum(f) <= (updates - f if may_stay_silent else updates):
+        needed_updates = rule.minimum(f)
+        certain_updates = updates - f if may_stay_silent else updates
+        if needed_updates <= certain_updates:
             return f
     return 0
 
 
+def _list_examined_rounds(experiment: Experiment, network: GossipNetwork) -> list[int]:
+    """Return the first attacked round, and some later ones if the graph or the attackers change."""
+    byzantine = experiment.byzantine
+    if network.static and not byzantine.redraw:
+        return [byzantine.start]
+    attacked_rounds = range(byzantine.start, experiment.federation.rounds, byzantine.every)
+    return [byzantine.start, *attacked_rounds[1:EXAMINED_ROUNDS]]
+
+
 def _examine_inboxes(experiment: Experiment, participants: Participants, network: GossipNetwork) -> tuple[int, int]:
     """Return the largest number of Byzantine neighbours of an honest peer, and the size of a small inbox."""
-    schedule = experiment.byzantine
     attackers = 0
     sizes = []
-    are_rounds_alike = network.static and not schedule.redraw
-    for index in range(1 if are_rounds_alike else EXAMINED_ROUNDS):
-        round = schedule.start + index * schedule.every
-        if index and round >= experiment.federation.rounds:
-            break
+    for round in _list_examined_rounds(experiment, network):
         graph = network.graph(round)
         exposure = byzantine_exposure(participants, graph.in_weights, torch.arange(graph.peers), round)
         attackers = max(attackers, int(exposure.max()))

@@ -1,6 +1,7 @@
 """Checks that the model and the components of an experiment fit the targets and the samples.
 
-Each component declares the *target types* that it supports, such as "classes", or "numbers" for a regression.
+Each component declares the *target types* that it supports, such as "classes", or "numbers" for a regression. That of
+the data is `targets.kind`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def target_types(component_kind: str, name: str, component: Callable[..., object
     if not isinstance(component, type):  # a function, for which an adapter declares them
         component = registry.declared_class(component_kind, name)
     assert isinstance(component, type)
-    component_class = conformity.of_kind(component_kind, name, component)
+    component_class = conformity.of_kind(component_kind, name, component)  # raises if it has the wrong base class
     assert issubclass(component_class, Partition | Method | Attack)
     return component_class.target_types
 
@@ -39,11 +40,11 @@ def check_target_types(
     supported_types = target_types(component_kind, name, component)
     if targets.kind in supported_types:
         return
-    # An experiment needs another partition, loss or metric where one does not fit.
-    members = registry.members(component_kind).items() if component_kind in ("partition", "loss", "metric") else ()
-    fitting = [
-        other_name for other_name, member in members if targets.kind in target_types(component_kind, other_name, member)
-    ]
+    fitting = []
+    if component_kind in ("partition", "loss", "metric"):  # for these, the message lists the alternatives
+        for other_name, other in registry.members(component_kind).items():
+            if targets.kind in target_types(component_kind, other_name, other):
+                fitting.append(other_name)
     remedy = f"choose from {', '.join(fitting)}, or your own" if fitting else "choose another, or leave it out"
     raise SettingError(
         f"{setting} {name!r} is made for {' or '.join(supported_types)}, and the targets of the data are "
@@ -52,7 +53,7 @@ def check_target_types(
 
 
 def supported_kinds(experiment: Experiment) -> list[tuple[TargetKind, ...]]:
-    """Return the kinds of targets that the loss supports, and those of each metric."""
+    """Return the target types that the loss supports, and those of each metric."""
     named = [("loss", experiment.model.loss_name), *(("metric", name) for name in experiment.model.metric_names)]
     return [declared_traits(registry.find(component_kind, name)).target_types for component_kind, name in named]
 
@@ -68,18 +69,22 @@ def partitions_by_rank(experiment: Experiment, targets: Targets) -> bool:
     Built-in partitions by class need that. It also lets them divide a regression with one integer target.
     """
     name = experiment.data.partition.name
-    if targets.given is None or targets.kind not in ("classes", "numbers") or names_custom_code(name):
+    has_integer_labels = targets.given is not None and targets.kind in ("classes", "numbers")
+    if not has_integer_labels or names_custom_code(name):
         return False
     supported_types = target_types("partition", name, registry.find("partition", name))
     if "classes" not in supported_types:
         return False
-    return targets.kind == "classes" or ("numbers" not in supported_types and targets.outputs == 1)
+    if targets.kind == "classes":
+        return True
+    return "numbers" not in supported_types and targets.outputs == 1
 
 
 def check_targets(experiment: Experiment, targets: Targets) -> None:
     """Raise one SettingError for all components that do not support this kind of targets."""
     chosen = []  # the setting, the kind of component, and its name
-    if not (has_own_data(experiment) or targets.kind == "custom" or partitions_by_rank(experiment, targets)):
+    partition_reads_targets = not has_own_data(experiment) and targets.kind != "custom"
+    if partition_reads_targets and not partitions_by_rank(experiment, targets):
         chosen.append(("data.partition", "partition", experiment.data.partition.name))
     chosen.append(("training.method", "method", experiment.training.method.name))
     chosen += [("training.wrappers", "wrapper", wrapper.name) for wrapper in experiment.training.wrappers]
@@ -110,7 +115,8 @@ def check_test_categories(experiment: Experiment, dataset: Dataset) -> None:
         train_x = dataset.x[:, features]
         test_x = dataset.test_x[:, features]
         is_constant = train_x.amin(0) == train_x.amax(0)
-        unseen_counts = (test_x > train_x[0]).sum(0) * is_constant
+        value_if_absent = train_x[0]
+        unseen_counts = (test_x > value_if_absent).sum(0) * is_constant
         rows = int(unseen_counts.max())
         if rows >= max(MIN_UNSEEN_ROWS, MIN_UNSEEN_SHARE * len(test_x)):
             category = column.categories[int(unseen_counts.argmax())]

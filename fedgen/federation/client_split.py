@@ -1,6 +1,6 @@
 """Assigns the samples to clients, to their local test sets and to the server's validation set.
 
-A sample is identified by its *number*, which is its index in the data set. `divide_dataset` takes three steps:
+A sample is identified by its index in the data set. `divide_dataset` takes three steps:
 
 1. The server holds out some samples, for validation and as the trusted *root* samples that some rules need.
 2. The partition divides the others into one *shard* per client (`partitioning.py`).
@@ -47,7 +47,7 @@ class ClientSplit:
         counts: int64[N], the number of training samples, also of clients at other sites.
         class_counts: int64[N, classes], the same by class, if that is known.
         owners: The names of the clients, if the data has them.
-        serves: Whether this process has the server's samples, which a site does not.
+        is_site: Whether this process is a site, which lacks the server's samples.
         given_tests: Whether `client_tests` index the data set's test set, rather than its training set.
     """
 
@@ -58,26 +58,32 @@ class ClientSplit:
     counts: Tensor
     class_counts: Tensor | None
     owners: tuple[str, ...] = ()
-    serves: bool = True
+    is_site: bool = False
     given_tests: bool = False
 
     @property
     def held_out_locally(self) -> list[Tensor]:
-        """The numbers of the training samples that each client holds out as its local test set."""
+        """The indices of the training samples that each client holds out as its local test set."""
         return [tests[:0] for tests in self.client_tests] if self.given_tests else self.client_tests
 
     @property
     def whole(self) -> list[Shard]:
-        """The sorted sample numbers of each client, including its local test set."""
-        return [torch.cat(both).sort().values.numpy() for both in zip(self.shards, self.held_out_locally, strict=True)]
+        """The sorted sample indices of each client, including its local test set."""
+        pairs = zip(self.shards, self.held_out_locally, strict=True)
+        return [torch.cat([shard, tests]).sort().values.numpy() for shard, tests in pairs]
 
     @classmethod
     def of_server(
-        cls, held_out: Tensor, counts: Tensor, tested: Tensor, class_counts: Tensor | None, owners: tuple[str, ...] = ()
+        cls,
+        held_out: Tensor,
+        counts: Tensor,
+        test_counts: Tensor,
+        class_counts: Tensor | None,
+        owners: tuple[str, ...] = (),
     ) -> ClientSplit:
-        """Build the split of a cross-silo server. `tested` int64[N] are the sizes of the sites' test sets."""
+        """Build the split of a cross-silo server. `test_counts` int64[N] are the sizes of the sites' test sets."""
         no_samples = held_out[:0]
-        tests = [torch.arange(count) for count in tested.tolist()]
+        tests = [torch.arange(count) for count in test_counts.tolist()]
         return cls(
             shards=[no_samples] * len(counts),
             client_tests=tests,
@@ -96,10 +102,10 @@ class ClientSplit:
         tests: Tensor,
         counts: Tensor,
         class_counts: Tensor | None,
-        came_later: bool = False,
+        joined_later: bool = False,
     ) -> ClientSplit:
         """Build the split of a site. Its sample count must be the agreed one, unless it joined later."""
-        if int(counts[client]) != len(samples) and not came_later:
+        if int(counts[client]) != len(samples) and not joined_later:
             raise SettingError(
                 f"client {client} has {len(samples)} training samples, and {int(counts[client])} were agreed on; give "
                 "it the data that it reported, or agree on the new number"
@@ -114,7 +120,7 @@ class ClientSplit:
             held_out=no_samples,
             counts=counts,
             class_counts=class_counts,
-            serves=False,
+            is_site=True,
         )
 
 
@@ -125,7 +131,7 @@ def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) 
     except SettingError:
         if not has_own_data(experiment):
             raise
-    # The clients never read their shards, so a partition that fails is no obstacle.
+    # These clients load their own data, so a partition that fails is no obstacle. Each gets a placeholder of one sample.
     training, held_out = _hold_out_for_server(experiment, dataset, None, Streams(experiment.split_seed))
     shards = [training[:1]] * experiment.data.clients
     tests = [training[:0]] * experiment.data.clients
@@ -149,29 +155,42 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     class_counts = _class_counts(dataset, shards) if dataset.kind == "classes" else None
     split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners)
     test_owners = _find_test_owners(experiment, dataset)
-    if test_owners is None or owners != dataset.clients:
-        return dataset, split
-    # Group the test samples by owner. Those without one have -1, and come first.
-    sizes = (test_owners + 1).bincount(minlength=len(owners) + 1).tolist()
-    _without_owner, *tests_by_owner = test_owners.argsort(stable=True).split(sizes)
-    return dataset, replace(split, client_tests=tests_by_owner, given_tests=True)
+    are_owners_the_clients = owners == dataset.clients
+    if test_owners is not None and are_owners_the_clients:
+        split = replace(split, client_tests=_group_by_owner(test_owners, len(owners)), given_tests=True)
+    return dataset, split
+
+
+def _group_by_owner(owner_of_sample: Tensor, owner_count: int) -> list[Tensor]:
+    """Return the indices of each owner's samples. The owner -1 means none.
+
+    >>> _group_by_owner(torch.tensor([1, -1, 0, 1]), 2)
+    [tensor([2]), tensor([0, 3])]
+    """
+    sizes = (owner_of_sample + 1).bincount(minlength=owner_count + 1).tolist()
+    _without_owner, *by_owner = owner_of_sample.argsort(stable=True).split(sizes)
+    return by_owner
 
 
 def _find_test_owners(experiment: Experiment, dataset: Dataset) -> Tensor | None:
-    """Return the client int64[s] of each test sample, or -1, if the test set supplies the local test sets."""
-    if dataset.test_owner is None or not (dataset.test_owner >= 0).any():
-        return dataset.test_client
-    predicts = registry.declared_class("method", experiment.training.method.name).traits.predicts
+    """Return the owner int64[s] of each test sample, or -1, if the test set supplies the local test sets."""
+    owners_in_file = dataset.test_owner
+    if owners_in_file is None or (owners_in_file < 0).all():
+        return dataset.test_client  # None, unless the user has given a test set for each client
     # The scores of single clients have no noise, so a private run reports them only on request.
     is_private = experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none"
-    return dataset.test_owner if predicts and not (experiment.data.client_test or is_private) else None
+    if is_private or experiment.data.client_test:
+        return None
+    trains_predictor = registry.declared_class("method", experiment.training.method.name).traits.predicts
+    return owners_in_file if trains_predictor else None
 
 
 def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
     classes = len(dataset.classes)
-    owner = torch.repeat_interleave(torch.arange(len(shards)), torch.tensor([len(shard) for shard in shards]))
+    client = torch.repeat_interleave(torch.arange(len(shards)), torch.tensor([len(shard) for shard in shards]))
     y = dataset.y[torch.cat(shards)]
-    flat_indices = (owner * classes + y)[y >= 0]
+    has_label = y >= 0
+    flat_indices = (client * classes + y)[has_label]
     return torch.bincount(flat_indices, minlength=len(shards) * classes).view(len(shards), classes)
 
 
@@ -187,7 +206,7 @@ def _hold_out_for_server(
     if dataset.validation:  # the data set ends with so many validation samples
         return torch.arange(samples - dataset.validation), torch.arange(samples - dataset.validation, samples)
     shuffled = shuffled_numbers("validation", torch.arange(samples), streams)
-    is_protected = np.zeros(samples, np.bool_)
+    is_protected = np.zeros(samples, np.bool_)  # in the order of `shuffled`
     reading_version = min(choice.params.get("reading", 2) for choice in (data.dataset, data.partition))
     if ReadingRules(reading_version).splits_by_group:  # false only to repeat the runs of early versions
         if dataset.kind == "classes":
@@ -209,7 +228,7 @@ def _find_last_of_each_group(group_of_sample: Array) -> Array:
 
 
 def hold_out_local(share: float, shards: list[Tensor], streams: Streams) -> tuple[list[Tensor], list[Tensor]]:
-    """Split each shard into sorted training and local test numbers, keeping at least one for training."""
+    """Split each shard into sorted training and local test indices, keeping at least one for training."""
     if not share:
         return shards, [shard[:0] for shard in shards]
     training, held_out = [], []
@@ -229,7 +248,7 @@ def hold_out_local(share: float, shards: list[Tensor], streams: Streams) -> tupl
 def split_off_root(
     experiment: Experiment, count: int, held_out: Tensor, streams: Streams
 ) -> tuple[Tensor | None, Tensor]:
-    """Split the held-out numbers into the server's `count` root samples (None for 0) and the rest."""
+    """Split the held-out indices into the server's `count` root samples (None for 0) and the rest."""
     if not count:
         return None, held_out
     if count > len(held_out) and experiment.cross_silo:
@@ -247,7 +266,7 @@ def split_off_root(
     return shuffled[:count].sort().values, shuffled[count:].sort().values
 
 
-def shuffled_numbers(purpose: str, numbers: Tensor, streams: Streams) -> Tensor:
-    """Return the sample numbers in a random order that depends on the purpose."""
-    keys = streams.words(purpose, 0, numbers, 1)[:, 0]
-    return numbers[torch.from_numpy(keys.argsort(kind="stable"))]
+def shuffled_numbers(purpose: str, indices: Tensor, streams: Streams) -> Tensor:
+    """Return the sample indices in a random order that depends on the purpose."""
+    random_keys = streams.words(purpose, 0, indices, 1)[:, 0]
+    return indices[torch.from_numpy(random_keys.argsort(kind="stable"))]

@@ -25,7 +25,7 @@ def validation_by_client(
         ownership: The owner of each training sample, if the partition knows them.
     """
     if dataset.validation_client is not None:
-        first_validation_index = len(dataset.y) - dataset.validation
+        first_validation_index = len(dataset.y) - dataset.validation  # the data set ends with so many samples
         client = dataset.validation_client[validation - first_validation_index]
     else:
         has_given_validation_set = dataset.validation > 0  # whose samples have no owners
@@ -45,7 +45,9 @@ def _group_samples(dataset: Dataset, ownership: Ownership | None) -> Tensor:
     if ownership is not None:
         return torch.from_numpy(ownership.owner).long()
     group = dataset.y if dataset.labelled.kind == "classes" else torch.zeros(len(dataset.y), dtype=torch.int64)
-    return group if dataset.domain is None else group * len(dataset.domains) + dataset.domain
+    if dataset.domain is None:
+        return group
+    return group * len(dataset.domains) + dataset.domain
 
 
 def _assign_in_proportion(group: Tensor, training_group: Tensor, training_client: Tensor) -> Tensor:
@@ -58,11 +60,11 @@ def _assign_in_proportion(group: Tensor, training_group: Tensor, training_client
     >>> _assign_in_proportion(torch.tensor([7, 8, 7, 9]), training_group, training_client)
     tensor([ 0,  0,  1, -1])
     """
-    training_group, training_order = training_group.sort(stable=True)
-    group, order = group.sort(stable=True)
-    training_start, training_count = _find_ranges(training_group, group)
-    start, count = _find_ranges(group, group)
-    rank = torch.arange(len(group)) - start
+    sorted_training_group, training_order = training_group.sort(stable=True)
+    sorted_group, order = group.sort(stable=True)
+    training_start, training_count = _find_ranges(sorted_training_group, sorted_group)
+    start, count = _find_ranges(sorted_group, sorted_group)
+    rank = torch.arange(len(group)) - start  # of each validation sample within its group
     # A sample takes the training sample at the fraction (rank + 1/2) / count of its group.
     position = training_start + (2 * rank + 1) * training_count // (2 * count)
     client = training_client[training_order][position.clamp(max=len(training_group) - 1)]

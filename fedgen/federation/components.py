@@ -1,13 +1,7 @@
 """The components of an experiment that are the same for all participants and need none of their samples.
 
-The constructor builds them in this order:
-
-1. `_build_learner`: the model and its trainer. Most settings of "auto" depend on these, and now get their values.
-2. `_build_components`: the method, the rule, the privacy mechanism, the attack and the rest. This step amends the first
-   in two ways: the method may resolve further settings, and DP-SGD adds its noise to the trainer.
-
-The builders get the *unresolved* experiment, because a component may resolve its own "auto". All later code reads the
-resolved one, `Components.experiment`.
+They are built from the *unresolved* experiment, in which settings may still be "auto". The model, the method and the
+rule each decide some of these. All later code reads the result, `Components.experiment`.
 
 A *row* is a flat vector that a client sends. There are N clients, n of them in a block, and a model has d values.
 """
@@ -32,7 +26,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.basics.used_settings import forget_used
 from fedgen.compression.base import Compressor
 from fedgen.compression.channel import Channel
-from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, RunInfo
+from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, RunInfo, Traits
 from fedgen.contracts.attack import LocalTraining
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import attach_old_learner
@@ -40,25 +34,23 @@ from fedgen.custom.origin import has_custom_hook
 from fedgen.custom.seeding import seed_hooks, seeded
 from fedgen.data.hub import is_planning
 from fedgen.evaluation.measure import BLOCK
-from fedgen.federation.blocks import ClientCost
 from fedgen.federation.byzantine_bound import with_byzantine_bound
 from fedgen.federation.custom_parts import custom_parts
 from fedgen.federation.custom_training import with_functions
 from fedgen.federation.engine_choice import engine_of
 from fedgen.federation.function_setup import function_setup
 from fedgen.federation.gpu_trial import building_device, probe_for_gpu
-from fedgen.federation.head import with_head
 from fedgen.federation.learner import learner_of, with_augmenter
 from fedgen.federation.learning import build_model, is_pretrained
-from fedgen.federation.output_trial import with_output_kind
 from fedgen.federation.participants import Participants
 from fedgen.federation.privacy_setup import build_privacy_mechanism, with_dp_sgd, with_noise
 from fedgen.federation.probing import ProbeResult
-from fedgen.federation.resolve import resolve_auto, with_aggregated, with_learning_rate
+from fedgen.federation.resolve import resolve_for_model, resolve_method_parameters, with_learning_rate
 from fedgen.federation.run_info import build_run_info
 from fedgen.machine.device import HOST, lacks_bfloat16
 from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.models.custom_task import WHOLE_SET
+from fedgen.models.model import Model
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample
@@ -89,6 +81,8 @@ class Components:
 
     Attributes:
         experiment: The experiment, with every "auto" resolved that affects the result.
+        probe: What trying the model on a few samples has shown.
+        engine, engine_reason: The implementation of local training, and why no faster one was chosen.
         learner: The model, the trainer and the server optimiser.
         participants: Samples the cohort of each round, and knows the Byzantine clients.
         run_info: The `RunInfo` that components receive.
@@ -96,12 +90,15 @@ class Components:
         attackers_method: The method with the attack's `local_training`, or else `method` itself.
         inner_rule: The rule without its wrappers.
         function_setup: What a rule or an attack that is a function needs from the run.
-        declared: The class of the method without its wrappers, which declares the `traits`.
-        custom: {setting: name} of the user's own code that runs in a round; empty if everything is built in.
+        method_class, method_traits: The class of the method without its wrappers, and the properties that it declares.
+        custom_components: {setting: name} of the user's code that runs in a round; empty if everything is built in.
         alternates: Whether the model trains in alternating updates, as a GAN does.
         has_answers: Whether the samples are prompts with answers.
         classifies_images: Whether the samples are images with class labels.
+        owners: The names of the clients, if the data has them.
     """
+
+    owners: tuple[str, ...] = ()
 
     def __init__(
         self,
@@ -112,84 +109,89 @@ class Components:
         probe: ProbeResult | None = None,
         on_host: bool = False,
     ) -> None:
-        unresolved = experiment
-        # `check_combinations` refuses settings that conflict. It tests those whose facts are known so far, so it runs
-        # early to save a download, and again at the end. `reporting_conflicts` adds them to any other error.
-        if is_pretrained(unresolved.model) and not is_planning():
-            check_combinations(unresolved)
-        # Those checks read these facts from `self`, even while it is only partly built.
+        if is_pretrained(experiment.model) and not is_planning():
+            check_combinations(experiment)  # refuses conflicting settings before the weights are downloaded
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
         self.has_answers = example_data.has_answers
-        self.custom = custom_parts(unresolved)
+        self.custom_components = custom_parts(experiment)
         forget_used()  # clears the record of the settings that an earlier run in this process has used
-        with reporting_conflicts(unresolved, self):
-            self.streams = Streams(unresolved.experiment.seed)
-            self.declared = registry.declared_class("method", unresolved.training.effective_method.name)
-            self._build_learner(unresolved, example_data, counts, probe, on_host)
-            self.participants = Participants(self.experiment, counts, self.streams)
-            self.run_info = build_run_info(unresolved, example_data, counts, class_counts, self.streams)
-            self.compressor: Compressor = self._build("compression", unresolved.training.compression)
-            if unresolved.compresses and not self.compressor.error_feedback and not self.run_info.gossip:
-                self.run_info = replace(self.run_info, lossy_updates=True)
-            self._build_components(unresolved, counts)
-        check_combinations(unresolved, self)
+        with reporting_conflicts(experiment, built=self):  # if building fails, conflicting settings may be the cause
+            self._build_all(experiment, example_data, counts, class_counts, probe, on_host)
+        check_combinations(experiment, built=self)
 
-    def _build_learner(
-        self, unresolved: Experiment, example_data: Dataset, counts: Tensor, probe: ProbeResult | None, on_host: bool
+    def _build_all(
+        self,
+        unresolved: Experiment,
+        example_data: Dataset,
+        counts: Tensor,
+        class_counts: Tensor | None,
+        probe: ProbeResult | None,
+        on_host: bool,
     ) -> None:
-        """Build and probe the model, build its trainer, and resolve the settings of "auto" that depend on them."""
-        # 1. The model. The probe tries it on some samples, and chooses the engine. For a GPU, custom code is probed
-        # before the model is built; otherwise `probe_for_gpu` returns None, and the probe comes afterwards.
-        if probe is None:
-            probe = probe_for_gpu(unresolved, example_data, self.streams)
-        model = build_model(unresolved, example_data, self.streams, probe, building_device(unresolved, on_host))
-        if self.declared.traits.one_shot:  # it is not trained, and so not measured
-            model = model.replace(metrics={})
-        self.alternates = model.alternates
-        if self.alternates != self.declared.traits.alternating:
-            check_combinations(unresolved, self)  # raises, as a GAN and a classifier need different methods
-        if probe is None:
-            probe = ProbeResult.of(model, *engine_of(unresolved, model, example_data))
-        self.probe = probe
-        self.engine = probe.engine
-        self.engine_reason = probe.engine_reason
+        self.streams = Streams(unresolved.experiment.seed)
+        self.method_class = registry.declared_class("method", unresolved.training.effective_method.name)
+        self.method_traits: Traits = self.method_class.traits
 
-        # 2. The trainer.
-        unresolved = with_learning_rate(unresolved, model, self.declared.traits)
+        # 1. The model and its trainer.
+        model, self.probe = self._build_probed_model(unresolved, example_data, probe, on_host)
+        self.engine = self.probe.engine
+        self.engine_reason = self.probe.engine_reason
         samples_per_client = float(counts.double().mean())
-        learner = learner_of(unresolved, model, self.engine, on_host)
-        learner = with_augmenter(unresolved, example_data, learner)
-        learner = with_dp_sgd(unresolved, learner, samples_per_client)
-        _note_emulated_bfloat16(learner)
-        # Custom code may ignore settings. A watched learner records which ones it uses, for a note on the others.
-        self.learner = watch_learner(learner) if self.custom else learner
+        with_lr = with_learning_rate(unresolved, model, self.method_traits)
+        self.learner = self._build_learner(with_lr, model, example_data, samples_per_client, on_host)
+        resolved_for_model = resolve_for_model(with_lr, model, self.probe, example_data, samples_per_client)
 
-        # 3. The resolved experiment. It includes what the probe has found, so that a run can be read without its data.
-        with_findings = with_aggregated(with_output_kind(unresolved, model.form), model)
-        if probe.has_trial:
-            with_findings = with_head(with_findings, model)
-        client_cost = ClientCost.of(unresolved, model, self.engine, example_data, samples_per_client, probe.operations)
-        self.experiment = resolve_auto(
-            with_findings,
-            client_cost,
-            self.engine,
-            gradients=self.declared.traits.gradients,
-            samples_per_client=samples_per_client,
-            test_samples=len(example_data.test_y),
-            standardised=example_data.is_standardised,
-        )
+        # 2. The participants, and how they communicate.
+        self.participants = Participants(resolved_for_model, counts, self.streams)
+        self._build_network = partial(network_of, resolved_for_model, self.owners)
+        self.run_info = build_run_info(unresolved, example_data, counts, class_counts, self.streams)
+        self.compressor: Compressor = self._build("compression", unresolved.training.compression)
+        if unresolved.compresses and not self.compressor.error_feedback and not self.run_info.gossip:
+            self.run_info = replace(self.run_info, lossy_updates=True)
 
-    def _build_components(self, unresolved: Experiment, counts: Tensor) -> None:
-        """Build the method, the rule and the other components."""
+        # 3. The method, which resolves its own parameters, and the rule, which limits `aggregation.f`.
         self.method = self._build_method(unresolved, self.run_info, self.learner, counts)
-        self.experiment = _store_resolved_parameters(self.experiment, self.method, self.declared.traits.resolves)
-        self.function_setup = function_setup(unresolved, self.declared, self.method, self.learner, counts)
-
+        resolved_for_method = resolve_method_parameters(resolved_for_model, self.method, self.method_traits.resolves)
+        self.function_setup = function_setup(unresolved, self.method_class, self.method, self.learner, counts)
         aggregation = unresolved.aggregation
         self.inner_rule: Rule = self._build("rule", aggregation.rule, function_setup=self.function_setup)
         self.rule: Rule = _wrap(self.inner_rule, "rule_wrapper", aggregation.wrappers, {"run_info": self.run_info})
-        self.experiment = with_byzantine_bound(self.experiment, self.rule, self.participants, lambda: self.network)
+        self.experiment = with_byzantine_bound(resolved_for_method, self.rule, self.participants, lambda: self.network)
 
+        # 4. The other components.
+        self._build_privacy_mechanism(unresolved, counts)
+        self._build_attack(unresolved, counts)
+        self.selection: Selection = self._build("selection", unresolved.federation.selection)
+        self._prepare_for_custom_code()
+
+    def _build_probed_model(
+        self, unresolved: Experiment, example_data: Dataset, given_probe: ProbeResult | None, on_host: bool
+    ) -> tuple[Model, ProbeResult]:
+        """Build the model, and try it on some samples unless that has been done."""
+        # The custom code of a GPU run is probed beforehand. Any other model is probed by `build_model`.
+        earlier_probe = given_probe or probe_for_gpu(unresolved, example_data, self.streams)
+        model = build_model(unresolved, example_data, self.streams, earlier_probe, building_device(unresolved, on_host))
+        if self.method_traits.one_shot:  # the model is not trained, and so not measured
+            model = model.replace(metrics={})
+        self.alternates = model.alternates
+        if self.alternates != self.method_traits.alternating:
+            check_combinations(unresolved, built=self)  # raises, as a GAN and a classifier need different methods
+        if earlier_probe is not None:
+            return model, earlier_probe
+        engine, engine_reason = engine_of(unresolved, model, example_data)
+        return model, ProbeResult.of(model, engine, engine_reason)
+
+    def _build_learner(
+        self, experiment: Experiment, model: Model, example_data: Dataset, samples_per_client: float, on_host: bool
+    ) -> Learner:
+        learner = learner_of(experiment, model, self.engine, on_host)
+        learner = with_augmenter(experiment, example_data, learner)
+        learner = with_dp_sgd(experiment, learner, samples_per_client)
+        _note_emulated_bfloat16(learner)
+        # Custom code may ignore settings. A watched learner records which ones it uses, for a note on the others.
+        return watch_learner(learner) if self.custom_components else learner
+
+    def _build_privacy_mechanism(self, unresolved: Experiment, counts: Tensor) -> None:
         self.privacy_mechanism = build_privacy_mechanism(
             unresolved, self.run_info, self.method, self.learner, self.participants
         )
@@ -198,19 +200,14 @@ class Components:
             self.learner = with_noise(self.learner, self.privacy_mechanism.multiplier)
             self.method = self._build_method(unresolved, self.run_info, self.learner, counts)
 
-        self._build_attack(unresolved, counts)
-        self.selection: Selection = self._build("selection", unresolved.federation.selection)
-
-        if self.custom:
-            # Each call of the method then seeds the global random numbers. A built-in method needs that too, as it may
-            # call a custom optimiser or loss.
+    def _prepare_for_custom_code(self) -> None:
+        """Let every call of the method seed the global random numbers, and put its first state on the device."""
+        if self.custom_components:  # even a built-in method may call a custom optimiser or loss
             seed_hooks("method", self.method, self.run_info)
             seed_hooks("method", self.attackers_method, self.run_info)
         if self.learner.device != HOST and has_custom_hook(self.method, "initial_state"):
-            # The method is a frozen dataclass, so its `initial_state` is replaced through `vars`.
-            vars(self.method)["initial_state"] = partial(
-                _move_initial_state, self.learner.device, self.method.initial_state
-            )
+            initial_state = partial(_move_initial_state, self.learner.device, self.method.initial_state)
+            vars(self.method)["initial_state"] = initial_state  # through `vars`, as the method is a frozen dataclass
 
     @staticmethod
     def _build_method(unresolved: Experiment, run_info: RunInfo, learner: Learner, counts: Tensor) -> Method:
@@ -271,12 +268,13 @@ class Components:
 
     def sums_rows(self, broadcast: Broadcast) -> bool:
         """Return whether workers add the rows of an exchange as they arise, because nothing reads them singly."""
-        is_plain_mean = self.rule.linear and not self.rule.replaces_sum
+        is_plain_mean = self.rule.linear and not self.rule.replaces_sum  # as a subclass of the mean may do
         is_linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and is_plain_mean)
-        return is_linear and not (broadcast.keeps_rows or self.attack.omniscient)
+        are_single_rows_read = broadcast.keeps_rows or self.attack.omniscient  # by the method, or by the attacker
+        return is_linear and not are_single_rows_read
 
     def limits(self, changes: bool = True) -> Limits:
-        """Return the limits of admission. `changes` says whether rows are model updates, whose norm is limited."""
+        """Return the limits above which a row is rejected. Its norm is limited only if it has a model's `changes`."""
         aggregation = self.experiment.aggregation
         return Limits(aggregation.norm_limit if changes else inf, aggregation.statistics_limit)
 
@@ -285,7 +283,7 @@ class Components:
         return quorum(self.rule, self.experiment.aggregation.f, rows, rejected)
 
     @property
-    def tolerated(self) -> tuple[str, int]:
+    def f_setting_and_value(self) -> tuple[str, int]:
         """The name of the setting that gives the rule's bound f, and that bound. A user's function may have its own."""
         if isinstance(self.inner_rule, FunctionRule) and self.inner_rule.function.own_f is not None:
             return OWN_F, self.inner_rule.function.own_f
@@ -302,7 +300,17 @@ class Components:
         root: Tensor | None = None,
         share: float = 1.0,
     ) -> Context:
-        """Build the `Context` that the rule receives with the updates of these clients."""
+        """Build the `Context` that the rule receives with the updates of these clients.
+
+        Args:
+            reference: [d], the model from which the updates are differences.
+            layout: The tensors of an update.
+            clients: [n], the senders.
+            round: The round number.
+            memory: What the rule has kept from the last round.
+            root: [d], the server's own update on trusted samples, as FLTrust needs it.
+            share: In gossip, the total mixing weight of the peer's neighbours.
+        """
         return Context(
             reference=reference,
             layout=layout,
@@ -325,14 +333,18 @@ class Components:
 
     def seeded(self, kind: str, *key: object) -> AbstractContextManager[None]:
         """Return a context that seeds the global generators for custom code that runs outside the hooks."""
-        return seeded(kind, self.streams, *key) if self.custom else nullcontext()
+        return seeded(kind, self.streams, *key) if self.custom_components else nullcontext()
 
     # Privacy
 
     def mechanism_context(
         self, clients: Tensor, weights: Tensor, layout: Layout, round: int, everyone: bool = True, reduce: str = ""
     ) -> MechanismContext:
-        """Build the context that the privacy mechanism receives with the updates of these clients."""
+        """Build the context that the privacy mechanism receives with the updates of these clients.
+
+        `everyone` says that all clients were asked, rather than a cohort. `reduce` is what the server does with the
+        updates: "aggregate" them by the rule, "sum" them, or first "derive" other rows from them.
+        """
         return MechanismContext(
             clients=clients,
             weights=weights,
@@ -360,8 +372,8 @@ class Components:
 
     @lazy_property
     def network(self) -> GossipNetwork:
-        """The communication graph of gossip, which only the loop of the rounds uses."""
-        return network_of(self.experiment)
+        """The communication graph of gossip, whose nodes may have the clients' names."""
+        return self._build_network()
 
     @property
     def common_state(self) -> frozenset[str]:
@@ -390,8 +402,10 @@ class Components:
         return every
 
     def whole_batches(self, samples: int) -> int:
-        """Round a number of samples that are evaluated at a time, so that it splits nothing that belongs together."""
-        return WHOLE_SET if self.experiment.training.evaluate else self.learner.model.whole_batches(samples)
+        """Round the number of samples that are evaluated at a time, so that no batch of a custom loss is split."""
+        if self.experiment.training.evaluate:  # the user's test loop gets all samples at once
+            return WHOLE_SET
+        return self.learner.model.whole_batches(samples)
 
     def evaluation_blocks(self, samples: int) -> list[slice]:
         """Cut a held-out set into the slices that are evaluated at a time, independently of the workers."""
@@ -400,10 +414,11 @@ class Components:
     @lazy_property
     def evaluates_clients_together(self) -> bool:
         """Whether one evaluation batch may hold the samples of several clients."""
-        has_custom_metrics = "model.loss" in self.custom or "model.metrics" in self.custom
+        has_custom_metrics = "model.loss" in self.custom_components or "model.metrics" in self.custom_components
         is_custom = has_custom_metrics or has_custom_hook(self.method, "evaluate")
-        are_samples_independent = self.whole_batches(1) == 1 and not self.learner.model.remembers
-        return are_samples_independent and not is_custom
+        scores_single_samples = self.whole_batches(1) == 1
+        has_changing_attribute = bool(self.learner.model.remembers)
+        return scores_single_samples and not has_changing_attribute and not is_custom
 
     @property
     def evaluator_client_state(self) -> frozenset[str]:
@@ -413,11 +428,11 @@ class Components:
 
     def for_evaluation(self, state: Tensors) -> Tensors:
         """Return the state whose "model" is the one to evaluate and save, which may be a moving average."""
-        average_key = self.declared.traits.running_mean  # "" if the method keeps no moving average
+        average_key = self.method_traits.running_mean  # "" if the method keeps no moving average
         if average_key not in state:
             return state
         moving_average = state[average_key]
-        other_columns = state["model"][..., moving_average.shape[-1] :]
+        other_columns = state["model"][..., moving_average.shape[-1] :]  # such as a GAN's discriminator
         return {**state, "model": torch.cat([moving_average, other_columns], -1)}
 
     def to_state_dict(self, row: Tensor) -> Tensors:
@@ -441,17 +456,6 @@ def _note_emulated_bfloat16(learner: Learner) -> None:
             "this GPU has no native bfloat16, so it saves memory here, but is likely slower than float32; with SPSA, "
             'set model.frozen_dtype = "float16" instead'
         )
-
-
-def _store_resolved_parameters(experiment: Experiment, method: Method, names: tuple[str, ...]) -> Experiment:
-    """Return the experiment with the values that the method has chosen for "auto", which a resumed run needs."""
-    choice = experiment.training.method
-    while hasattr(method, "inner"):
-        method = method.inner
-    resolved = {name: getattr(method, name) for name in names if choice.params.get(name) == "auto"}
-    if not resolved:
-        return experiment
-    return experiment.replace(training={"method": {**choice.model_dump(), **resolved}})
 
 
 def _apply_local_training(local_training: LocalTraining, learner: Learner) -> Learner:

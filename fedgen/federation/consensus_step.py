@@ -1,7 +1,8 @@
 """Chooses the consensus step of compressed gossip (CHOCO-SGD) for the compressor and the mixing weights.
 
-Peers mix copies that lag behind their models. The more a compressor leaves out, the less of a merge they can apply
-before that lag grows without bound. A step that is too small only slows the mixing.
+A peer's neighbours keep a copy of its model, which its compressed messages update. The more a compressor leaves out,
+the further these copies lag behind. Peers mix the copies, and apply only the fraction `step` of the resulting change,
+or else the lag would grow without bound. A step that is too small only slows the mixing.
 
 A peer's *share* is the total mixing weight that it gives to its neighbours. The step scales that share, and is chosen
 so that step * share stays within what is stable for the compressor.
@@ -31,7 +32,8 @@ def with_consensus_step(experiment: Experiment) -> Experiment:
         return experiment.replace(gossip={"consensus_step": SMALLEST_STEP})
     network = network_of(experiment)
     compressor = experiment.training.compression
-    largest_share = 1 - float(network.matrix(0).diagonal().min())
+    self_weights = network.matrix(0).diagonal()  # of the mixing matrix of round 0
+    largest_share = 1 - float(self_weights.min())
     stable_share = _stable_directed_share(compressor) if _is_directed(network) else _stable_share(compressor)
     step = 1.0
     if largest_share > stable_share:
@@ -44,7 +46,9 @@ def _may_merge_repeatedly(experiment: Experiment) -> bool:
     settings = experiment.virtual_time
     shortest, longest = settings.training_ticks
     speeds_may_differ = experiment.timed or settings.stragglers > 0 or longest > 2 * shortest
-    return experiment.gossip.clock == "events" and (speeds_may_differ or settings.inbox < 1)
+    waits_for_all_neighbours = settings.inbox >= 1
+    is_asynchronous = experiment.gossip.clock == "events"
+    return is_asynchronous and (speeds_may_differ or not waits_for_all_neighbours)
 
 
 def _is_directed(network: GossipNetwork) -> bool:

@@ -36,7 +36,7 @@ class CustomEvaluation:
     Args:
         components: The model and the method.
         dataset: The data set, on whose test samples the function is tried.
-        names: The keys of the function's result, if another process has tried it.
+        known_names: The keys of the function's result. By default, it is tried on the initial model to find them.
 
     Attributes:
         names: The keys of the function's result.
@@ -46,18 +46,21 @@ class CustomEvaluation:
         evaluator: Evaluates a state with the function.
     """
 
-    def __init__(self, components: Components, dataset: Dataset, names: tuple[str, ...] | None) -> None:
+    def __init__(self, components: Components, dataset: Dataset, known_names: tuple[str, ...] | None = None) -> None:
         training = components.experiment.training
         function = function_of(KEY, training.evaluate, "model", "loader", "context")
         assert function is not None
         self._model = components.learner.model
         self._function = EvaluateFunction(criterion_on(function, self._model.device), self._model, training.batch_size)
         self.weight: str | None = declared_by(function, "weight", None)
-        if names is None:
-            names = tuple(self._try_initial_model(components, dataset))
-            _check_declarations(function, names)
-        self.names = names
-        directions = {name: find_direction(function, name) for name in names if name != self.weight}
+        if known_names is None:
+            self.names = tuple(self._try_initial_model(components, dataset))
+            _check_declarations(function, self.names)
+        else:
+            self.names = known_names
+
+        # A direction is True if lower is better, and None if that is unknown.
+        directions = {name: find_direction(function, name) for name in self.names if name != self.weight}
         self.measures = {name: SetScalar(lower_is_better) for name, lower_is_better in directions.items()}
         losses_last = sorted(self.measures, key=lambda name: MetricName(name).is_loss)
         first_metric = losses_last[0] if losses_last else ""
@@ -76,7 +79,7 @@ class CustomEvaluation:
         state = {"model": self._model.initial(components.streams, 0)}
         eval_data = EvalData(dataset.x, dataset.y, on_device(dataset.test_x, device), dataset.test_y.to(device))
         try:
-            with cuda_as_host(training.on_gpu and device == HOST):
+            with cuda_as_host(training.on_gpu and device == HOST):  # x.cuda() then works without a GPU
                 return self._evaluate_state(state, eval_data)
         except FedgenError as error:
             raise SettingError(str(error)) from error
@@ -87,21 +90,22 @@ class CustomEvaluation:
         """Call the function with a new module, so that nothing that it caches or changes reaches another call."""
         module = self._model.module_at(state["model"])
         tensors = list_module_tensors(module)
-        for name in self._model.local_statistics:  # these stay with the clients, so the model has their initial values
-            tensors[name].copy_(self._model.first_kept[name])
+        initial_values = self._model.first_kept
+        for name in self._model.local_statistics:  # these buffers stay with the clients, so the state lacks them
+            tensors[name].copy_(initial_values[name])
         with self._model.guard_frozen(KEY, module):
             return self.evaluate_module(module, eval_data)
 
     def evaluate_module(self, module: nn.Module, eval_data: EvalData) -> Mapping[str, float]:
         """Return the function's result for a module that has its own weights."""
-        split = "test" if eval_data.first else "validation"
+        split = "test" if eval_data.first else "validation"  # the test set is evaluated first
         context = EvaluateContext(split, eval_data.round, eval_data.client, self._model.device)
         return self._function(module, eval_data.x, eval_data.y, context)
 
     def per_sample(self, result: Mapping[str, float], y: Tensor) -> Tensors:
         """Spread a result over the s samples with targets y, as fedgen passes all metrics on as values per sample.
 
-        Returns {metric: float64[s, ...]}. A key that the result lacks becomes NaN.
+        {"f1": 0.8} gives each sample [0.8], or [0.8, weight] if a weight is declared. A missing key becomes NaN.
         """
         new_names = [name for name in result if name not in self.names]
         if new_names:
@@ -109,11 +113,14 @@ class CustomEvaluation:
                 f"{KEY} returned {new_names[0]!r}, which its first result lacked; always return the same keys, with "
                 "None where a metric is undefined"
             )
-        weights = [] if self.weight is None else [result.get(self.weight, nan)]
-        if weights and not 0 <= weights[0] < inf:
-            raise FedgenError(f"{KEY} returned the weight {self.weight!r} = {weights[0]}; it must be 0 or more")
+        optional_weight = []
+        if self.weight is not None:
+            weight = result.get(self.weight, nan)
+            if not 0 <= weight < inf:
+                raise FedgenError(f"{KEY} returned the weight {self.weight!r} = {weight}; it must be 0 or more")
+            optional_weight.append(weight)
         return {
-            name: measure(torch.tensor([result.get(name, nan), *weights], dtype=torch.float64), y)
+            name: measure(torch.tensor([result.get(name, nan), *optional_weight], dtype=torch.float64), y)
             for name, measure in self.measures.items()
         }
 
@@ -133,11 +140,14 @@ def _check_declarations(function: object, names: tuple[str, ...]) -> None:
     directions = declared_by(function, "lower_is_better", {})
     if not isinstance(directions, Mapping):
         raise SettingError(f'{KEY}: its lower_is_better must be a dictionary, such as {{"{metrics[0]}": {directions}}}')
-    declared = [("weight", weight, [*names]), ("leading", declared_by(function, "leading", None), metrics)]
-    declared += [("lower_is_better", name, metrics) for name in directions]
-    for attribute, name, known in declared:
-        if name is not None and name not in known:
-            raise SettingError(
-                f"{KEY}: its attribute {attribute} names {name!r}, which it does not return; "
-                f"{suggest(str(name), known)}"
-            )
+    _check_is_returned("weight", weight, [*names])
+    _check_is_returned("leading", declared_by(function, "leading", None), metrics)
+    for name in directions:
+        _check_is_returned("lower_is_better", name, metrics)
+
+
+def _check_is_returned(attribute: str, name: object, returned: list[str]) -> None:
+    if name is not None and name not in returned:
+        raise SettingError(
+            f"{KEY}: its attribute {attribute} names {name!r}, which it does not return; {suggest(str(name), returned)}"
+        )

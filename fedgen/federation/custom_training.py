@@ -61,6 +61,7 @@ def with_functions(
     experiment: Experiment, inner: Method, run_info: RunInfo, learner: Learner, counts: Tensor
 ) -> Method:
     """Wrap a method for local parameters, `training.fit` and `training.server`. counts[N] are the clients' samples."""
+    # These wrappers belong to a package that this one may not import, so the registry supplies their classes.
     fields = {"run_info": run_info, "learner": learner}
     method = inner
     local_names = _find_local_parameters(experiment, learner)
@@ -77,8 +78,9 @@ def with_functions(
 def _find_local_parameters(experiment: Experiment, learner: Learner) -> frozenset[str]:
     """Return the names of the trained parameters that `model.local_tensors` keeps with the clients."""
     policy = learner.model.policy
+    has_local_patterns = bool(policy.local)
     must_send_all = bool(policy.why_sent) or experiment.training.effective_method.name != "sgd"
-    if not policy.local or must_send_all:
+    if not has_local_patterns or must_send_all:
         return frozenset()
     return frozenset(policy.local_parameters(learner.model.skeleton))
 
@@ -86,12 +88,12 @@ def _find_local_parameters(experiment: Experiment, learner: Learner) -> frozense
 def _build_server_step(experiment: Experiment, run_info: RunInfo, counts: Tensor) -> object:
     """Build the step that calls `training.server`."""
     training = experiment.training
-    load_function = partial(function_of, "training.server", training.server, "model", "replies", "context")
-    load_function()  # refuses an invalid function before the run
+    load_server_function = partial(function_of, "training.server", training.server, "model", "replies", "context")
+    load_server_function()  # refuses an invalid function before the run
     settings = SettingValues(experiment, path="", values={}, defaults={})
     configures_aggregate = any(settings.is_set(key) for key in OF_AGGREGATE)
     return registry.plugin("server_step")(
-        load=load_function,
+        load=load_server_function,
         streams=run_info.streams,
         counts=counts,
         sends_weights=training.send_weights,
@@ -111,6 +113,7 @@ def _why_no_extras(experiment: Experiment) -> str:
 def _why_replies_are_hidden(experiment: Experiment) -> str:
     """Return why the server may see only the aggregate, or ""."""
     privacy = experiment.privacy
-    if privacy.epsilon is not None or registry.declared_class("release", privacy.release.name).linear:
+    protects_only_the_sum = registry.declared_class("release", privacy.release.name).linear
+    if privacy.epsilon is not None or protects_only_the_sum:
         return "differential privacy does not cover them; use only `model`, or remove [privacy]"
     return SECURE_AGGREGATION_REASON if privacy.sums == "secure" else ""

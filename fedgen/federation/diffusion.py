@@ -34,10 +34,10 @@ ROBUST: Parameters = {"decay": 0.9, "gain": 0.3, "warmup": 5}
 ROBUST_HALF_LIFE = 60
 """The rounds in which the default gain halves under a robust rule. Late in a run, that bias outweighs the benefit."""
 
-PROBES = 4
+TEST_VECTORS = 4
 SIMULATED_ROUNDS = 400
 GROWTH_LIMIT = 10.0
-"""`diverges` mixes `PROBES` random vectors for so many rounds, and tests whether their norm grows by this factor."""
+"""`diverges` mixes so many random vectors for so many rounds, and tests whether their norm grows by this factor."""
 
 
 def with_diffusion_defaults(experiment: Experiment) -> Experiment:
@@ -51,7 +51,7 @@ def with_diffusion_defaults(experiment: Experiment) -> Experiment:
     network = network_of(experiment)
     given = {name: value for name, value in method.params.items() if value is not None}
     if given["half_life"] == "auto":
-        given["half_life"] = ROBUST_HALF_LIFE if _is_defended(experiment) and "gain" not in given else 0
+        given["half_life"] = ROBUST_HALF_LIFE if _has_robust_rule(experiment) and "gain" not in given else 0
     candidates = [{**defaults, **given} for defaults in _suitable_defaults(experiment, network)]
     matrices = network.period_matrices()
     converging = (candidate for candidate in candidates if not diverges(matrices, candidate))
@@ -63,14 +63,14 @@ def _uses_diffusion(experiment: Experiment) -> bool:
     return experiment.training.method.name == "exact_diffusion" and experiment.federation.mode == "gossip"
 
 
-def _is_defended(experiment: Experiment) -> bool:
+def _has_robust_rule(experiment: Experiment) -> bool:
     aggregation = experiment.aggregation
     return aggregation.rule.name != "mean" or any(each.name != "variance_correction" for each in aggregation.wrappers)
 
 
 def constant_gain_note(experiment: Experiment) -> str:
     """Warn if exact diffusion keeps amplifying what attackers get past a robust rule; otherwise return ""."""
-    is_exposed = _uses_diffusion(experiment) and _is_defended(experiment) and experiment.byzantine.clients
+    is_exposed = _uses_diffusion(experiment) and _has_robust_rule(experiment) and experiment.byzantine.clients
     if not is_exposed or experiment.training.method.params["half_life"]:
         return ""
     return WarningNote(
@@ -80,17 +80,16 @@ def constant_gain_note(experiment: Experiment) -> str:
 
 
 def _suitable_defaults(experiment: Experiment, network: GossipNetwork) -> list[Parameters]:
-    aggregation = experiment.aggregation
-    faults = experiment.faults
-    if _is_defended(experiment):
+    if _has_robust_rule(experiment):
         return [ROBUST]
-    has_faults = faults != type(faults)()  # any setting differs from its default
-    misses_messages = has_faults or experiment.timed
-    has_fixed_mixing = network.static and network.graph(0).symmetric and not experiment.weighs_samples
-    clips = experiment.training.clip_norm is not None
-    if misses_messages or clips or aggregation.wrappers or not (has_fixed_mixing and experiment.gossip.seed_agreement):
-        return [DISTURBED, ROBUST]
-    return [RELIABLE, DISTURBED, ROBUST]
+    has_faults = experiment.faults != type(experiment.faults)()  # any setting differs from its default
+    gets_all_messages = not has_faults and not experiment.timed
+    has_symmetric_mixing = network.static and network.graph(0).symmetric and not experiment.weighs_samples
+    is_linear = experiment.training.clip_norm is None and not experiment.aggregation.wrappers
+    peers_start_equal = experiment.gossip.seed_agreement
+    if gets_all_messages and has_symmetric_mixing and is_linear and peers_start_equal:
+        return [RELIABLE, DISTURBED, ROBUST]
+    return [DISTURBED, ROBUST]
 
 
 def diverges(matrices: Sequence[Matrix], parameters: Parameters) -> bool:
@@ -102,7 +101,7 @@ def diverges(matrices: Sequence[Matrix], parameters: Parameters) -> bool:
     >>> diverges([swapping], RELIABLE), diverges([(swapping + np.eye(2)) / 2], RELIABLE)
     (True, False)
     """
-    models = np.random.default_rng(0).normal(size=(matrices[0].shape[0], PROBES))
+    models = np.random.default_rng(0).normal(size=(matrices[0].shape[0], TEST_VECTORS))
     corrections = np.zeros_like(models)
     limit = GROWTH_LIMIT * np.linalg.norm(models)
     for matrix in islice(cycle(matrices), SIMULATED_ROUNDS):

@@ -35,17 +35,19 @@ from fedgen.settings.experiment import Experiment
 def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[str, str]:
     """Return the engine, and why no faster one was chosen, from trials on its device (see `choose_engine`)."""
     training = experiment.training
-    if training.fit or training.compute_loss or has_own_data(experiment) or is_debugging():
+    runs_custom_training = training.fit or training.compute_loss or has_own_data(experiment)
+    if runs_custom_training or is_debugging():
         return "sequential", ""
     # Autocast has other rules on the CPU, so a model for a GPU is tried there in float32.
     is_tried_without_its_gpu = training.on_gpu and model.device == HOST
     precision = "float32" if is_tried_without_its_gpu else training.precision
     if experiment.privacy.per_sample:
         return _per_sample_engine(model, dataset, precision), ""
-    if training.micro_batch_size is not None or training.checkpoint_activations or dataset.has_answers:
+    saves_memory = training.micro_batch_size is not None or training.checkpoint_activations
+    if saves_memory or dataset.has_answers:  # the samples are prompts with answers
         engine = "sequential" if training.engine == "auto" else training.engine
         return engine, ""
-    if training.engine == "auto" and marked_layers(model.skeleton):  # it has quantised layers
+    if training.engine == "auto" and marked_layers(model.skeleton):
         return "sequential", ""
     if training.engine in ("auto", "sequential") and _is_too_large_to_try(experiment, model):
         return "sequential", ""
@@ -75,7 +77,7 @@ def _choose_by_trials(experiment: Experiment, model: Model, dataset: Dataset, pr
     max_lockstep_size = LOCKSTEP_SIZE if training.device == "cpu" else LOCKSTEP_SIZE_ON_GPU
     x, y = first_samples(dataset, model, trial_size)
     engine, reason = choose_engine(
-        training.engine, model, x, y, why_torch, max_lockstep_size, training.batch_size, precision
+        training.engine, model, x, y, why_torch, max_lockstep_size, batch_size=training.batch_size, precision=precision
     )
     if isinstance(model.skeleton, Pretrained):  # the user cannot change it, so a reason would not help
         return engine, ""
@@ -86,9 +88,13 @@ def _is_too_large_to_try(experiment: Experiment, model: Model) -> bool:
     """Whether a pretrained model gets the sequential engine without a trial of the others, which would copy it."""
     if not isinstance(model, SavedModel) or count_parameters(model) < LARGE:
         return False
-    may_suit_faster_engine = model.layout.size <= LOCKSTEP_SIZE or model.channels_last  # "vmap" or "planar"
-    is_worth_trying = may_suit_faster_engine and not isinstance(model.skeleton, LanguageModel)
-    return model.weightless or experiment.training.device != "cpu" or not is_worth_trying
+    if model.weightless:  # its weights have not been loaded
+        return True
+    if experiment.training.device != "cpu" or isinstance(model.skeleton, LanguageModel):
+        return True
+    # Two kinds are still worth a trial: those with few trained weights, and convolutional networks.
+    may_suit_faster_engine = model.layout.size <= LOCKSTEP_SIZE or model.channels_last
+    return not may_suit_faster_engine
 
 
 def _per_sample_engine(model: Model, dataset: Dataset, precision: str) -> str:

@@ -32,16 +32,16 @@ class Evaluation:
     Attributes:
         split: "test" or "validation".
         x, y: The inputs and the targets.
-        only: For a variant, {measure: the name under which it is reported}. None for a whole set, which has all.
-        domain: Whether it is the variant of one domain. These are averaged into "domain_accuracy".
+        variant_metrics: For a variant, {measure: the name under which it is reported}. None for a whole set, which has all.
+        is_domain: Whether it is the variant of one domain. These are averaged into "domain_accuracy".
         is_triggered: Whether it is the variant with a backdoor's trigger.
     """
 
     split: Split
     x: Tensor
     y: Tensor
-    only: Mapping[str, str] | None = None
-    domain: bool = False
+    variant_metrics: Mapping[str, str] | None = None
+    is_domain: bool = False
     is_triggered: bool = False
 
     def on(self, device: torch.device) -> Evaluation:
@@ -53,16 +53,20 @@ class Evaluation:
         for number, name in enumerate(names):
             in_domain = domain == number
             if in_domain.any():
-                only = {"accuracy": f"{name}_accuracy"}
-                sets.append(Evaluation(self.split, subset(self.x, in_domain), self.y[in_domain], only, domain=True))
+                variant_metrics = {"accuracy": f"{name}_accuracy"}
+                sets.append(
+                    Evaluation(
+                        self.split, subset(self.x, in_domain), self.y[in_domain], variant_metrics, is_domain=True
+                    )
+                )
         return sets
 
-    def wanted(self, metrics: Tensors) -> Tensors:
+    def select_reported(self, metrics: Tensors) -> Tensors:
         """Select the metrics that this set reports."""
-        return metrics if self.only is None else {metric: metrics[metric] for metric in self.only}
+        return metrics if self.variant_metrics is None else {metric: metrics[metric] for metric in self.variant_metrics}
 
     def report_name(self, measure: str) -> str:
-        return str(MetricName(measure if self.only is None else self.only[measure], self.split))
+        return str(MetricName(measure if self.variant_metrics is None else self.variant_metrics[measure], self.split))
 
     @property
     def domain_mean(self) -> str:
@@ -73,35 +77,46 @@ def build_evaluations(
     dataset: Dataset, validation: Tensor, measures: Collection[str], attack: Attack, poisoning: SamplePoisoning
 ) -> list[Evaluation]:
     """Return the test set, the validation set, and their variants per domain and with a backdoor's trigger."""
-    sets = [Evaluation("test", dataset.test_x, dataset.test_y)]
+    whole_sets = [Evaluation("test", dataset.test_x, dataset.test_y)]
     if len(validation):
-        sets.append(Evaluation("validation", subset(dataset.x, validation), dataset.y[validation]))
-    whole_sets = tuple(sets)
+        whole_sets.append(Evaluation("validation", subset(dataset.x, validation), dataset.y[validation]))
+    variants = []
     if "accuracy" in measures and dataset.domain is not None and dataset.test_domain is not None:
-        domains = (dataset.test_domain, dataset.domain[validation])
-        for whole, domain in zip(whole_sets, domains, strict=False):
-            sets += whole.by_domain(domain, dataset.domains)
-    attack_metrics = {}
+        domain_of_samples = {"test": dataset.test_domain, "validation": dataset.domain[validation]}
+        for whole in whole_sets:
+            variants += whole.by_domain(domain_of_samples[whole.split], dataset.domains)
+    attack_metrics = _name_attack_metrics(attack, measures, has_custom_samples=dataset.samples is not None)
+    if attack_metrics:
+        for whole in whole_sets:
+            x, y = _apply_trigger(whole, dataset, attack, poisoning)
+            if len(y):
+                variants.append(Evaluation(whole.split, x, y, variant_metrics=attack_metrics, is_triggered=True))
+    return whole_sets + variants
+
+
+def _name_attack_metrics(attack: Attack, measures: Collection[str], has_custom_samples: bool) -> dict[str, str]:
+    """Return {measure: its name on triggered samples}. The accuracy on them is the attack's success rate."""
     if attack.metric_prefix:
-        attack_metrics = {name: attack.metric_prefix + name for name in measures}
-    elif "accuracy" in measures and dataset.samples is None:
-        attack_metrics = {"accuracy": attack.success_metric}
-    if not attack_metrics:
-        return sets
-    for whole in whole_sets:
-        if dataset.samples is None:
-            triggered = triggered_samples(attack, whole.x, whole.y)
-        else:
-            triggered = poison_held_out(poisoning, dataset.samples, whole.x, whole.y)
-        if triggered is not None and len(triggered[1]):
-            sets.append(Evaluation(whole.split, *triggered, only=attack_metrics, is_triggered=True))
-    return sets
+        return {name: attack.metric_prefix + name for name in measures}
+    if "accuracy" in measures and not has_custom_samples:
+        return {"accuracy": attack.success_metric}
+    return {}
+
+
+def _apply_trigger(
+    whole: Evaluation, dataset: Dataset, attack: Attack, poisoning: SamplePoisoning
+) -> tuple[Tensor, Tensor]:
+    """Return x and y of the samples that the attack changes, which are none if it has no trigger."""
+    custom_samples = dataset.samples  # those of `training.compute_loss`, which `poisoning` changes as they are read
+    if custom_samples is not None:
+        return poison_held_out(poisoning, custom_samples, whole.x, whole.y)
+    return triggered_samples(attack, whole.x, whole.y) or (torch.empty(0), torch.empty(0))
 
 
 def with_domain_means(sets: Sequence[Evaluation], metrics: Mapping[str, float]) -> dict[str, float]:
     """Add the unweighted mean accuracy over the domains, if there are any."""
     accuracies: dict[str, list[float]] = {}
     for evaluation in sets:
-        if evaluation.domain:
+        if evaluation.is_domain:
             accuracies.setdefault(evaluation.domain_mean, []).append(metrics[evaluation.report_name("accuracy")])
     return {**metrics, **{name: sum(values) / len(values) for name, values in accuracies.items()}}

@@ -4,10 +4,7 @@ The N clients are numbered from 0. A client's *shard* is the indices of its trai
 clients of a block, m the samples of its largest client, s the samples of a set, and d the values of a flat model.
 
 The main member is `Federation.block`, which gives clients their samples. Most others serve attacks, evaluations and
-reports. These are the sets of samples, all of which but the test set are given as indices into the training data:
-
-    the clients'    `shards` for training, and perhaps `client_tests` as local test sets
-    the server's    `root` for a rule, `trusted` for unlearning, `validation`, and the data set's test set
+reports.
 """
 
 from __future__ import annotations
@@ -58,7 +55,6 @@ from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.privacy_gaps import gaps_of
 from fedgen.streams import Streams
-from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.training.fit import module_at
 
 MAX_CROSS_EVALUATED_CLIENTS = 10
@@ -77,15 +73,15 @@ class Federation(Components):
 
     Attributes:
         unresolved: The experiment before "auto" was resolved.
-        dataset: The data set. `data` has its training samples once more, followed by one of zeros for padding.
+        dataset: The data set. All indices refer to its training samples, unless stated otherwise.
+        data: The same data set, with one more sample of zeros that pads small shards.
         shards: For each client, the indices of its training samples.
-        client_tests: For each client, the indices of its local test samples (see `ClientSplit`).
-        validation: The indices of the server's validation samples.
-        root: The indices of the server's samples on which it trains as client N, if the rule needs that.
-        trusted: The indices of the server's samples with which it unlearns backdoors.
-        training: The indices of all clients' training samples.
-        owners: The names of the clients, if the data says which client each sample belongs to.
-        counts: int64[N], the number of samples of each client; with `root`, one more entry for the server.
+        client_tests: For each client, the indices of its local test samples.
+        training_indices: The training samples of all clients.
+        validation_indices: The server's validation samples.
+        root_indices: The samples on which the server trains as client N, for rules such as FLTrust; otherwise None.
+        unlearning_indices: The samples with which the server unlearns backdoors.
+        counts: int64[N], the number of samples of each client; with root samples, one more entry for the server.
         personalise: The user's `training.personalise`, if there is one.
         custom_evaluation: The user's `training.evaluate`, if there is one.
         readers: How tasks read the samples that are not in memory; by default, in this process.
@@ -107,8 +103,8 @@ class Federation(Components):
         experiment = pin_revisions(experiment)  # of models and data sets from the Hugging Face Hub
         experiment = resolve_device(experiment)
         experiment = apply_suggestions(experiment)  # the defaults of the method, and of the rule "auto"
-        settings = experiment.training
-        prepare_process(settings.threads, settings.device, settings.precision, settings.deterministic)
+        training = experiment.training
+        prepare_process(training.threads, training.device, training.precision, training.deterministic)
 
         # 1. The samples, and their division among the clients.
         data, client_split = self._load_samples(experiment, data, client_split)
@@ -124,23 +120,22 @@ class Federation(Components):
         self.client_split = client_split
         self.shards = client_split.shards
         self.client_tests = client_split.client_tests
-        self.training = client_split.training
+        self.training_indices = client_split.training
 
         # 3. The server's held-out samples serve the rule, unlearning and validation, in this order.
-        has_server_samples = client_split.serves  # false at a site
-        root_size = self.rule.root_samples if has_server_samples else 0
+        root_size = 0 if client_split.is_site else self.rule.root_samples
         split_streams = Streams(experiment.split_seed)
-        self.root, other_held_out = split_off_root(experiment, root_size, client_split.held_out, split_streams)
-        self.trusted, self.validation = trusted_of(self, other_held_out)
+        self.root_indices, other_held_out = split_off_root(experiment, root_size, client_split.held_out, split_streams)
+        self.unlearning_indices, self.validation_indices = trusted_of(self, other_held_out)
         self.personalise = personalise_of(experiment)
 
         # 4. The tensors from which blocks are built.
         all_shards = list(self.shards)
-        if self.root is not None:
-            all_shards.append(self.root)
+        if self.root_indices is not None:
+            all_shards.append(self.root_indices)
         self.counts = _count_samples(all_shards, client_split.counts)
-        if self.declared.traits.gradients and not self.declared.traits.own_data:
-            check_batches(experiment, self.learner.model, self.counts.tolist(), self.root)
+        if self.method_traits.gradients and not self.method_traits.own_data:
+            check_batches(experiment, self.learner.model, self.counts.tolist(), self.root_indices)
         self._x = lazy_samples.on_device(data.x, self.learner.device)
         self._y = data.y.to(self.learner.device)
         padding_index = len(self.dataset.y)  # `data.x` and `data.y` end with one sample of zeros
@@ -148,16 +143,25 @@ class Federation(Components):
         self._last_adaptation: tuple[Tensor, Adaptation] | None = None
 
         # 5. The user's functions that need samples for their trials.
-        model = self.learner.model
-        self._poisoning = model.task.poisoning if isinstance(model, TaskModel) else SamplePoisoning()
-        self._poisoning.seed = self.streams.seed_for("attack.samples")
-        prepare_poisoning(self._poisoning, self.attack, self.dataset)
+        self._poisoning = self._prepare_custom_poisoning()
         self.custom_evaluation: CustomEvaluation | None = None
-        if settings.evaluate:
-            is_tried_here = probe is None and self.probe.has_trial
-            names = None if is_tried_here else self.probe.evaluated
-            self.custom_evaluation = CustomEvaluation(self, self.dataset, names)
-            self.probe = replace(self.probe, evaluated=self.custom_evaluation.names)
+        if training.evaluate:
+            self.custom_evaluation = self._build_custom_evaluation(was_probed_elsewhere=probe is not None)
+            self.probe = replace(self.probe, evaluation_keys=self.custom_evaluation.names)
+
+    def _prepare_custom_poisoning(self) -> SamplePoisoning:
+        """Connect the attack to the samples of `training.compute_loss`, which are poisoned as they are read."""
+        model = self.learner.model
+        poisoning = model.task.poisoning if isinstance(model, TaskModel) else SamplePoisoning()
+        poisoning.seed = self.streams.seed_for("attack.samples")
+        prepare_poisoning(poisoning, self.attack, self.dataset)
+        return poisoning
+
+    def _build_custom_evaluation(self, was_probed_elsewhere: bool) -> CustomEvaluation:
+        """Load `training.evaluate`. Only the process that probes the model calls it, to learn which keys it returns."""
+        if was_probed_elsewhere or not self.probe.model_has_run:
+            return CustomEvaluation(self, self.dataset, known_names=self.probe.evaluation_keys)
+        return CustomEvaluation(self, self.dataset)
 
     def _load_samples(
         self, experiment: Experiment, data: Loaded | None, client_split: ClientSplit | None
@@ -166,19 +170,20 @@ class Federation(Components):
         if data is None:
             data = load_dataset(experiment)
         errors = ErrorCollector()
-        with errors.collecting():  # records an error, and goes on
+        with errors.collecting():
             check_targets(experiment, data.dataset.targets)
         skew = experiment.data.feature_skew
         self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
         with reporting_conflicts(experiment):
-            if client_split is not None:
-                errors.check()  # raises the recorded errors
-                return data, client_split
-            # `also` makes the call, and then raises its error together with the recorded ones, if there are any.
-            divide = partial(divide_dataset, experiment, data.dataset, self.feature_skew)
-            divided_dataset, client_split = errors.also(divide)
-            if divided_dataset is not data.dataset:  # feature skew, for example, changes the samples
-                data = Loaded.of(divided_dataset)
+            if errors:
+                if client_split is None:
+                    with errors.collecting():
+                        divide_dataset(experiment, data.dataset, self.feature_skew)  # only for its errors
+                raise errors.error
+            if client_split is None:
+                divided_dataset, client_split = divide_dataset(experiment, data.dataset, self.feature_skew)
+                if divided_dataset is not data.dataset:  # feature skew, for example, changes the samples
+                    data = Loaded.of(divided_dataset)
         return data, client_split
 
     # The samples of a round
@@ -202,24 +207,25 @@ class Federation(Components):
         if round >= 0 and not includes_server and self.synthetic is not None:
             sample_indices = self._mix_in_synthetic(sample_indices, clients, round)
             x, y = self._real_and_synthetic
+        is_read_by_number = self.dataset.kind == "custom"  # the user's samples are no tensors, so x has their numbers
         return Block(
             clients=clients,
             start=start.to(device).expand(len(clients), -1),
-            samples=Samples(x, y, sample_indices.to(device), are_numbers=self.dataset.kind == "custom"),
+            samples=Samples(x, y, sample_indices.to(device), are_numbers=is_read_by_number),
             counts=counts,
             client_state={name: value.to(device) for name, value in client_state.items()},
             round=round,
             streams=self.streams,
         )
 
-    def samples_at(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
+    def samples_at(self, indices: Tensor) -> tuple[Tensor, Tensor]:
         """Return the samples x[s, ...], y[s] with these indices, on the device."""
-        numbers = numbers.to(self.learner.device)
-        return self._x[numbers], self._y[numbers]
+        indices = indices.to(self.learner.device)
+        return self._x[indices], self._y[indices]
 
     @property
-    def server(self) -> Tensor:
-        """The client number under which the server trains on its root samples, as the tensor [N]."""
+    def server_as_client(self) -> Tensor:
+        """int64[1] with the value N, the client number under which the server trains on its root samples."""
         return torch.tensor([len(self.shards)])
 
     # Generated samples that replace some real ones (`data.synthetic`)
@@ -241,7 +247,8 @@ class Federation(Components):
         share = self.experiment.data.synthetic.share
         max_samples = sample_indices.shape[1]
         synthetic_indices = self.synthetic.draw(class_counts[clients], share, max_samples, self.streams, round, clients)
-        is_replaced = (synthetic_indices >= 0) & self._is_replaceable[sample_indices]
+        is_drawn = synthetic_indices >= 0
+        is_replaced = is_drawn & self._is_replaceable[sample_indices]
         return torch.where(is_replaced, len(self._y) + synthetic_indices, sample_indices)
 
     @lazy_property
@@ -309,11 +316,11 @@ class Federation(Components):
 
     @lazy_property
     def evaluations(self) -> list[Evaluation]:
-        """The sets of samples on which a state is evaluated, on the device; see `build_evaluations`."""
+        """The test set, followed by the other sets on which a model is evaluated, on the device."""
         return self._build_evaluations(self.attack)
 
     def _build_evaluations(self, attack: Attack) -> list[Evaluation]:
-        evaluations = build_evaluations(self.dataset, self.validation, self.measures, attack, self._poisoning)
+        evaluations = build_evaluations(self.dataset, self.validation_indices, self.measures, attack, self._poisoning)
         return [evaluation.on(self.learner.device) for evaluation in evaluations]
 
     def evaluation_for(self, number: int, row: Tensor) -> Evaluation:
@@ -362,13 +369,13 @@ class Federation(Components):
         """
         is_wanted = self.has_local_tests or self.dataset.validation_client is not None
         is_private = self.run_info.private or self.run_info.noisy_updates
-        return is_wanted and bool(len(self.validation)) and not is_private and not self.run_info.cross_silo
+        return is_wanted and bool(len(self.validation_indices)) and not is_private and not self.run_info.cross_silo
 
     @lazy_property
     def client_validation(self) -> list[Tensor]:
         """The indices of each client's validation samples."""
         sample_owners = find_owners(self.experiment, self.dataset)
-        return validation_by_client(self.dataset, self.shards, self.validation, sample_owners)
+        return validation_by_client(self.dataset, self.shards, self.validation_indices, sample_owners)
 
     def validation_of(self, client: int) -> tuple[Tensor, Tensor]:
         """Return a client's validation samples x[s, ...], y[s] on the device, with its feature skew."""
@@ -386,10 +393,10 @@ class Federation(Components):
     @lazy_property
     def real(self) -> tuple[Tensor, Tensor]:
         """The real samples x[s, ...], y[s] with which synthetic ones are compared: those of all clients."""
-        numbers = self.real_indices
-        if not len(numbers):  # the server of real sites has only its own test set
+        indices = self.real_indices
+        if not len(indices):  # a cross-silo server has only its own test set
             return self.dataset.test_x[:], self.dataset.test_y
-        return self.dataset.x[numbers], self.dataset.y[numbers]
+        return self.dataset.x[indices], self.dataset.y[indices]
 
     @property
     def real_count(self) -> int:
@@ -399,14 +406,14 @@ class Federation(Components):
     @lazy_property
     def real_indices(self) -> Tensor:
         """The indices of the `real` samples: those in a shard, as a partition may leave others unused."""
-        return self.training[torch.isin(self.training, torch.cat(self.shards))]
+        return self.training_indices[torch.isin(self.training_indices, torch.cat(self.shards))]
 
     @property
     def data_distribution(self) -> Holdings:
         """The distribution of the samples over the clients, as far as this process knows it."""
-        if self.declared.traits.own_data:
-            no_class_counts = torch.zeros(len(self.shards), 0, dtype=torch.int64)
-            return Holdings(self.dataset.kind, (), no_class_counts, no_class_counts.sum(1))
+        if self.method_traits.own_data:  # the clients load their data themselves
+            no_counts = torch.zeros(len(self.shards), 0, dtype=torch.int64)
+            return Holdings(self.dataset.kind, columns=(), counts=no_counts, samples=no_counts.sum(1))
         return Holdings.of(self.dataset, self.shards, self.feature_skew, self.owners)
 
     # The simulated environment
@@ -417,13 +424,8 @@ class Federation(Components):
         return self.experiment.training.on_gpu and self.learner.device == HOST
 
     @lazy_property
-    def network(self) -> GossipNetwork:
-        """The communication graph of gossip, whose nodes may have the clients' names."""
-        return network_of(self.experiment, self.owners)
-
-    @lazy_property
     def devices(self) -> Devices:
-        """The simulated devices of the clients, which only the loop of the rounds uses."""
+        """The simulated devices of the clients, which decide how long a round takes in virtual time."""
         steps = local_steps(self, self.client_split.counts.numpy())
         return Devices.of(self.experiment, steps, self.streams, self.owners)
 
@@ -437,7 +439,7 @@ class Federation(Components):
     @lazy_property
     def fits_custom_encoder(self) -> bool:
         """Whether the samples have passed through custom code that may have learned from them."""
-        reader = self.dataset.intake
+        reader = self.dataset.intake  # it records how the raw inputs were converted
         if not isinstance(reader, EncodedInputReader):
             return False
         return names_custom_code(reader.encoder) and is_fitted(reader.encoder, reader.parameters)
@@ -454,8 +456,8 @@ class Federation(Components):
         training = self.experiment.training
         components = [("method", training.method.name)]
         components += [("wrapper", wrapper.name) for wrapper in training.wrappers]
-        changes_only_parameters = self.learner.model.settled
-        if not changes_only_parameters:
+        module_changes_itself = not self.learner.model.settled
+        if module_changes_itself:
             components.append(("model", self.experiment.model.name))
         for kind, name in components:
             if names_custom_code(name) or not registry.declared_class(kind, name).__module__.startswith("fedgen."):

@@ -17,14 +17,14 @@ from fedgen.training.learner import Learner, planned_steps
 
 
 def function_setup(
-    experiment: Experiment, declared: type[Method], method: Method, learner: Learner, counts: Tensor
+    experiment: Experiment, method_class: type[Method], method: Method, learner: Learner, counts: Tensor
 ) -> FunctionSetup:
     """Build the setup, given the class of the innermost method and the clients' numbers of samples, counts[N]."""
     legacy = experiment.aggregation.legacy_arguments
-    if declared.traits.replicated:  # whose rows are derivatives already
+    if method_class.traits.replicated:  # whose rows are derivatives already
         return FunctionSetup(legacy)
-    is_normalised = issubclass(declared, registry.declared_class("method", "fednova"))  # its rows are per step
-    step_size = partial(_step_size, method, learner, None if is_normalised else counts, declared.traits.gradients)
+    is_normalised = issubclass(method_class, registry.declared_class("method", "fednova"))  # its rows are per step
+    step_size = partial(_step_size, method, learner, None if is_normalised else counts, method_class.traits.gradients)
     return FunctionSetup(legacy, step_size, partial(_module_at, learner.model))
 
 

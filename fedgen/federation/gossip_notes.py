@@ -1,4 +1,4 @@
-"""Notes on a gossip run that is another experiment than its settings suggest."""
+"""Notes on a gossip run that behaves differently from what its settings suggest."""
 
 from __future__ import annotations
 

@@ -64,8 +64,11 @@ def _custom_loss_and_metric_keys(experiment: Experiment) -> list[str]:
 
 def building_device(experiment: Experiment, on_host: bool) -> torch.device:
     """Return the device on which the model is built: that of training if custom code may depend on it."""
-    is_needed = not on_host and (custom_model_keys(experiment) or _custom_loss_and_metric_keys(experiment))
-    return device_of(experiment.training.device) if is_needed else HOST
+    if on_host:
+        return HOST
+    # A pretrained model is not probed on the GPU, but its custom loss must still be built there.
+    has_custom_code = custom_model_keys(experiment) or _custom_loss_and_metric_keys(experiment)
+    return device_of(experiment.training.device) if has_custom_code else HOST
 
 
 def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) -> ProbeResult | None:
@@ -78,7 +81,7 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
             probe = _probe(experiment, dataset, streams, device_of(experiment.training.device))
         release_gpu_memory()
         return probe
-    untried = f"{' and '.join(keys)} could not be tried on a GPU, as this process has none"
+    gpu_note = f"{' and '.join(keys)} could not be tried on a GPU, as this process has none"
     try:
         with cuda_as_host():
             probe = _probe(experiment, dataset, streams, HOST)
@@ -86,14 +89,14 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
         is_about_devices = DEVICE_ADVICE in str(error) or ABOUT_DEVICES.search(str(error.__cause__ or ""))
         if not is_about_devices:
             raise
-        return ProbeResult.without_trial(f"{untried}, nor on the CPU: {error}")
-    return replace(probe, untried=f"{untried}; the trial on the CPU cannot show a tensor on the wrong device")
+        return ProbeResult.without_trial(f"{gpu_note}, nor on the CPU: {error}")
+    return replace(probe, gpu_note=f"{gpu_note}; the trial on the CPU cannot show a tensor on the wrong device")
 
 
 def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: torch.device) -> ProbeResult:
     model = build_model(experiment, dataset, streams, device=device)
     traits = registry.declared_class("method", experiment.training.effective_method.name).traits
-    if model.alternates != traits.alternating:
+    if model.alternates != traits.alternating:  # a GAN with a classifier's method, or the reverse
         return ProbeResult.of(model, "sequential", engine_reason="")  # `Components` refuses this model and method
     training = experiment.training
     if training.precision == "bf16" and device != HOST and not training.fit and not is_debugging():
@@ -108,8 +111,8 @@ def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: t
 @contextmanager
 def _comparable_kernels() -> Iterator[None]:
     """Compute in full float32, as trials compare results, and allow nondeterministic kernels without a warning."""
-    before = Kernels.present()
-    replace(Kernels.of("cuda", "float32"), warns=True).set()
+    before = Kernels.present()  # torch's global flags for precision and determinism
+    replace(Kernels.of("cuda", "float32"), warns=True).set()  # such a kernel then warns instead of raising
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", ".*deterministic")

@@ -41,7 +41,7 @@ def head_finder(experiment: Experiment, dataset: Dataset) -> FindLastLayer | Non
     return partial(trace_head, experiment, dataset) if _is_traced(experiment) else None
 
 
-def with_head(experiment: Experiment, model: Model) -> Experiment:
+def resolve_head(experiment: Experiment, model: Model) -> Experiment:
     """Resolve `model.head` under `training.compute_loss`, as a stored run has no samples for the trial."""
     if not (experiment.training.compute_loss and _is_traced(experiment)):
         return experiment
@@ -51,7 +51,8 @@ def with_head(experiment: Experiment, model: Model) -> Experiment:
 
 def trace_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
     """Return the names of the parameters that are used last; none for a model of transformers, whose head is known."""
-    if is_debugging() or isinstance(module, Pretrained) or hasattr(module, "get_output_embeddings"):
+    is_of_transformers = isinstance(module, Pretrained) or hasattr(module, "get_output_embeddings")
+    if is_debugging() or is_of_transformers:
         return set()
     if not [*module.parameters()]:  # which is refused later
         return set()
@@ -69,6 +70,7 @@ def trace_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> s
 
 
 def _run_trial(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
+    """Trace a call of the module, or of `training.compute_loss` if there is one, without affecting random numbers."""
     device = next(module.parameters()).device
     training = experiment.training
     compute_loss = function_of("training.compute_loss", training.compute_loss, "model", "batch")
@@ -97,7 +99,7 @@ def _find_named(heads: Collection[str], module: nn.Module) -> set[str]:
     names = [name for name, _ in module.named_parameters()]
     found: set[str] = set()
     for head in heads:
-        matching = [name for name in names if f"{name}.".startswith(f"{head}.")]
+        matching = [name for name in names if name == head or name.startswith(f"{head}.")]
         if not matching:
             layers = [*dict.fromkeys(name.rpartition(".")[0] or name for name in names)]
             raise SettingError(f"model.head: no layer with parameters is called {head!r}; {suggest(head, layers)}")

@@ -48,7 +48,7 @@ class Holdings:
         kind = dataset.labelled.kind
         y = dataset.y
         names = dataset.classes
-        if kind == "numbers":
+        if kind == "numbers":  # a regression
             y, names = _bin_targets(torch.cat(list(shards)), y)
         samples = torch.tensor([len(shard) for shard in shards])
         measure = "" if skew is None else skew.measure
@@ -56,22 +56,22 @@ class Holdings:
         if kind in ("tokens", "masks", "custom"):
             names = ()
             counts = torch.zeros(len(shards), 0, dtype=torch.int64)
-        elif kind == "labels":
+        elif kind == "labels":  # multi-label targets, with a column of 0 and 1 per label
             counts = torch.stack([y[shard].sum(0).long() for shard in shards])
-        else:
+        else:  # classes or bins; a negative label means that the sample has none
             by_client = (y[shard] for shard in shards)
             counts = torch.stack([torch.bincount(labels[labels >= 0], minlength=len(names)) for labels in by_client])
         return cls(kind, names, counts, samples, measure, amounts, owners)
 
 
-def _bin_targets(sample_numbers: Tensor, y: Tensor) -> tuple[Tensor, tuple[str, ...]]:
+def _bin_targets(training_indices: Tensor, y: Tensor) -> tuple[Tensor, tuple[str, ...]]:
     """Return the bin of each target (of its mean, for vectors) and the names of the bins."""
     values = sample_means(y.numpy())
-    clients_values = values[sample_numbers.numpy()]
+    training_values = values[training_indices.numpy()]
     try:
-        edges = np.histogram_bin_edges(clients_values, BINS)
+        edges = np.histogram_bin_edges(training_values, BINS)
     except ValueError:  # targets so close to one another that float32 has no numbers between them
-        margin = BINS * float(np.spacing(np.abs(clients_values).max()))
-        edges = np.linspace(float(clients_values.min()) - margin, float(clients_values.max()) + margin, BINS + 1)
+        margin = BINS * float(np.spacing(np.abs(training_values).max()))
+        edges = np.linspace(float(training_values.min()) - margin, float(training_values.max()) + margin, BINS + 1)
     names = tuple(f"{low:.3g} to {high:.3g}" for low, high in pairwise(edges))
     return torch.from_numpy(np.digitize(values, edges[1:-1])), names

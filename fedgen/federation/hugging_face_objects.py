@@ -14,13 +14,26 @@ from fedgen.models.model import Model
 from fedgen.models.pretrained import filler
 from fedgen.models.shared_weights import SharedWeights
 from fedgen.models.task_modules import CustomLanguageModel
-from fedgen.rows import HALF
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
 
 def prepare_module(section: ModelSection, target_kind: str, module: Any) -> nn.Module:
     """Check a module. If the targets are tokens, a model that generates text becomes a `LanguageModel`."""
+    _prepare_quantised_layers(section, module)
+    generates_text = target_kind == "tokens" and is_hugging_face(module) and hasattr(module, "generate")
+    if not generates_text:
+        return module  # type: ignore[no-any-return]
+    if is_of("peft", module) and module.active_peft_config.is_prompt_learning:
+        raise SettingError(
+            f"model.name {section.name!r} learns a prompt, whose virtual tokens shift its outputs; use an adapter "
+            "such as LoRA, or give your own samples and training.compute_loss"
+        )
+    padding_token = filler(module.config.get_text_config())
+    return CustomLanguageModel(module, module.config.name_or_path, padding=padding_token)
+
+
+def _prepare_quantised_layers(section: ModelSection, module: Any) -> None:
     for layer in module.modules():
         if not is_of("bitsandbytes", layer):
             continue
@@ -32,14 +45,6 @@ def prepare_module(section: ModelSection, target_kind: str, module: Any) -> nn.M
             )
         if hasattr(layer, "support_avx512bf16_for_cpu"):  # this CPU kernel would permanently rearrange the weights
             layer.support_avx512bf16_for_cpu = False
-    if target_kind != "tokens" or not is_hugging_face(module) or not hasattr(module, "generate"):
-        return module  # type: ignore[no-any-return]
-    if is_of("peft", module) and module.active_peft_config.is_prompt_learning:
-        raise SettingError(
-            f"model.name {section.name!r} learns a prompt, whose virtual tokens shift its outputs; use an adapter "
-            "such as LoRA, or give your own samples and training.compute_loss"
-        )
-    return CustomLanguageModel(module, module.config.name_or_path, padding=filler(module.config.get_text_config()))
 
 
 def dataset_kind(experiment: Experiment, dataset: Dataset) -> str:
@@ -50,19 +55,20 @@ def dataset_kind(experiment: Experiment, dataset: Dataset) -> str:
 def frozen_dtype_of(experiment: Experiment, shared_weights: SharedWeights | None, has_gradients: bool) -> torch.dtype:
     """Return the dtype of the frozen weights. That is `model.frozen_dtype`, with one exception.
 
-    If the user's partly frozen model has 16-bit weights where float32 is needed, their dtype is taken, so that the
-    model runs under autocast. An example is peft's classifier on a bfloat16 checkpoint: its head becomes float32, like
-    all trained weights. `shared_weights.original` is the user's model.
+    Trained weights always become float32. If the user has loaded a partly frozen model in bfloat16, its trained head
+    would then no longer fit its frozen layers. So bfloat16 is returned, with which the model runs under autocast.
     """
-    dtype: torch.dtype = getattr(torch, experiment.model.frozen_dtype)
-    if dtype != torch.float32 or shared_weights is None or not _has_frozen_matrix(shared_weights.original):
-        return dtype
-    supported = (torch.bfloat16,) if has_gradients else HALF
-    weights = _weights_that_need_float32(experiment, shared_weights.original).values()
-    for weight in weights:
-        if weight.dtype in supported:
+    requested: torch.dtype = getattr(torch, experiment.model.frozen_dtype)
+    if requested != torch.float32 or shared_weights is None:
+        return requested
+    users_module = shared_weights.original
+    if not _has_frozen_matrix(users_module):
+        return requested
+    autocast_dtypes = (torch.bfloat16,) if has_gradients else (torch.bfloat16, torch.float16)
+    for weight in _weights_that_need_float32(experiment, users_module).values():
+        if weight.dtype in autocast_dtypes:
             return weight.dtype
-    return dtype
+    return requested
 
 
 def check_dtypes(experiment: Experiment, model: Model) -> None:

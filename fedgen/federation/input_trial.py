@@ -39,7 +39,10 @@ from fedgen.settings.experiment import Experiment
 def has_own_model(experiment: Experiment) -> bool:
     """Return whether the model is the user's module, as opposed to one whose outputs fedgen sizes."""
     name = experiment.model.name
-    return names_custom_code(name) and not hasattr(registry.find("model", name), "module")
+    if not names_custom_code(name):
+        return False
+    is_sized_by_fedgen = hasattr(registry.find("model", name), "module")  # which is module(input_shape, outputs)
+    return not is_sized_by_fedgen
 
 
 def has_own_encoder(experiment: Experiment) -> bool:
@@ -49,10 +52,10 @@ def has_own_encoder(experiment: Experiment) -> bool:
 
 def has_custom_networks(experiment: Experiment) -> bool:
     """Return whether the model is a GAN of the user's modules."""
+    if experiment.model.name != "gan":
+        return False
     settings = experiment.model.params
-    return experiment.model.name == "gan" and bool(
-        settings["generator"] or names_custom_code(str(name_of(settings["networks"])))
-    )
+    return bool(settings["generator"]) or names_custom_code(str(name_of(settings["networks"])))
 
 
 class InputTrial:
@@ -84,22 +87,25 @@ class InputTrial:
 
     @lazy_property
     def _module(self) -> nn.Module | None:
-        """The module; None if it is of another kind, or cannot be built, which building the model reports."""
-        section = self._experiment.model
-        encoder = self._experiment.data.encoder
+        """The module to try. It is None for a GAN, and if it cannot be built, which a later step reports."""
         try:
             with own_global_generators():
-                module: object = nn.Identity()
-                if has_own_model(self._experiment):
-                    module = registry.build("model", section.name, section.params)
-                if encoder is not None and isinstance(module, nn.Module):
-                    first = encoder_of(encoder.name, encoder.params)
-                    module = EncoderAndHead.of(first, module) if isinstance(first, nn.Module) else None
+                module = self._build_module()
         except SettingError:
             return None
         if not isinstance(module, nn.Module) or isinstance(module, AlternatingModel):
             return None
         return module.cpu()
+
+    def _build_module(self) -> object:
+        section = self._experiment.model
+        is_custom = has_own_model(self._experiment)
+        model = registry.build("model", section.name, section.params) if is_custom else nn.Identity()
+        encoder_choice = self._experiment.data.encoder
+        if encoder_choice is None or not isinstance(model, nn.Module):
+            return model
+        encoder = encoder_of(encoder_choice.name, encoder_choice.params)
+        return EncoderAndHead.of(encoder, model) if isinstance(encoder, nn.Module) else None
 
     def _try_module(self, x: Tensor) -> Any:
         """Return the outputs for two copies of the first sample; None if the module fails in both of its modes."""
@@ -136,12 +142,7 @@ class InputTrial:
         if not setting:
             return "bytes", ""
 
-        # The samples must become floats. They keep their values if the module gives the same outputs for these.
-        x = torch.arange(x.numel()).remainder(256).to(x).view(x.shape)  # a black sample would hide a scale
-        byte_outputs = self._try_module(x)
-        float_outputs = self._try_module(x.float())
-        are_tensors = isinstance(byte_outputs, Tensor) and isinstance(float_outputs, Tensor)
-        if byte_outputs is None or (are_tensors and torch.allclose(byte_outputs, float_outputs)):
+        if not self._distinguishes_floats_from_bytes(x):
             remark = f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"
             if self._experiment.data.standardise is True:
                 remark += ", and are then standardised, so the module must not scale them again"
@@ -150,6 +151,16 @@ class InputTrial:
             "pixels",
             f"{setting} needs floats, which {self._model_name} treats differently from uint8 samples, {scaling_remark}",
         )
+
+    def _distinguishes_floats_from_bytes(self, x: Tensor) -> bool:
+        """Return whether the module takes uint8 samples like x, but does not give the same outputs for x.float()."""
+        ramp = torch.arange(x.numel()).remainder(256).to(x).view(x.shape)  # a black sample would hide a scale
+        byte_outputs = self._try_module(ramp)
+        float_outputs = self._try_module(ramp.float())
+        if byte_outputs is None:
+            return False
+        are_tensors = isinstance(byte_outputs, Tensor) and isinstance(float_outputs, Tensor)
+        return not are_tensors or not torch.allclose(byte_outputs, float_outputs)
 
     def _takes_pixels(self, x: Tensor) -> bool:
         try:
@@ -182,6 +193,7 @@ def _find_setting_that_needs_floats(experiment: Experiment) -> str:
     data = experiment.data
     if data.encoder is not None:  # they compute with the embeddings
         return ""
+    # A key completes the sentence "... needs floats".
     has_trigger_value = "value" in experiment.byzantine.attack.params
     settings = {
         "data.standardise": data.standardise is True,

@@ -7,44 +7,31 @@ The decision is a `Numbering`, and there are three kinds:
 - They are classes on which the loss would fail, such as 1, 2, 3 for three outputs, and are renumbered from 0.
 
 One label may also be *ignored*, as it marks samples without a class. `width` is the number of the module's outputs for
-one sample, and the *measures* are the loss and the metrics.
+one sample. The caller asks `decide_by_settings` first, and runs the module for `decide_by_outputs` only if it must.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import torch
 from torch import Tensor
-from torch.nn import functional
 
 from fedgen import registry
-from fedgen.contracts.targets import IGNORED, Targets
-from fedgen.custom.bugs import raise_if_bug
+from fedgen.contracts.targets import IGNORED
 from fedgen.data.receiver import Numbering
 from fedgen.data.targets import MOST_TOKENS, VOID, describe_outputs
 from fedgen.errors import SettingError
-from fedgen.evaluation.losses import absolute_error, huber, mean_squared_error
-from fedgen.evaluation.measure import declared_traits
-from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
 from fedgen.federation.checks import supported_kinds, target_types
-from fedgen.federation.measures import build_measure, find_measure
-from fedgen.machine.generator import own_global_generators
+from fedgen.federation.loss_trial import LossTrial
 from fedgen.settings.experiment import Experiment
 
 NO_CLASS_LABELS = (IGNORED, -1, VOID)
-"""The usual labels of samples that have no class."""
+"""The usual labels of samples that have no class: -100, -1 and 255."""
 
+MAX_CLASSES = MOST_TOKENS
+"""A larger label is no class index, but for example an identifier."""
 
-_INDEX_LOSSES = (
-    *OF_CLASSES,
-    functional.multi_margin_loss,
-    functional.binary_cross_entropy,
-    functional.binary_cross_entropy_with_logits,
-)
-"""The losses of torch whose integer targets can only be class indices."""
-
+SIGNS = (-1, 1)
+"""The labels of a binary task as a hinge loss takes them."""
 
 REGRESSION = Numbering(labels=())
 """The decision that the labels are the values of a regression, and no classes."""
@@ -56,53 +43,36 @@ class LabelTrial:
     def __init__(self, experiment: Experiment) -> None:
         self._experiment = experiment
         self._model_name = f"model.name {experiment.model.name!r}"
-        self._target_types_by_measure = supported_kinds(experiment)  # of the loss, and then of each metric
-        self._loss: Any = find_measure("loss", experiment.model.loss)
-
-    @property
-    def _loss_takes_indices(self) -> bool:
-        """Whether the loss is known to take its targets as class indices."""
-        return declared_traits(self._loss).takes_logits or getattr(self._loss, "function", None) in _INDEX_LOSSES
-
-    @property
-    def _loss_takes_values(self) -> bool:
-        """Whether the loss is known to compare the outputs with the values of the targets."""
-        is_known = isinstance(self._loss, TorchLoss) or self._loss in (mean_squared_error, absolute_error, huber)
-        return is_known and not self._loss_takes_indices
-
-    @property
-    def _ignore_index(self) -> int | None:
-        """The label that the loss is known to ignore."""
-        if isinstance(self._loss, TorchLoss):
-            return self._loss.ignore_index if self._loss.function in OF_CLASSES else None
-        return IGNORED if self._loss_takes_indices else None
+        self._loss = LossTrial(experiment.model.loss)
+        self._has_custom_loop = experiment.training.fit is not None
+        types_by_measure = supported_kinds(experiment)  # of the loss, and then of each metric
+        self._loss_supports_regression = "numbers" in types_by_measure[0] and not self._loss.takes_indices
+        self._all_support_regression = all("numbers" in types for types in types_by_measure)
+        self._all_support_classes = all("classes" in types for types in types_by_measure)
 
     @property
     def _allows_regression(self) -> bool:
-        loss_supports_numbers = not self._loss_takes_indices and "numbers" in self._target_types_by_measure[0]
-        return loss_supports_numbers and not needs_classes(self._experiment)
-
-    def _all_measures_support(self, target_type: str) -> bool:
-        return all(target_type in supported for supported in self._target_types_by_measure)
+        return self._loss_supports_regression and not needs_classes(self._experiment)
 
     def decide_by_settings(self, labels: tuple[int, ...]) -> Numbering | None:
         """Decide the cases that need no module, and return None for the others."""
-        if self._allows_regression and not self._all_measures_support("classes"):
+        if self._allows_regression and not self._all_support_classes:
             return REGRESSION
-        are_class_indices = labels == tuple(range(len(labels))) and self._ignore_index not in labels
-        may_be_values = self._loss_takes_values and len(labels) > 2
+        are_class_indices = labels == tuple(range(len(labels))) and self._loss.ignore_index not in labels
+        may_be_values = self._loss.takes_values and len(labels) > 2  # such as ratings of 0 to 4 under a squared error
         if are_class_indices and not may_be_values:
             return Numbering(labels)
         return None
 
     def decide_by_outputs(self, labels: tuple[int, ...], outputs: object) -> Numbering:
         """Decide from the module's outputs for two samples, which are None if it has failed."""
-        # 1. Labels on which a custom loss fails are renumbered.
-        ignored = self._ignore_index if self._ignore_index in labels else None
+        ignored = self._loss.ignore_index if self._loss.ignore_index in labels else None
         if not isinstance(outputs, Tensor) or not outputs.dim():  # it may need a GPU; assume that the labels fit
             outputs = torch.zeros(2, self._guess_width(labels, ignored))
         width = outputs[0].numel()
-        if not self._loss_takes_indices and not self._loss_accepts(outputs, labels):
+
+        # 1. Labels on which a custom loss fails are renumbered.
+        if not self._loss.takes_indices and self._loss.fails_because_of(labels, outputs):
             return self._renumber(labels, ignored, width)
 
         # 2. One label may mean "no class".
@@ -112,92 +82,73 @@ class LabelTrial:
         if not class_labels:
             raise SettingError(f"data.dataset: all samples have the label {ignored}, which the loss ignores")
 
-        # 3. A single output for labels that are not binary suggests a regression.
-        if width == 1 and self._allows_regression and not _are_two_classes(class_labels):
-            if len(class_labels) > 2 or self._all_measures_support("numbers"):
+        # 3. A single output suggests a regression, unless the labels are those of a binary classifier.
+        are_binary = set(class_labels) <= {0, 1} or class_labels == SIGNS
+        if width == 1 and self._allows_regression and not are_binary:
+            if len(class_labels) > 2 or self._all_support_regression:
                 return REGRESSION
-            if self._loss_takes_values:  # a metric needs two classes, and its threshold assumes the labels 0 and 1
+            # There are two labels, such as 3 and 7, and a metric such as accuracy, whose threshold assumes 0 and 1.
+            if self._loss.takes_values:
                 return self._renumber(class_labels, ignored, width)
+
+        # 4. The labels are classes.
         return self._number_classes(class_labels, ignored, width)
+
+    def is_vector_regression(self, values: tuple[int, ...]) -> bool:
+        """Return whether targets of several integers each, with these distinct values, are a regression."""
+        if self._loss.takes_indices or not self._all_support_regression:
+            return False
+        negative_count = sum(value < 0 for value in values)  # a single one may mean "no class"
+        if values == SIGNS or negative_count > 1:
+            return True
+        are_binary = set(values) <= {0, 1}
+        return self._loss.takes_values and not are_binary
 
     def _guess_width(self, labels: tuple[int, ...], ignored: int | None) -> int:
         """Return the number of outputs that a module for these labels would have."""
-        if self._loss_takes_values or labels == (-1, 1):
+        if self._loss.takes_values or labels == SIGNS:
             return 1
-        largest = max((label for label in labels if label != ignored and label < MOST_TOKENS), default=0)
+        largest = max((label for label in labels if label != ignored and label < MAX_CLASSES), default=0)
         return max(2, 1 + largest)
 
     def _number_classes(self, class_labels: tuple[int, ...], ignored: int | None, width: int) -> Numbering:
         """Keep the labels if they index the outputs, or if the user's code interprets them. Otherwise renumber them."""
-        remarks = () if ignored is None else (f"built-in losses and metrics ignore the samples with label {ignored}",)
-        are_output_indices = class_labels[0] >= 0 and class_labels[-1] < min(_count_classes(width), MOST_TOKENS)
-        if are_output_indices:
-            return Numbering(tuple(range(max(2, 1 + class_labels[-1]))), ignored, remarks=remarks)
-        has_own_loop = self._experiment.training.fit is not None and width == 1 and class_labels == (-1, 1)
-        if self._loss_takes_indices and not has_own_loop:
+        remarks = []
+        if ignored is not None:
+            remarks.append(f"built-in losses and metrics ignore the samples with label {ignored}")
+        smallest, largest = class_labels[0], class_labels[-1]
+        if smallest >= 0 and largest < min(_count_classes(width), MAX_CLASSES):
+            all_classes = tuple(range(max(2, 1 + largest)))  # also those without a sample
+            return Numbering(all_classes, ignored, remarks=tuple(remarks))
+
+        loop_takes_signs = self._has_custom_loop and width == 1 and class_labels == SIGNS
+        if self._loss.takes_indices and not loop_takes_signs:
             return self._renumber(class_labels, ignored, width)
-        mapping = (
-            "your code gets the labels unchanged; in built-in metrics and predictions, "
-            f"{_describe_mapping(class_labels, width)}"
-        )
-        if len(class_labels) > _count_classes(width):  # there is no output for each label, and so no mapping
-            return Numbering(class_labels, ignored, remarks=remarks)
-        return Numbering(class_labels, ignored, remarks=(*remarks, mapping))
 
-    def is_vector_regression(self, values: tuple[int, ...]) -> bool:
-        """Return whether targets of several integers each, with these distinct values, are a regression."""
-        if self._loss_takes_indices or not self._all_measures_support("numbers"):
-            return False
-        cannot_be_classes = values == (-1, 1) or sum(value < 0 for value in values) > 1
-        are_binary = set(values) <= {0, 1}
-        return cannot_be_classes or (self._loss_takes_values and not are_binary)
-
-    def _losses(self, outputs: Tensor, labels: tuple[int, ...]) -> Tensor:
-        """Return the loss of the first outputs with each of the labels."""
-        targets = Targets("classes", len(labels), tuple(map(str, labels)))
-        with own_global_generators(), torch.no_grad():
-            loss: Callable[[Tensor, Tensor], Tensor] = build_measure("loss", self._experiment.model.loss, targets)
-            return loss(outputs[[0] * len(labels)], torch.tensor(labels))
-
-    def _loss_accepts(self, outputs: Tensor, labels: tuple[int, ...]) -> bool:
-        """Return whether the loss takes these labels. If it also fails on 0 and 1, they are not the cause."""
-
-        def works(tried: tuple[int, ...]) -> bool:
-            try:
-                self._losses(outputs, tried)
-            except Exception:
-                raise_if_bug()
-                return False
-            return True
-
-        return works((labels[0], labels[-1])) or not works((0, 1))
+        has_output_for_each_label = len(class_labels) <= _count_classes(width)
+        if has_output_for_each_label:
+            mapping = _describe_mapping(class_labels, width)
+            remarks.append(f"your code gets the labels unchanged; in built-in metrics and predictions, {mapping}")
+        return Numbering(class_labels, ignored, remarks=tuple(remarks))
 
     def _find_ignored_label(self, outputs: Tensor, labels: tuple[int, ...]) -> int | None:
-        """Return the one label without an output, if the user's loss or loop seems to take it for "no class"."""
+        """Return the label that seems to mean "no class", such as -1 among -1, 0, 1, 2 for three outputs."""
+        if len(labels) < 3 or self._loss.takes_values:
+            return None
         width = outputs[0].numel()
         class_count = _count_classes(width)
         without_output = [label for label in labels if not 0 <= label < class_count]
-        if len(without_output) != 1 or len(labels) < 3 or self._loss_takes_values:
+        if len(without_output) != 1 or without_output[0] not in NO_CLASS_LABELS:
             return None
         candidate = without_output[0]
-        if candidate not in NO_CLASS_LABELS:
-            return None
 
-        if self._loss_takes_indices:  # the loss would fail on it, but the user's own loop may have another loss
-            has_own_loop = self._experiment.training.fit is not None and declared_traits(self._loss).takes_logits
-            is_ignored = has_own_loop and len(labels) != class_count
+        if self._loss.takes_indices:  # it would fail on the candidate, but a custom loop may have its own loss
+            are_shifted_classes = len(labels) == class_count  # such as -1, 0, 1 for three outputs
+            is_ignored = self._has_custom_loop and self._loss.takes_logits and not are_shifted_classes
         else:
             has_more_labels_than_outputs = width > 1 and len(labels) > class_count
-            is_ignored = has_more_labels_than_outputs or self._has_zero_loss(outputs, candidate)
+            is_ignored = has_more_labels_than_outputs or self._loss.is_zero_for(candidate, outputs)
         return candidate if is_ignored else None
-
-    def _has_zero_loss(self, outputs: Tensor, label: int) -> bool:
-        try:
-            shifted_outputs = outputs + 0.5  # outputs of 0 could give a loss of 0 by chance
-            return not self._losses(shifted_outputs, (label, label)).any()
-        except Exception:  # the trial of the model reports it
-            raise_if_bug()
-            return False
 
     def _renumber(self, labels: tuple[int, ...], ignored: int | None, width: int) -> Numbering:
         """Number the labels from 0, as torch would fail on them. Raises SettingError if that does not help."""
@@ -205,17 +156,18 @@ class LabelTrial:
             f"the labels run from {labels[0]} to {labels[-1]}, which does not fit model.loss "
             f"{self._experiment.model.loss_name!r} and the {width} output{'s' * (width > 1)} of {self._model_name}"
         )
-        if len(labels) > _count_classes(width) or self._ignore_index in range(len(labels)):
-            marker = next((label for label in NO_CLASS_LABELS if label in labels), None)
-            if marker is not None:
-                raise SettingError(
-                    f"{misfit}; if {marker} marks samples without a class, set model.loss to "
-                    f"torch.nn.CrossEntropyLoss(ignore_index={marker})"
-                )
-            if len(labels) <= _count_classes(width):
-                raise SettingError(f"{misfit}; number the labels from 0, or change the last layer")
+        has_too_few_outputs = len(labels) > _count_classes(width)
+        would_ignore_a_class = self._loss.ignore_index in range(len(labels))
+        marker = next((label for label in NO_CLASS_LABELS if label in labels), None)
+        if marker is not None and (has_too_few_outputs or would_ignore_a_class):
+            raise SettingError(
+                f"{misfit}; if {marker} marks samples without a class, set model.loss to "
+                f"torch.nn.CrossEntropyLoss(ignore_index={marker})"
+            )
+        if would_ignore_a_class and not has_too_few_outputs:  # the trial of the model reports too few outputs
+            raise SettingError(f"{misfit}; number the labels from 0, or change the last layer")
         remark = f"{misfit}, so they are renumbered from 0: {_describe_mapping(labels, width)}"
-        if self._experiment.training.fit is not None:
+        if self._has_custom_loop:
             remark += "; training.fit gets the new numbers"
         return Numbering(labels, ignored, renumbers=True, remarks=(remark,))
 
@@ -223,10 +175,6 @@ class LabelTrial:
 def _count_classes(width: int) -> int:
     """Return how many classes so many outputs distinguish. A single output stands for two."""
     return max(2, width)
-
-
-def _are_two_classes(labels: tuple[int, ...]) -> bool:
-    return {*labels} <= {0, 1} or labels == (-1, 1)
 
 
 def _describe_mapping(labels: tuple[int, ...], width: int) -> str:

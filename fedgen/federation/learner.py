@@ -26,7 +26,8 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
     device = HOST if on_host else device_of(training.device)
     model = model.replace(device=device)
     has_gradients = registry.declared_class("method", training.method.name).gradients
-    if device != HOST and not has_gradients and model.settled:
+    module_changes_itself = not model.settled
+    if device != HOST and not has_gradients and not module_changes_itself:
         model = as_single(model)  # keeps one module on the GPU instead of two
     server_choice = experiment.federation.server_optimizer
     rounds = experiment.federation.rounds

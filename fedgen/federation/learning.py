@@ -59,26 +59,37 @@ def build_model(
         check_quantisation(experiment.model)
     if experiment.training.compute_loss:
         return _build_task_model(experiment, dataset, streams, probe, device)
-    section = experiment.model
     model = _with_state_policy(experiment, unprobed_model(experiment, dataset, streams, probe, device))
-    if isinstance(model, SavedModel) and probe is None and (is_planning() or experiment.training.device != "cpu"):
-        # A large model is probed without its weights if this process will not train it on the CPU.
-        size_limit = LARGE if is_planning() else HUGE
-        model = model.replace(weightless=count_parameters(model) >= size_limit)
-    if probe is None or probe.untried:
-        check_module(experiment, model)
     if probe is None:
-        if model.shared_weights is not None:
-            check_dtypes(experiment, model)
-        check_tokens(section, model.skeleton, dataset)
-        model, frozen_layers = probe_model(model, section, dataset, without_dropout=not _has_frozen_dropout(section))
-        frozen_layers = _limit_caching(experiment, dataset, frozen_layers)
+        model, frozen_layers = _check_and_probe(experiment, model, dataset)
     else:
-        model, frozen_layers = probe.apply_to(model, section, dataset)
+        model, frozen_layers = _apply_probe(experiment, model, dataset, probe)
     folder = data_folder(experiment.runtime.data_dir)
     frozen_layers.disk_cache = DiskCacheLocation(folder, dataset.x[:2].clone(), experiment.training.precision)
     model = model.with_caches(frozen_layers, experiment.training.checkpoint_activations)
     return model.replace(metrics={}) if model.alternates else model  # a GAN has no predictions to measure
+
+
+def _check_and_probe(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[Model, FrozenLayers]:
+    section = experiment.model
+    if isinstance(model, SavedModel) and (is_planning() or experiment.training.device != "cpu"):
+        # A large model is probed without its weights if this process will not train it on the CPU.
+        size_limit = LARGE if is_planning() else HUGE
+        model = model.replace(weightless=count_parameters(model) >= size_limit)
+    check_module(experiment, model)
+    if model.shared_weights is not None:  # the user has loaded a model of transformers, perhaps in 16 bits
+        check_dtypes(experiment, model)
+    check_tokens(section, model.skeleton, dataset)
+    probed, frozen_layers = probe_model(model, section, dataset, without_dropout=not _has_frozen_dropout(section))
+    return probed, _limit_caching(experiment, dataset, frozen_layers)
+
+
+def _apply_probe(
+    experiment: Experiment, model: Model, dataset: Dataset, probe: ProbeResult
+) -> tuple[Model, FrozenLayers]:
+    if probe.gpu_note:  # the probe lacked a GPU, and may have ended early
+        check_module(experiment, model)
+    return probe.apply_to(model, experiment.model, dataset)
 
 
 def _limit_caching(experiment: Experiment, dataset: Dataset, frozen: FrozenLayers) -> FrozenLayers:
@@ -87,10 +98,10 @@ def _limit_caching(experiment: Experiment, dataset: Dataset, frozen: FrozenLayer
     # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
     if training.fit or training.personalise or training.evaluate:
         return frozen.without_cache()
-    if samples_vary(experiment, dataset):  # no training input comes twice, so only evaluation caches
-        frozen.draws = True
+    if samples_vary(experiment, dataset):  # with augmentation, no training input comes twice
         if not registry.declared_class("method", training.method.name).gradients:
-            return FrozenLayers()
+            return FrozenLayers()  # such a method trains in evaluation mode, so nothing is cached
+        frozen.draws = True  # as for layers that draw random numbers, only evaluation uses the cache
     return frozen
 
 
@@ -100,13 +111,12 @@ def _build_task_model(
     """Return the model of `training.compute_loss`. It caches no frozen layers, as its inputs are unknown."""
     model = _with_state_policy(experiment, model_without_measures(experiment, dataset, streams, probe))
     model = as_task_model(experiment, dataset, model.replace(device=device))
-    if probe is None or probe.untried:
-        check_module(experiment, model)
     if probe is None:
+        check_module(experiment, model)
         check_dtypes(experiment, model)
         model = probe_task(model, experiment.model, dataset, experiment.training.micro_batch_size)
     else:
-        model, _ = probe.apply_to(model, experiment.model, dataset)
+        model, _ = _apply_probe(experiment, model, dataset, probe)
         model = with_findings(model, experiment.model, probe.task)
     return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
 
@@ -114,24 +124,31 @@ def _build_task_model(
 def _with_state_policy(experiment: Experiment, model: Model) -> Model:
     """Decide which changing tensors of a custom module are sent, and whether custom code gets copies of its inputs."""
     section = experiment.model
-    privacy = experiment.privacy
     if not names_custom_code(section.name) and (section.aggregated_tensors or section.local_tensors):
         raise SettingError(
             f"model.aggregated_tensors and model.local_tensors name tensors of a custom module, and model.name is "
             f"{section.name!r}; leave them out"
         )
-    traits = registry.declared_class("method", experiment.training.method.name).traits
-    why_local = ""  # why the buffers that change in training stay with each client
-    if privacy.epsilon is not None or privacy.release.name != "none":
-        why_local = "as the run has differential privacy"
-    elif traits.alternating or not traits.gradients:
-        why_local = f"as training.method {experiment.training.method.name!r} does not send them"
-    is_checked = names_custom_code(section.name) and section.aggregate_changes
-    why_sent = _why_parameters_are_sent(experiment)
-    policy = replace(model.policy, is_checked=is_checked, why_local=why_local, why_sent=why_sent)
+    policy = replace(
+        model.policy,
+        is_checked=names_custom_code(section.name) and section.aggregate_changes,  # unexpected changes are then errors
+        why_local=_why_buffers_are_local(experiment),
+        why_sent=_why_parameters_are_sent(experiment),
+    )
     names = (section.name, section.loss_name, *section.metric_names)
     may_change_inputs = bool(experiment.training.compute_loss) or any(names_custom_code(name) for name in names)
     return model.replace(policy=policy, copies_inputs=may_change_inputs)
+
+
+def _why_buffers_are_local(experiment: Experiment) -> str:
+    """Return why the buffers that change in training must stay with each client, or ""."""
+    if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
+        return "as the run has differential privacy"
+    method_name = experiment.training.method.name
+    traits = registry.declared_class("method", method_name).traits
+    if traits.alternating or not traits.gradients:
+        return f"as training.method {method_name!r} does not send them"
+    return ""
 
 
 def _why_parameters_are_sent(experiment: Experiment) -> str:
@@ -180,27 +197,27 @@ def model_without_measures(
     has_gradients = traits is None or traits.gradients
     is_pretrained_model = is_pretrained(section)
     x = None if example_data.kind == "custom" else example_data.x[:2].clone()
-    last_layer = LastLayer(
+    last_layer = LastLayer(  # finds the names of the head's parameters on first use, unless the probe has them
         x,
-        set(probe.last_layer if probe else ()),
+        names=set(probe.last_layer if probe else ()),
         weightless=is_pretrained_model,
         with_autograd=has_gradients,
         choose=head_finder(experiment, example_data),
     )
     seed = streams.seed_for("initial_model", 0)
-    maker = build_module_factory(experiment, example_data, mapped=is_pretrained_model)
-    make = with_start_weights(maker, section, last_layer)
+    plain_factory = build_module_factory(experiment, example_data, mapped=is_pretrained_model)
+    factory = with_start_weights(plain_factory, section, last_layer)
     # The copies of a user's model of transformers, whose factory is a `MadeAhead`, share their frozen weights.
-    shared_weights = SharedWeights(make, seed) if isinstance(maker, MadeAhead) else None
+    shared_weights = SharedWeights(factory, seed) if isinstance(plain_factory, MadeAhead) else None
     model_class = SavedModel if is_pretrained_model else Model
     return model_class(
-        make,
+        factory,
         loss=BatchScalar(lower_is_better=True),
         metrics={},
         xavier=section.init == "xavier",
         seed=seed,
         shared_weights=shared_weights,
-        settled=is_pretrained_model,
+        settled=is_pretrained_model,  # training is known to change only its parameters and running statistics
         policy=StatePolicy(section.aggregated_tensors, section.local_tensors),
         find_last_layer=last_layer,
         has_gradients=has_gradients,
@@ -209,10 +226,13 @@ def model_without_measures(
 
 
 def _build_answer_scoring(section: ModelSection, dataset: Dataset, loss: object) -> AnswerScoring | None:
-    if not isinstance(dataset.intake, Prompts):
+    """Return how a language model's answers are scored, if the samples are prompts with answers."""
+    reader = dataset.intake
+    if not isinstance(reader, Prompts):
         return None
-    generated = {"exact_match": dataset.intake.exact_match} if "exact_match" in section.metrics else {}
-    return AnswerScoring(declared_traits(loss).weigh, generated)
+    metrics_of_generated_text = {"exact_match": reader.exact_match} if "exact_match" in section.metrics else {}
+    weigh_samples = declared_traits(loss).weigh
+    return AnswerScoring(weigh_samples, metrics_of_generated_text)
 
 
 def _has_frozen_dropout(section: ModelSection) -> bool:

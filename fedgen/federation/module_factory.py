@@ -45,15 +45,22 @@ def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool 
     with isolated_rng():
         seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
         rng_before = torch.get_rng_state()
-        network = made_anywhere(partial(build, targets=dataset.targets))
+        built = made_anywhere(partial(build, targets=dataset.targets))
         rng_after = torch.get_rng_state()
-    if isinstance(network, nn.Module):
-        check_supported(network)
-        if not contains_hugging_face(network):
-            return partial(made_anywhere, build)
-        prepare = partial(prepare_module, section, dataset_kind(experiment, dataset))
-        # Such a model is slow to load, so the factory reuses the one that has just been built.
-        return MadeAhead(lambda: prepare(made_anywhere(build)), prepare(network), rng_before, rng_after)
+    if not isinstance(built, nn.Module):
+        return _network_factory(section, built, dataset, mapped)
+    check_supported(built)
+    if not contains_hugging_face(built):
+        return partial(made_anywhere, build)
+    # Such a model is slow to load. The first call that starts from the same random state gets the one built here.
+    prepare = partial(prepare_module, section, dataset_kind(experiment, dataset))
+    return MadeAhead(
+        make=lambda: prepare(made_anywhere(build)), module=prepare(built), before=rng_before, after=rng_after
+    )
+
+
+def _network_factory(section: ModelSection, network: object, dataset: Dataset, mapped: bool) -> Callable[[], nn.Module]:
+    """Return the factory of a `Network` for the shapes of the data, or raise SettingError."""
     if not isinstance(network, Network):
         raise SettingError(
             f"model.name {section.name!r} is neither a torch.nn.Module nor a class whose module(input_shape, outputs) "
@@ -85,27 +92,34 @@ def with_start_weights(
         return last_layer(module) | reinitialised_parameters(module)
 
     subset: Subset = registry.build("subset", section.trained.name, section.trained.params, find_last_layer=find_head)
-
-    adapter = read_adapter(section.weights)
+    trains_lora = isinstance(subset, Lora)
+    peft_adapter = read_adapter(section.weights)
+    weights_file = section.weights if peft_adapter is None else None
 
     def initialise(module: nn.Module) -> None:
         refuse_compiled(module)
         check_start_weights(section, module)
-        if adapter is not None:
-            load_saved_modules(module, adapter)
-            if not isinstance(subset, Lora):
-                merge_adapter(module, adapter)
-        elif section.weights is not None:
-            load_weights(module, section.weights, partial(fit_weights, module, last_layer))
+
+        # 1. Load the weights of the module's own layers.
+        if peft_adapter is not None:
+            load_saved_modules(module, peft_adapter)  # whole layers that come with it, such as a head
+            if not trains_lora:
+                merge_adapter(module, peft_adapter)
+        if weights_file is not None:
+            load_weights(module, weights_file, partial(fit_weights, module, last_layer))
+
+        # 2. Freeze what `model.trained` leaves out. For LoRA, this attaches new adapters.
         subset.choose(module)
         mark_quantised(section, module)
         if section.frozen_statistics:
             keep_evaluation_mode(module, dropout=bool(section.frozen_dropout))
             freeze_statistics(module)
-        if adapter is not None and isinstance(subset, Lora):
-            load_factors(module, adapter)
-        elif adapter is None and section.weights is not None:
-            load_adapters(module, section.weights)
+
+        # 3. Load the weights of these adapters.
+        if peft_adapter is not None and trains_lora:
+            load_factors(module, peft_adapter)
+        if weights_file is not None:
+            load_adapters(module, weights_file)
 
     def make_module() -> nn.Module:
         module = make()

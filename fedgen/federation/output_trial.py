@@ -33,23 +33,28 @@ def find_form(section: ModelSection, model: Model, dataset: Dataset, outputs: Te
 
     In the latter case, raises SettingError if the loss or a metric needs logits.
     """
-    if section.output_kind == "legacy":
+    if section.output_kind == "legacy":  # early versions did not interpret the outputs
         return None
     targets = dataset.targets
     target_shape = dataset.y.shape[1:]
     form = form_of(targets, outputs.shape[1:], target_shape)
     if form is None:
-        metrics = {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
-        for name, measure in {f"model.loss {section.loss_name!r}": model.loss, **metrics}.items():
-            if declared_traits(measure).takes_logits:
-                shape = ", ".join(map(str, ["b", *outputs.shape[1:]]))
-                raise SettingError(
-                    f"model.name {section.name!r} gives outputs [{shape}], and {name} needs "
-                    f"{expected_outputs(targets, target_shape)}; change the last layer, or {OWN_LOSS}"
-                )
+        _refuse_measures_of_logits(section, model, dataset, outputs)
         return None
     scale = _find_scale(model, form, dataset, outputs) if section.output_kind == "auto" else section.output_kind
     return form_of(targets, outputs.shape[1:], target_shape, scale)
+
+
+def _refuse_measures_of_logits(section: ModelSection, model: Model, dataset: Dataset, outputs: Tensor) -> None:
+    measures = {f"model.loss {section.loss_name!r}": model.loss}
+    measures |= {f"model.metrics {name!r}": metric for name, metric in model.metrics.items()}
+    for name, measure in measures.items():
+        if declared_traits(measure).takes_logits:
+            shape = ", ".join(map(str, ["b", *outputs.shape[1:]]))
+            raise SettingError(
+                f"model.name {section.name!r} gives outputs [{shape}], and {name} needs "
+                f"{expected_outputs(dataset.targets, dataset.y.shape[1:])}; change the last layer, or {OWN_LOSS}"
+            )
 
 
 def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tensor) -> Scale:
@@ -58,7 +63,8 @@ def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tenso
     scale = scale_by_values(form, outputs)
     if scale in ("logits", "log_probabilities"):
         return scale
-    if is_debugging():  # which makes no trials
+    # The outputs lie in [0, 1].
+    if is_debugging():  # debug mode makes no trials
         is_bounded = seems_bounded(outputs)
     else:
         is_bounded = _stays_in_unit_interval(model, dataset.x[:2].to(model.device))
@@ -81,14 +87,16 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
     for sign, training in ((1, False), (-1, False), (1, True), (-1, True)):
         with model.trial_module() as module, isolated_rng(), torch.no_grad():
             last_layer = [parameter for name, parameter in module.named_parameters() if name in model.last_layer]
-            for parameter in last_layer or module.parameters():  # model.trained may have replaced them
-                parameter.data = sign * AMPLIFICATION * (parameter + 0.1)  # copies may share the old memory
+            for parameter in last_layer or module.parameters():  # adapters may have renamed the last layer's
+                # The offset moves zeros too. This is not done in place, as other modules may share the memory.
+                parameter.data = sign * AMPLIFICATION * (parameter + 0.1)
             try:
                 values.append(module.train(training)(x.clone()).flatten())
             except Exception:  # a module may work in one mode only
                 raise_if_bug()
                 continue
-    outputs = torch.cat([torch.zeros(1, device=x.device), *values]).nan_to_num(0)
+    zero = torch.zeros(1, device=x.device)  # so that there is a value even if all calls have failed
+    outputs = torch.cat([zero, *values]).nan_to_num(0)
     return bool(outputs.min() >= 0 and 0 < outputs.max() <= 1 + 1e-6)
 
 
@@ -102,7 +110,10 @@ def with_output_kind(experiment: Experiment, form: OutputForm | None) -> Experim
 
 def output_notes(section: ModelSection, form: OutputForm | None) -> list[str]:
     """Return a note on outputs other than one logit per class or label."""
-    if form is None or (form.scale == "logits" and (form.is_plain or form.targets.kind == "labels")):
+    if form is None:
+        return []
+    has_usual_shape = form.is_plain or form.targets.kind == "labels"
+    if has_usual_shape and form.scale == "logits":
         return []
     has_custom_loss = names_custom_code(section.loss_name)
     readers = "built-in metrics and predictions" if has_custom_loss else "the loss, metrics and predictions"

@@ -19,7 +19,7 @@ from torch import Tensor
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.targets import IGNORED, GivenLabels
 from fedgen.federation.watched_calls import WatchedCalls
-from fedgen.models.custom_task import PREDICTIONS, TaskFindings
+from fedgen.models.custom_task import TaskFindings
 from fedgen.models.graphs import graph_nodes
 from fedgen.settings.sections import ModelSection
 
@@ -27,9 +27,10 @@ from fedgen.settings.sections import ModelSection
 def with_padding(
     findings: TaskFindings, section: ModelSection, result: Mapping[str, Any], calls: WatchedCalls
 ) -> TaskFindings:
-    """Add `model.ignored_target` to the findings, given the `result` and the `calls` of a batch in training mode."""
-    outputs, targets = (result.get(key) for key in PREDICTIONS)
-    form = findings.form
+    """Add the padding to the findings of the trial. `result` is what the function has returned in training mode."""
+    outputs = result.get("outputs")
+    targets = result.get("targets")
+    form = findings.form  # what the outputs predict; None if no built-in metric reads them
     setting = section.ignored_target
     if form is None or setting == "none":
         return findings
@@ -50,7 +51,9 @@ def with_padding(
             )
         )
     if padding is not None and form.targets.kind == "classes":
-        form = replace(form, targets=replace(form.targets, given=GivenLabels(ignore_index=padding)))
+        # In a classification, the padding marks whole samples as unlabelled.
+        partly_labelled = replace(form.targets, given=GivenLabels(ignore_index=padding))
+        form = replace(form, targets=partly_labelled)
     return replace(findings, form=form, padding=padding, notes=tuple(notes))
 
 
@@ -72,6 +75,7 @@ def _loss_skips_positions(loss: Tensor, outputs: object, targets: object) -> boo
         return False
     try:
         (gradient,) = torch.autograd.grad(loss, outputs)
-        return bool((~gradient.any(-1) & (targets != IGNORED)).any())
+        is_skipped = ~gradient.any(-1)
+        return bool((is_skipped & (targets != IGNORED)).any())
     except RuntimeError:  # the loss does not come from these outputs
         return False

@@ -1,4 +1,8 @@
-"""Client sampling, and the random choice of Byzantine clients and stragglers."""
+"""Client sampling, and the random choice of Byzantine clients and stragglers.
+
+`streams.uniform(purpose, round, clients, 1)[:, 0]` is one random number per client, which depends only on the run's seed
+and on these arguments. `streams.words` gives integers in the same way.
+"""
 
 from __future__ import annotations
 
@@ -47,17 +51,20 @@ class Participants:
         size = self._experiment.cohort_size
         clients = self._all_clients.numpy()
         if privacy.epsilon is not None and privacy.unit == "participant":
-            # Poisson sampling: amplification needs independent and secret participation.
-            if privacy.noise == "repeatable":
-                uniforms = self._streams.uniform("chance", round, self._all_clients, 1)[:, 0]
-            else:
-                uniforms = system_uniform(len(clients))
-            return np.extract(uniforms.numpy() < size / len(clients), clients)
+            return self._sample_independently(round, probability=size / len(clients))
         if byzantine.per_cohort and byzantine.clients and byzantine.attacks_in(round):
-            return self._with_attackers(round, size, byzantine.per_cohort)
+            return self._sample_with_attackers(round, size, byzantine.per_cohort)
         if size < len(clients):
             return np.sort(self._order_candidates(round)[:size].numpy())
         return clients
+
+    def _sample_independently(self, round: int, probability: float) -> Array:
+        """Choose clients by Poisson sampling, as privacy amplification needs independent and secret participation."""
+        if self._experiment.privacy.noise == "repeatable":
+            uniforms = self._streams.uniform("chance", round, self._all_clients, 1)[:, 0]
+        else:
+            uniforms = system_uniform(len(self._all_clients))  # from the operating system, without a seed
+        return np.extract(uniforms.numpy() < probability, self._all_clients.numpy())
 
     def find_away(self, round: int) -> Array:
         """Return bool[N], the clients that are away in this round or have not joined yet."""
@@ -103,7 +110,7 @@ class Participants:
         section = self._experiment.byzantine
         if not section.redraw:
             return self.byzantine.index_select(0, clients)
-        if section.start:
+        if section.start:  # until the attack starts, the attacker has the clients of its first round
             round = max(round, section.start)
         drawn_round, mask = self._last_draw  # only the last draw is kept
         if round != drawn_round:
@@ -126,11 +133,13 @@ class Participants:
         mask[attackers] = True
         return mask
 
-    def _with_attackers(self, round: int, size: int, attackers: int) -> Array:
+    def _sample_with_attackers(self, round: int, size: int, attackers: int) -> Array:
         """Sample a sorted cohort of `size` clients, of which exactly `attackers` are Byzantine."""
         order = self._order_candidates(round)
         byzantine = self.is_compromised(order, round)
-        return np.sort(torch.cat([order[byzantine][:attackers], order[~byzantine][: size - attackers]]).numpy())
+        chosen_attackers = order[byzantine][:attackers]
+        chosen_honest = order[~byzantine][: size - attackers]
+        return np.sort(torch.cat([chosen_attackers, chosen_honest]).numpy())
 
     def _order_candidates(self, round: int) -> Tensor:
         """Return the clients from which a cohort is taken, in random order.
@@ -140,8 +149,10 @@ class Participants:
         order = self._sample_clients("cohort", round, len(self._all_clients))
         if self._experiment.privacy.epsilon is not None:
             return order
-        return torch.from_numpy(order.numpy()[~self.find_away(round)[order.numpy()]])
+        candidates = order.numpy()
+        is_present = ~self.find_away(round)[candidates]
+        return torch.from_numpy(candidates[is_present])
 
     def _sample_clients(self, purpose: str, round: int, count: int) -> Tensor:
-        keys = self._streams.words(purpose, round, self._all_clients, 1)[:, 0]
-        return torch.from_numpy(keys.argsort(kind="stable")[:count])
+        random_keys = self._streams.words(purpose, round, self._all_clients, 1)[:, 0]
+        return torch.from_numpy(random_keys.argsort(kind="stable")[:count])

@@ -30,7 +30,8 @@ from fedgen.streams import Streams
 def check_partition(experiment: Experiment, dataset: Dataset) -> None:
     name = experiment.data.partition.name
     partition = registry.find("partition", name)
-    if dataset.labelled.kind == "custom" and "custom" not in target_types("partition", name, partition):
+    has_no_labels = dataset.labelled.kind == "custom"  # the samples are the user's objects, and `data.label` is unset
+    if has_no_labels and "custom" not in target_types("partition", name, partition):
         raise SettingError(
             f"data.partition {name!r} needs the labels of the samples; name a function from a sample to its label as "
             'data.label, or set data.partition = "iid"'
@@ -40,7 +41,7 @@ def check_partition(experiment: Experiment, dataset: Dataset) -> None:
 
 
 def find_owners(experiment: Experiment, dataset: Dataset) -> Ownership | None:
-    """Return the owners of the training samples, if the partition knows them (see `Partition.owned`)."""
+    """Return who each training sample belongs to, such as its writer or hospital, if the partition knows that."""
     return _build_partition(experiment).owned(dataset, data_folder(experiment.runtime.data_dir))
 
 
@@ -51,7 +52,7 @@ def _build_partition(experiment: Experiment) -> Partition:
 
 
 def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, streams: Streams) -> list[Tensor]:
-    """Split the sample numbers `training` into one non-empty shard per client, without overlap."""
+    """Split the sample indices `training` into one non-empty shard per client, without overlap."""
     clients = experiment.data.clients
     name = experiment.data.partition.name
     if clients > len(training):
@@ -67,12 +68,11 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
         raise SettingError(f"data.partition {name!r} reads the inputs, which only training.compute_loss understands")
     offered = _split_arguments(dataset, training, data_folder(experiment.runtime.data_dir), arguments)
     try:
-        split: Any = partition.split(
-            _partition_labels(experiment, dataset)[training].numpy(), clients, generator, **offered
-        )
+        labels = _partition_labels(experiment, dataset)[training].numpy()
+        split: Any = partition.split(labels, clients, generator, **offered)
         shards = [np.asarray(shard) for shard in split]
     except SettingError as error:
-        if not dataset.lost_owners:
+        if not dataset.lost_owners:  # sentences on owners without a training sample, who may be the cause
             raise
         raise SettingError(f"{'. '.join(dataset.lost_owners)}. Without them: {error}") from error
     except Exception as error:
@@ -87,7 +87,7 @@ def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, stream
 
 def _partition_labels(experiment: Experiment, dataset: Dataset) -> Tensor:
     """Return the labels by which the partition divides the samples: their ranks, or else the user's own values."""
-    if partitions_by_rank(experiment, dataset.targets):
+    if partitions_by_rank(experiment, dataset.targets):  # 3, 7, 9 become 0, 1, 2
         ranks: Tensor = dataset.y.flatten().unique(return_inverse=True)[1]
         return ranks
     return dataset.y if dataset.given_labels is None else given_values(dataset.given_labels, dataset.y)
@@ -100,7 +100,7 @@ def _split_arguments(dataset: Dataset, training: Tensor, folder: Path, arguments
         "x": lambda: dataset.x[training].numpy(),
         "numbers": lambda: numbers,
         "total": lambda: len(dataset.y),
-        "places": lambda: dataset.places,
+        "places": lambda: dataset.places,  # the positions of the samples in their file
         "domain": lambda: None if dataset.domain is None else dataset.domain[training].numpy(),
         "client": lambda: None if dataset.client is None else dataset.client[training].numpy(),
         "columns": lambda: {name: column[numbers] for name, column in dataset.columns.items()},

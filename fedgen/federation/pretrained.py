@@ -2,6 +2,9 @@
 
 To *pin* a model or data set of the Hugging Face Hub is to write its commit into the settings as `revision`, so that
 every process and every resume loads the same files. A `HubSnapshot` is the local folder of one such commit.
+
+Besides the model, four things may come from the Hub: the data set, its own tokenizer or encoder, `data.encoder`, and the
+encoder that evaluates generated samples. The data set "encoded" wraps another one, which is its parameter `dataset`.
 """
 
 from __future__ import annotations
@@ -34,21 +37,23 @@ PREPROCESSOR_KEYS = ("encoder", "tokenizer")
 """Parameters of data sets that may name a pretrained model."""
 
 
-NEWEST: Mapping[str, str] = MappingProxyType({})
+NO_REVISIONS: Mapping[str, str] = MappingProxyType({})
 
 DATASETS = "datasets/"
 """The prefix of a data set among revisions by name, as on the Hub, where a model may have the same name."""
 
 
 def pin_revisions(
-    experiment: Experiment, revisions: Mapping[str, str] = NEWEST, resizings: dict[str, Table] | None = None
+    experiment: Experiment,
+    revisions: Mapping[str, str] = NO_REVISIONS,
+    image_size_cache: dict[str, Table] | None = None,
 ) -> Experiment:
     """Pin and fetch all that comes from the Hub, and give the data set the model's tokenizer and image size.
 
     Args:
         experiment: The experiment. The revisions that it names stay.
         revisions: Name on the Hub -> the commit to use otherwise. Default: the newest.
-        resizings: A cache of the image sizes for several calls, as finding them reads every file.
+        image_size_cache: A cache of the image sizes for several calls, as finding them reads every file.
     """
     experiment = _pin_dataset(experiment, revisions)
     changes: dict[str, Table] = {}
@@ -58,13 +63,15 @@ def pin_revisions(
         changes["model"] = {"revision": snapshot.revision}
 
     dataset = experiment.data.dataset
-    implied = _implied_dataset_settings(experiment, snapshot, revisions, {} if resizings is None else resizings)
+    implied = _implied_dataset_settings(
+        experiment, snapshot, revisions, {} if image_size_cache is None else image_size_cache
+    )
     if any(dataset.params.get(key) != value for key, value in implied.items()):
         changes["data"] = {"dataset": {**dataset.model_dump(), **implied}}
 
-    sample_encoder = _pin_encoder(_sample_encoder(experiment), revisions)
-    if sample_encoder:
-        changes["training"] = {"method": {**experiment.training.method.model_dump(), "encoder": sample_encoder}}
+    evaluation_encoder = _pin_encoder(_evaluation_encoder(experiment), revisions)
+    if evaluation_encoder:
+        changes["training"] = {"method": {**experiment.training.method.model_dump(), "encoder": evaluation_encoder}}
     data_encoder = _pin_encoder(_data_encoder(experiment), revisions)
     if data_encoder:
         changes.setdefault("data", {})["encoder"] = data_encoder
@@ -77,29 +84,29 @@ def _fetch_model(model: ModelSection, revisions: Mapping[str, str]) -> HubSnapsh
         snapshot = HubSnapshot.of(model.name, model.params["revision"] or revisions.get(model.name), weights=False)
         check_is_no_adapter(model.name, str(snapshot.folder))
         return snapshot
-    if model.name == "transformers":
+    if model.name == "transformers":  # a model in a local folder
         check_is_no_adapter(model.params["folder"], model.params["folder"])
     return None
 
 
 def _implied_dataset_settings(
-    experiment: Experiment, model: HubSnapshot | None, revisions: Mapping[str, str], resizings: dict[str, Table]
+    experiment: Experiment, model: HubSnapshot | None, revisions: Mapping[str, str], image_size_cache: dict[str, Table]
 ) -> Table:
     """Return the data set's settings for its tokenizer or encoder, and for the size of its images."""
     dataset = experiment.data.dataset
     settings = _tokenizer_settings(experiment, model)
     input_model = model  # the first model that gets the samples
-    for key in PREPROCESSOR_KEYS:
-        name = str(dataset.params.get(key, ""))
-        if registry.is_pretrained(name) and not settings:
-            input_model = HubSnapshot.of(name, dataset.params["revision"] or revisions.get(name))
-            settings = {"revision": input_model.revision}
+    preprocessors = [str(dataset.params.get(key, "")) for key in PREPROCESSOR_KEYS]
+    preprocessor = next(filter(registry.is_pretrained, preprocessors), None)
+    if preprocessor and not settings:  # the data set has a pretrained encoder or tokenizer of its own
+        input_model = HubSnapshot.of(preprocessor, dataset.params["revision"] or revisions.get(preprocessor))
+        settings = {"revision": input_model.revision}
     if input_model is None:
         return settings
     cache_key = repr((dataset, input_model, experiment.runtime.data_dir))
-    if cache_key not in resizings:
-        resizings[cache_key] = _resize_settings(dataset.model_dump(), input_model, experiment)
-    return settings | resizings[cache_key]
+    if cache_key not in image_size_cache:
+        image_size_cache[cache_key] = _resize_settings(dataset.model_dump(), input_model, experiment)
+    return settings | image_size_cache[cache_key]
 
 
 def _pin_encoder(encoder: Choice | None, revisions: Mapping[str, str]) -> Table | None:
@@ -118,6 +125,7 @@ def _tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) ->
         if "tokenizer" in dataset.params and _takes_tokenizer(experiment, snapshot):
             return {"tokenizer": model.name, "revision": snapshot.revision}
         return {}
+    # The model is a local folder or an object. Only the data set "chat" can take the tokenizer of such a model.
     if dataset.name != "chat" or dataset.params["tokenizer"] != "model":
         return {}
     if model.name == "transformers":
@@ -130,11 +138,12 @@ def _tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) ->
 
 def _find_origin(name: str) -> str:
     """Return the hub name or folder from which a model that was passed as an object has been loaded, or ""."""
-    held = objects.lookup(name)
-    if held is None or not is_hugging_face(held.value):
+    passed_object = objects.lookup(name)
+    if passed_object is None or not is_hugging_face(passed_object.value):
         return ""
-    origin = str(held.value.config.name_or_path)
-    return f"./{origin}" if origin and "/" not in origin and Path(origin).is_dir() else origin
+    origin = str(passed_object.value.config.name_or_path)
+    is_bare_folder_name = origin and "/" not in origin and Path(origin).is_dir()
+    return f"./{origin}" if is_bare_folder_name else origin
 
 
 def hub_dataset(experiment: Experiment) -> Choice | None:
@@ -158,7 +167,7 @@ def _pin_dataset(experiment: Experiment, revisions: Mapping[str, str]) -> Experi
     return experiment.replace(data={"dataset": {**outer.model_dump(), "dataset": pinned} if is_encoded else pinned})
 
 
-def _sample_encoder(experiment: Experiment) -> Choice | None:
+def _evaluation_encoder(experiment: Experiment) -> Choice | None:
     """Return the pretrained encoder with which the method evaluates generated samples, if it has one."""
     encoder = experiment.training.method.params.get("encoder")
     return Choice.model_validate(encoder) if registry.is_pretrained(str(name_of(encoder))) else None
@@ -213,7 +222,7 @@ def named_in(experiment: Experiment) -> Iterator[HubSnapshot]:
     revisions |= {
         str(params[key]): params["revision"] for key in PREPROCESSOR_KEYS if key in params and "revision" in params
     }
-    for encoder in filter(None, [_sample_encoder(experiment), _data_encoder(experiment)]):
+    for encoder in filter(None, [_evaluation_encoder(experiment), _data_encoder(experiment)]):
         revisions[encoder.name] = encoder.params["revision"]
     for name, revision in revisions.items():
         if registry.is_pretrained(name):

@@ -62,16 +62,18 @@ def build_privacy_mechanism(
     if privacy.unit == "sample":
         dp_sgd = learner.trainer.noisy
         assert isinstance(dp_sgd, PrivateSteps)
+        # A method may train more than once per round, as for a personalised model.
         steps_per_round = round(method.step_multiplier * learner.trainer.noisy_steps)
         total_steps = max(1, steps_per_round * max_rounds_per_client(experiment, participants))
         multiplier = multiplier_for(privacy.epsilon, privacy.delta, dp_sgd.rate, total_steps, method_costs)
         return PerSample(multiplier=multiplier, rate=dp_sgd.rate)
+    aggregates_per_round = method.aggregates  # they share the round's budget
     rate = experiment.cohort_size / experiment.data.clients
     multiplier = multiplier_for(privacy.epsilon, privacy.delta, rate, max(1, run_info.rounds))
     return PerParticipant(
         run_info=run_info,
         clip=privacy.clip,
-        multiplier=multiplier * method.aggregates**0.5,  # the aggregates of one round share its budget
+        multiplier=multiplier * aggregates_per_round**0.5,
         rate=rate,
         divisor=float(experiment.cohort_size),
     )
@@ -90,10 +92,14 @@ def max_rounds_per_client(experiment: Experiment, participants: Participants) ->
     rounds = experiment.federation.rounds
     clients = experiment.data.clients
     time = experiment.virtual_time
-    if experiment.resampled_by or time.trace or (experiment.gossip.clock == "events" and time.step_s.name != "none"):
+    is_asynchronous_gossip = experiment.gossip.clock == "events"
+    has_biased_sampling = bool(experiment.resampled_by)  # such as by a buffer or a client selection
+    has_device_speeds = time.trace or (is_asynchronous_gossip and time.step_s.name != "none")
+    if has_biased_sampling or has_device_speeds:
         return rounds  # the same clients may be the fastest, or the only ones online
-    if experiment.gossip.clock == "events":
-        return ceil(rounds / experiment.virtual_time.training_ticks[0])
+    if is_asynchronous_gossip:  # a round is then one tick of the clock
+        shortest_training_ticks, _ = time.training_ticks
+        return ceil(rounds / shortest_training_ticks)
     if experiment.cohort_size == clients or rounds * clients > 100_000_000:  # too many to draw all cohorts
         return rounds
     rounds_by_client = torch.zeros(clients, dtype=torch.int64)
@@ -106,7 +112,7 @@ def max_rounds_per_client(experiment: Experiment, participants: Participants) ->
 def method_noise_costs(experiment: Experiment, method: Method) -> tuple[PrivacyCost, ...]:
     """Return the privacy cost of the method's own noise over all rounds; refuse it if it uses up the budget."""
     privacy = experiment.privacy
-    rounds = range(-method.setup_rounds, experiment.federation.rounds)
+    rounds = range(-method.setup_rounds, experiment.federation.rounds)  # setup rounds have negative numbers
     costs = tuple(cost for round in rounds for cost in method.planned(round))
     if privacy.epsilon is None or not costs:
         return costs

@@ -61,9 +61,9 @@ class ProbeResult:
         policy: Which of the tensors that change without a gradient are aggregated.
         reach: Which parameters the gradient of the loss reaches.
         operations: The floating-point operations of training on one sample, if they were counted.
-        untried: A note on what could not be tried for lack of a GPU.
-        evaluated: The keys of the result of `training.evaluate`.
-        has_trial: Whether the model could be tried at all.
+        gpu_note: A note on what could not be tried for lack of a GPU.
+        evaluation_keys: The keys of the result of `training.evaluate`.
+        model_has_run: Whether the model could be tried at all.
     """
 
     last_layer: frozenset[str]
@@ -80,9 +80,9 @@ class ProbeResult:
     policy: StatePolicy | None = None
     reach: GradientReach = field(default_factory=GradientReach)
     operations: float | None = None
-    untried: str = ""
-    evaluated: tuple[str, ...] = ()
-    has_trial: bool = True
+    gpu_note: str = ""
+    evaluation_keys: tuple[str, ...] = ()
+    model_has_run: bool = True
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
@@ -123,7 +123,9 @@ class ProbeResult:
     @classmethod
     def without_trial(cls, note: str) -> ProbeResult:
         """Return what is enough to build a federation that trains nothing."""
-        return replace(cls.of_pretrained("sequential"), settled=False, operations=0.0, untried=note, has_trial=False)
+        return replace(
+            cls.of_pretrained("sequential"), settled=False, operations=0.0, gpu_note=note, model_has_run=False
+        )
 
     def apply_to(self, model: Model, section: ModelSection, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the result of `probe_model` without a forward pass."""
@@ -148,29 +150,34 @@ def probe_model(
     `without_dropout` switches off the dropout of these layers, so that they can also be cached in training.
     """
     x, y = first_samples(dataset, model)
-    if isinstance(model, SavedModel):
+    if isinstance(model, SavedModel):  # a pretrained model of transformers, which always gives logits
         logits_form = None if dataset.kind == "masks" else OutputForm(dataset.targets)
-        model, frozen = _probe_pretrained(
-            adapt_measures(section, model, logits_form, dataset), section, x, y, without_dropout
-        )
-        return model.replace(form=logits_form), frozen
-    form = None
-    if model.alternates:
+        adapted = adapt_measures(section, model, logits_form, dataset)
+        probed, frozen = _probe_pretrained(adapted, section, x, y, without_dropout)
+        return probed.replace(form=logits_form), frozen
+    if model.alternates:  # a GAN, which computes its own losses
         check_objectives(section, model, dataset)
-    elif is_debugging():
+        model = measure_model(model, x, y).replace(form=None)
+        _release_trial_modules(model)
+        return model, FrozenLayers()
+    if is_debugging():  # debug mode does not run the model before the first round
         return measure_model(adapt_measures_later(section, model, dataset), x, y), FrozenLayers()
-    else:
-        outputs = outputs_of(section, model, x[:2])
-        form = find_form(section, model, dataset, outputs)
-        model = adapt_measures(section, model, form, dataset)
-        check_measures(section, model, outputs, y[:2])
+
+    outputs = outputs_of(section, model, x[:2])
+    form = find_form(section, model, dataset, outputs)
+    model = adapt_measures(section, model, form, dataset)
+    check_measures(section, model, outputs, y[:2])
     model = measure_model(model, x, y).replace(form=form)
+    _release_trial_modules(model)
+    if not model.settled:  # even its frozen layers may change
+        return model, FrozenLayers()
+    return model, frozen_in(model.module, x, without_dropout, model.has_gradients)
+
+
+def _release_trial_modules(model: Model) -> None:
     if count_parameters(model) > MANY_PARAMETERS:
         gc.collect()
         free_heap()
-    if not model.settled or model.alternates:
-        return model, FrozenLayers()
-    return model, frozen_in(model.module, x, without_dropout, model.has_gradients)
 
 
 def count_parameters(model: Model) -> int:
@@ -192,7 +199,8 @@ def _probe_pretrained(
     try:
         with model.trial_module() as module, isolated_rng(), free_layers(module, model.has_gradients) as cacheable:
             outputs = module(few_x)
-        cannot_cache = model.weightless or model.answers or model.is_quantised
+        generates_answers = model.answers is not None
+        cannot_cache = model.weightless or generates_answers or model.is_quantised
         should_cache = is_worth_caching(module, cacheable) and not cannot_cache
         cacheable_paths: tuple[str, ...] = ()
         if not model.weightless:
@@ -221,5 +229,6 @@ def _probe_pretrained(
         smallest_batch=smallest_batch(model, x, y) if has_batch_norm else 1,
     )
     if not should_cache:
+        # Layers that are listed as `uncached` still lose their dropout, so that the result does not depend on caching.
         return model, FrozenLayers(uncached=cacheable_paths if without_dropout else ())
     return model, frozen_in(model.module, x, without_dropout, model.has_gradients)

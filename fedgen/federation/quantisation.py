@@ -58,10 +58,13 @@ def check_quantisation(section: ModelSection) -> None:
 
 def check_start_weights(section: ModelSection, module: nn.Module) -> None:
     """Raise SettingError if `model.weights` would change a matrix that the model's files have in 4 bits."""
-    if section.weights is None or not (layers := marked_layers(module)):
+    if section.weights is None:
+        return
+    layers = marked_layers(module)
+    if not layers:
         return
     if read_adapter(section.weights) is not None:
-        changes_matrices = section.trained.name != "lora"
+        changes_matrices = section.trained.name != "lora"  # an adapter that is not trained further is merged into them
     else:
         module_tensors = module.state_dict(keep_vars=True)
         quantised = {id(base_weight(layer)) for layer in layers.values()}

@@ -7,12 +7,16 @@ from collections.abc import Mapping
 
 from fedgen import registry
 from fedgen.basics.reading_rules import ReadingRules
-from fedgen.contracts import Traits
+from fedgen.contracts import Method, Traits
+from fedgen.contracts.dataset import Dataset
 from fedgen.federation.adapter_settings import with_lora_settings
 from fedgen.federation.auto_rule import expand_auto_rule
 from fedgen.federation.blocks import ClientCost, block_size, slice_width
 from fedgen.federation.consensus_step import with_consensus_step
 from fedgen.federation.diffusion import with_diffusion_defaults
+from fedgen.federation.head import resolve_head
+from fedgen.federation.output_trial import with_output_kind
+from fedgen.federation.probing import ProbeResult
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name
 from fedgen.machine.ray_task import inherited_address
@@ -38,10 +42,14 @@ def resolve_device(experiment: Experiment, gpus: int | None = None) -> Experimen
 def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] = os.environ) -> bool:
     """Whether Ray workers do all training, so that the process that starts the run needs no GPU and uses none."""
     runtime = experiment.runtime
-    joins_cluster = runtime.backend == "auto" and bool(
-        runtime.address or inherited_address(experiment.training.on_gpu, environment)
-    )
-    return not experiment.cross_silo and (runtime.backend == "ray" or joins_cluster or runtime.is_collective)
+    if experiment.cross_silo:
+        return False
+    if runtime.backend == "ray" or runtime.is_collective:
+        return True
+    if runtime.backend != "auto":
+        return False
+    ray_address = runtime.address or inherited_address(experiment.training.on_gpu, environment)
+    return bool(ray_address)
 
 
 def apply_suggestions(experiment: Experiment) -> Experiment:
@@ -61,7 +69,31 @@ def _should_mark_missing_values(experiment: Experiment) -> bool:
     parameters = experiment.data.dataset.params
     is_generator = not registry.declared_class("method", experiment.training.method.name).traits.predicts
     is_imputed = parameters.get("missing") in ("mean", "median")
-    return is_generator and is_imputed and ReadingRules(parameters.get("reading", 0)).marks_missing_for_generators
+    reader_version = parameters.get("reading", 0)  # early versions stay, to repeat stored runs
+    return is_generator and is_imputed and ReadingRules(reader_version).marks_missing_for_generators
+
+
+def resolve_for_model(
+    experiment: Experiment, model: Model, probe: ProbeResult, example_data: Dataset, samples_per_client: float
+) -> Experiment:
+    """Resolve the settings that depend on the model, given the `probe` that has tried it on a few samples.
+
+    The findings of the probe become settings too, so that a stored run can be read without its data.
+    """
+    experiment = with_output_kind(experiment, model.form)
+    experiment = _resolve_aggregated_tensors(experiment, model)
+    if probe.model_has_run:
+        experiment = resolve_head(experiment, model)
+    method_class = registry.declared_class("method", experiment.training.effective_method.name)
+    return resolve_auto(
+        experiment,
+        ClientCost.of(experiment, model, probe.engine, example_data, samples_per_client, probe.operations),
+        probe.engine,
+        gradients=method_class.traits.gradients,
+        samples_per_client=samples_per_client,
+        test_samples=len(example_data.test_y),
+        standardised=example_data.is_standardised,
+    )
 
 
 def resolve_auto(
@@ -73,7 +105,7 @@ def resolve_auto(
     test_samples: int = 1,
     standardised: bool = False,
 ) -> Experiment:
-    """Resolve the settings of "auto" that depend on the model and the data.
+    """Resolve the block size, the interval of evaluations, and the other settings that follow from these facts.
 
     Args:
         experiment: The experiment.
@@ -119,8 +151,19 @@ def with_learning_rate(experiment: Experiment, model: Model, traits: Traits) -> 
     return experiment.replace(training={"optimizer": {**optimizer, "lr": lr}})
 
 
-def with_aggregated(experiment: Experiment, model: Model) -> Experiment:
-    """Add the tensors that a trial has found to `model.aggregated_tensors`, as they decide the layout of a state."""
+def resolve_method_parameters(experiment: Experiment, method: Method, names: tuple[str, ...]) -> Experiment:
+    """Replace "auto" in these parameters by what the method has chosen, which a resumed run needs."""
+    choice = experiment.training.method
+    while hasattr(method, "inner"):  # it is a wrapper
+        method = method.inner
+    resolved = {name: getattr(method, name) for name in names if choice.params.get(name) == "auto"}
+    if not resolved:
+        return experiment
+    return experiment.replace(training={"method": {**choice.model_dump(), **resolved}})
+
+
+def _resolve_aggregated_tensors(experiment: Experiment, model: Model) -> Experiment:
+    """Add the buffers that have changed in the probe to `model.aggregated_tensors`, as clients send them too."""
     if model.policy.aggregated == experiment.model.aggregated_tensors:
         return experiment
     section = experiment.model.model_copy(update={"aggregated_tensors": model.policy.aggregated})
@@ -140,7 +183,9 @@ def _evaluate_every(experiment: Experiment, samples_per_client: float, test_samp
         training.steps * training.batch_size if training.steps else samples_per_client * (training.epochs or 1)
     )
     evaluated_models = experiment.data.clients if experiment.federation.mode == "gossip" else 1
-    min_interval = 10 * test_samples * evaluated_models / (3 * samples_per_round * experiment.cohort_size)
+    evaluation_cost = test_samples * evaluated_models
+    round_cost = 3 * samples_per_round * experiment.cohort_size
+    min_interval = 10 * evaluation_cost / round_cost
     for interval in (1, 2, 5):
         if interval >= min_interval:
             return interval

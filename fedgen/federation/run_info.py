@@ -67,8 +67,10 @@ def _build_table_info(experiment: Experiment, dataset: Dataset) -> TableInfo | N
         x = dataset.x if dataset.scaling is None else dataset.scaling.restored(dataset.x)
         return registry.tables().suggest_schema(schema, x.numpy())
 
-    may_suggest = not schema.declared and not experiment.cross_silo
-    return TableInfo(schema, suggest_schema if may_suggest else None, dataset.draft)
+    has_schema_file = schema.declared
+    may_suggest = not has_schema_file and not experiment.cross_silo
+    write_schema_draft = dataset.draft
+    return TableInfo(schema, suggest_schema if may_suggest else None, write_schema_draft)
 
 
 def _defer_token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], TokenFormat] | None:

@@ -121,16 +121,16 @@ def keep_received(experiment: Experiment, received: Loaded) -> Loaded:
 
     If its samples are read on demand, an equal one in the cache is preferred, as that has the user's files open.
     """
-    if _CACHE is None or experiment.data.feature_skew.name != "none":
+    if _CACHE is None or experiment.data.feature_skew.name != "none":  # a skew has changed the received samples
         return received
-    key, key_with_module = _cache_keys(experiment, _create_input_trial(experiment))
-    if key not in _CACHE:
-        key = key_with_module
+    plain_key, key_with_module = _cache_keys(experiment, _create_input_trial(experiment))
+    key = plain_key if plain_key in _CACHE else key_with_module
     may_have_open_files = reads_on_demand(received.x) or received.dataset.kind == "custom"
-    if key not in _CACHE or not may_have_open_files:
-        _CACHE.clear()
-        _CACHE[key] = received
-    return _CACHE[key]
+    if key in _CACHE and may_have_open_files:
+        return _CACHE[key]
+    _CACHE.clear()
+    _CACHE[key] = received
+    return received
 
 
 def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple[str, str]:
@@ -139,17 +139,22 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
     The module matters only if the reader has tried it on the samples, which is known after loading.
     """
     data = experiment.data
-    folder = data_folder(experiment.runtime.data_dir)
-    partition_column = str(data.partition.params.get("by", ""))
-    device = experiment.training.device, experiment.training.precision
-    scaling = data.standardise and (data.standardise, data.standardise_images, normalises_itself(experiment))
-    task = experiment.training.compute_loss and (True, data.label)
-    key = json.dumps(
-        [data.dataset.model_dump(), scaling, str(folder), registry.search_folders(), partition_column, device, task]
-    )
-    key += str((data.seed_loading, data.encoder, _trains_gan(experiment), reading_day_for(experiment)))
+    settings: dict[str, object] = {
+        "dataset": data.dataset.model_dump(),
+        "folders": (str(data_folder(experiment.runtime.data_dir)), registry.search_folders()),
+        "partition_column": str(data.partition.params.get("by", "")),
+        "encoding": (repr(data.encoder), experiment.training.device, experiment.training.precision),
+        "seed_loading": data.seed_loading,
+        "trains_gan": _trains_gan(experiment),
+        "day": str(reading_day_for(experiment)),
+    }
+    if data.standardise:
+        settings["scaling"] = (data.standardise, data.standardise_images, normalises_itself(experiment))
+    if experiment.training.compute_loss:
+        settings["label"] = data.label
     if names_custom_code(data.dataset.name):
-        key += str(supported_kinds(experiment))  # they decide on ambiguous targets
+        settings["target_types"] = str(supported_kinds(experiment))  # they decide on ambiguous targets
+    key = json.dumps(settings)
     if input_trial is None:
         return key, key
     key += input_trial.settings
@@ -178,25 +183,15 @@ def _trains_gan(experiment: Experiment) -> bool:
 def _read_dataset(experiment: Experiment, input_trial: InputTrial | None) -> Dataset:
     source = _build_source(experiment)
     name = experiment.data.dataset.name
-    partition_column = str(experiment.data.partition.params.get("by", ""))
     folder = data_folder(experiment.runtime.data_dir)
-    is_custom = experiment.training.compute_loss is not None and source.has_custom_samples
     label = function_of("data.label", experiment.data.label, "sample")
     try:
-        limit_mb = experiment.runtime.stream_limit_mb
         with (
             encoding_for(experiment.training.device, experiment.training.precision),
-            limiting_streams(limit_mb),
-            reading_on(reading_day_for(experiment)),
+            limiting_streams(experiment.runtime.stream_limit_mb),  # an iterable data set may be endless
+            reading_on(reading_day_for(experiment)),  # the date that counts as today in a table
         ):
-            if is_custom:
-                dataset = source.load_custom(folder, label)
-            elif input_trial:
-                dataset = source.load_own(folder, partition_column, input_trial)
-            elif _trains_gan(experiment):
-                dataset = source.load_for_generator(folder, partition_column)
-            else:
-                dataset = source.load_for(folder, partition_column)
+            dataset = _call_reader(experiment, source, folder, label, input_trial)
     except SettingError:
         raise
     except Exception as error:
@@ -215,6 +210,24 @@ def _read_dataset(experiment: Experiment, input_trial: InputTrial | None) -> Dat
     return _apply_encoder(experiment, dataset, folder)
 
 
+def _call_reader(
+    experiment: Experiment,
+    source: Source,
+    folder: Path,
+    label: Callable[..., object] | None,
+    input_trial: InputTrial | None,
+) -> Dataset:
+    """Load the samples in the form that suits their consumer: a custom loss, a custom module, a GAN or another model."""
+    if experiment.training.compute_loss is not None and source.has_custom_samples:
+        return source.load_custom(folder, label)
+    partition_column = str(experiment.data.partition.params.get("by", ""))
+    if input_trial:
+        return source.load_own(folder, partition_column, input_trial)
+    if _trains_gan(experiment):
+        return source.load_for_generator(folder, partition_column)
+    return source.load_for(folder, partition_column)
+
+
 def _apply_encoder(experiment: Experiment, dataset: Dataset, folder: Path) -> Dataset:
     """Apply `data.encoder`, whose outputs the model gets unscaled."""
     encoder = experiment.data.encoder
@@ -225,7 +238,8 @@ def _apply_encoder(experiment: Experiment, dataset: Dataset, folder: Path) -> Da
         dataset = replace(dataset, remarks=(*dataset.remarks, remark))
     encoding = Encoding(encoder.name, encoder.params, "none", "data.encoder")
     with encoding_for(experiment.training.device, experiment.training.precision):
-        return encode_dataset(dataset.single(), encoding, experiment.data.dataset.model_dump(), folder)
+        float32_dataset = dataset.single()
+        return encode_dataset(float32_dataset, encoding, experiment.data.dataset.model_dump(), folder)
 
 
 def _with_mapping_note(dataset: Dataset) -> Dataset:

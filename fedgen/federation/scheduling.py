@@ -16,7 +16,7 @@ from fedgen.training.learner import planned_steps
 
 def local_steps(components: Components, counts: Array) -> Array:
     """Return the steps float64[N] of clients with counts[N] samples; for SPSA, the number of directions."""
-    if not components.declared.traits.gradients:
+    if not components.method_traits.gradients:
         samples = components.experiment.training.method.params.get("samples")
         return np.full(len(counts), samples if isinstance(samples, int) else 1, np.float64)
     return components.method.local_steps(

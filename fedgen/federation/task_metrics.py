@@ -2,6 +2,7 @@
 
 There are two kinds. *Scalars* are numbers that the function returns for a batch, and are averaged over the batches.
 *Output metrics* are those of `model.metrics`, which are computed from the "outputs" and "targets" that it returns.
+The findings list the names of the former as `evaluated`, and those of the latter as `metrics`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,6 @@ from fedgen.federation.measures import build_measure
 from fedgen.federation.padding import with_padding
 from fedgen.federation.watched_calls import WatchedCalls
 from fedgen.models.custom_task import (
-    PREDICTIONS,
     BatchScalar,
     RowMetric,
     TaskFindings,
@@ -47,13 +47,15 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
     assert isinstance(model, TaskModel)
     task = model.task
 
-    def scalar(name: str, lower_is_better: bool | None) -> PerSample:
+    def build_scalar(name: str, lower_is_better: bool | None) -> PerSample:
         is_loss = MetricName(name).is_loss
-        if task.batch_weight not in (None, name):
+        is_weighted_by_other_scalar = task.batch_weight is not None and task.batch_weight != name
+        if is_weighted_by_other_scalar:  # such as the number of tokens
             return WeightedScalar(lower_is_better, is_loss)
+        # Both weight a batch by its size. Only a metric leaves out the batches for which it is NaN.
         return BatchScalar(lower_is_better) if is_loss else BatchMetric(lower_is_better)
 
-    scalars = {name: scalar(name, find_direction(task.compute_loss, name)) for name in findings.evaluated}
+    scalars = {name: build_scalar(name, find_direction(task.compute_loss, name)) for name in findings.evaluated}
     output_metrics = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
     row_metrics = {}
     if findings.has_other_rows:
@@ -68,7 +70,7 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
     return model.replace(
         findings=findings,
         row_metrics=row_metrics,
-        loss=scalar("loss", lower_is_better=True),
+        loss=build_scalar("loss", lower_is_better=True),
         metrics={**output_metrics, **scalars},
     )
 
@@ -83,7 +85,8 @@ def add_output_metrics(
 ) -> TaskFindings:
     """Try `model.metrics` on the results of a batch in both modes, and add them to the findings.
 
-    A metric that fails raises SettingError, except for the default, accuracy, which is left out.
+    A metric that fails raises SettingError, except for the default, accuracy, which is left out. `calls` are the
+    recorded calls to torch, which take the place of the autograd graph for a method without gradients.
     """
     metrics = {name: metric for name, metric in section.named_metrics.items() if name not in findings.evaluated}
     if not metrics:
@@ -94,23 +97,24 @@ def add_output_metrics(
         if isinstance(training_outputs, Tensor) and training_outputs.shape == outputs.shape:
             outputs = training_outputs  # whose autograd graph tells a sigmoid from small logits
         form = _find_form(section, metrics, outputs, targets, calls)
-        found = replace(findings, metrics=tuple(metrics), form=form, has_other_rows=len(outputs) != batch_size)
+        with_metrics = replace(findings, metrics=tuple(metrics), form=form, has_other_rows=len(outputs) != batch_size)
         if form is not None and form.targets.kind in ("classes", "tokens", "masks"):
-            found = with_padding(found, section, training_result, calls)
+            with_metrics = with_padding(with_metrics, section, training_result, calls)
         for name, choice in metrics.items():
-            _try_metric(name, _metric_of_outputs(choice, found), outputs, targets)
+            _try_metric(name, _metric_of_outputs(choice, with_metrics), outputs, targets)
     except Exception as error:
         raise_if_bug()
         why = str(error) if isinstance(error, FedgenError) else format_exception(error)
         has_default_metrics = section.metrics == ModelSection(name=section.name).metrics
         if not has_default_metrics:
             raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error
-        is_wanted = "metrics" in section.model_fields_set or bool({*PREDICTIONS, "logits"} & evaluation_result.keys())
+        returns_predictions = any(key in evaluation_result for key in ("outputs", "targets", "logits"))
+        is_wanted = "metrics" in section.model_fields_set or returns_predictions
         note = WarningNote(
             f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
         )
         return replace(findings, notes=(note,) if is_wanted else ())
-    return found
+    return with_metrics
 
 
 def _find_form(
@@ -122,7 +126,7 @@ def _find_form(
         return None
     common_kinds = [kind for kind in KINDS if all(kind in kinds for kinds in kinds_by_metric)]
     output_kind = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
-    is_bounded = None if calls.is_unused else calls.is_sigmoid(outputs)
+    is_bounded = None if calls.is_unused else calls.is_sigmoid(outputs)  # None leaves it to the autograd graph
     return find_outputs(outputs, targets, common_kinds, output_kind, is_bounded)
 
 
@@ -133,16 +137,20 @@ def _try_metric(name: str, metric: PerSample, outputs: Tensor, targets: Tensor) 
 
 
 def _metric_of_outputs(chosen: Choice, findings: TaskFindings) -> PerSample:
+    """Build a metric that converts the outputs to logits if it needs them, and leaves out the padding."""
     form = findings.form
-    metric: PerSample = build_measure("metric", chosen, Targets("custom", 0) if form is None else form.targets)
-    if form is not None:
+    metric: PerSample
+    if form is None:
+        metric = build_measure("metric", chosen, Targets("custom", outputs=0))
+    else:
+        metric = build_measure("metric", chosen, form.targets)
         metric = without_padding(adapted(metric, form, always=True), findings.padding)
     weigh = declared_traits(metric).weigh
     return metric if weigh is None else _WeightedMean(metric, weigh)
 
 
 class _WeightedMean(Measure):
-    """A metric with sample weights, which it keeps beside its values, as the data set does not know the targets."""
+    """The weighted mean of a metric. A sample gives [weight * value, weight], and `finish` divides the two sums."""
 
     def __init__(self, metric: PerSample, weigh: Weigh) -> None:
         self._metric, self._weigh = metric, weigh

@@ -3,6 +3,8 @@
 A *task* is that function together with the way in which samples are collated for it. The function returns a dictionary
 with the "loss", and perhaps with further *scalars* to report, and with "outputs" and "targets" for `model.metrics`. The
 trial records what it returns as `TaskFindings`, from which `task_metrics.py` builds the metrics.
+
+If the samples are objects of the user's own, they are in the store `task.samples`, and x has only their indices.
 """
 
 from __future__ import annotations
@@ -94,34 +96,41 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
     if not task.has_test_loop:
         evaluation_result = _try_batch(model, task, x.clone(), y, training=False)
         _check_held_out_batches(model, dataset)
-    for name in (*scalar_names(training_result), *scalar_names(evaluation_result)):
+    findings = TaskFindings(trained=scalar_names(training_result), evaluated=scalar_names(evaluation_result))
+    _check_scalars(findings, task.batch_weight)
+    if not task.has_test_loop:
+        findings = add_output_metrics(findings, section, training_result, evaluation_result, len(y), calls)
+
+    trial_model = with_findings(model.replace(task=task), section, findings)
+    model.drop_module()  # frees its memory for the next trial
+    probed = measure_model(trial_model, x[:TRIED], y[:TRIED])
+    # The run needs the task with all samples. Only the user's code knows the inputs, so their memory format stays.
+    return probed.replace(task=model.task, channels_last=False)
+
+
+def _check_scalars(findings: TaskFindings, batch_weight: str | None) -> None:
+    for name in (*findings.trained, *findings.evaluated):
         if not name or MetricName.of(str(name)).measure != name:
             raise SettingError(
                 f"training.compute_loss returns the scalar {name!r}; name it by a string without a prefix such as "
                 "train_, validation_ or client_, which fedgen adds itself"
             )
-    findings = TaskFindings(scalar_names(training_result), scalar_names(evaluation_result))
-    if task.batch_weight not in (None, *findings.evaluated):
+    if batch_weight is not None and batch_weight not in findings.evaluated:
         raise SettingError(
-            f"training.batch_weight = {task.batch_weight!r}: training.compute_loss returns no such scalar in "
-            f'evaluation; return it, as in {{"loss": loss, "{task.batch_weight}": (targets != 0).sum()}}'
+            f"training.batch_weight = {batch_weight!r}: training.compute_loss returns no such scalar in "
+            f'evaluation; return it, as in {{"loss": loss, "{batch_weight}": (targets != 0).sum()}}'
         )
-    if not task.has_test_loop:
-        findings = add_output_metrics(findings, section, training_result, evaluation_result, len(y), calls)
-    trial_model = with_findings(model.replace(task=task), section, findings)
-    model.drop_module()
-    return measure_model(trial_model, x[:TRIED], y[:TRIED]).replace(task=model.task, channels_last=False)
 
 
 def _with_samples_read_once(task: CustomTask, x: Tensor) -> CustomTask:
-    """Read these samples ahead, unless their data set returns whole batches. For custom samples, x has indices."""
+    """Read these samples ahead, unless their data set returns whole batches."""
     store = task.samples
     if store is None:
         return task
     indices = x.tolist()
     if task.collate and isinstance(store, CustomSamples) and store.returns_batch(indices):
         return task
-    samples = dict(zip(indices, store.read(indices, 0), strict=True))
+    samples = dict(zip(indices, store.read(indices, seed=0), strict=True))
     return replace(task, samples=_CachedSamples(samples))
 
 
@@ -129,13 +138,15 @@ def _check_held_out_batches(model: TaskModel, dataset: Dataset) -> None:
     """Raise SettingError if a given test or validation set cannot be collated, as with scans of different sizes."""
     if model.task.samples is None or model.task.batch_size == 1:
         return
-    given_validation = dataset.x[len(dataset.x) - dataset.validation :]
-    for split, numbers in (("test", dataset.test_x), ("validation", given_validation)):
-        batch = numbers[: model.task.batch_size]
+    validation_size = dataset.validation  # the data set ends with so many validation samples
+    given_validation = dataset.x[len(dataset.x) - validation_size :]
+    for split, indices in (("test", dataset.test_x), ("validation", given_validation)):
+        batch = indices[: model.task.batch_size]
+        if not len(batch):
+            continue
         try:
             with isolated_rng():
-                if len(batch):
-                    model.task.batch(batch, batch)
+                model.task.batch(x=batch, y=batch)  # y only supplies the device
         except FedgenError:
             raise
         except Exception as error:

@@ -150,7 +150,7 @@ def _needs_with_store(
     stripes = len(columns_of(broadcast.reply_layout.size, stripe_width(broadcast.reply_layout.size, 1, workers)))
     striped = max(share, 1 / stripes)  # the part of all columns that the busiest node reduces
     attackers = int(federation.byzantine.sum()) if federation.attack.omniscient and experiment.compresses else 0
-    if federation.declared.traits.replicated and round >= 0:
+    if federation.method_traits.replicated and round >= 0:
         peers = 2 * clients * model if federation.run_info.gossip else 0
         return Needs(on_host * 2 * model, data, peers, clients * row, (1 + len(nodes)) * clients * row)
     if experiment.federation.mode == "gossip" and broadcast.reduce == "aggregate":
@@ -170,7 +170,7 @@ def _needs_with_store(
     training += versions * down
     waiting = experiment.concurrency * (row + client_state) if versions else 0
     stored = data + (1 + versions) * down
-    down = 0 if federation.declared.traits.local else down  # the initial model is sent only once
+    down = 0 if federation.method_traits.local else down  # the initial model is sent only once
     arriving = down + bool(versions) * away * share * cohort * row
     # Without a server optimiser the nodes make the next model from the aggregate, and the coordinator sends less.
     if isinstance(reduction := reduction_of(federation, broadcast), Sum):

@@ -110,7 +110,7 @@ class WorkerMemory:
 
     def device(self) -> Parts:
         """Return the tensors of the training device at their peak."""
-        if self.federation.declared.traits.replicated:
+        if self.federation.method_traits.replicated:
             phases = self._replica_phases()
         else:
             phases = self._gossip_phases() if self.federation.run_info.gossip else self._server_phases()
@@ -123,7 +123,7 @@ class WorkerMemory:
         rows = min(clients, cohort * max(1, experiment.federation.rounds)) + cohort  # a round's old and new state
         is_copied = cohort < clients and self._model < OWN_PAGE_BYTES and clients * self._model <= IN_MEMORY_BYTES
         parts = _parts(client_state=(rows if is_copied else ceil(rows / self.workers)) * self._kept)
-        if self.federation.declared.traits.replicated and not self.federation.run_info.gossip:
+        if self.federation.method_traits.replicated and not self.federation.run_info.gossip:
             parts += _parts(weights=self._model)  # the snapshot from which the replica can be rebuilt
         if self._on_gpu and experiment.runtime.collective_backend == "gloo":
             parts += _parts(transit=self._in_transit())
@@ -131,7 +131,7 @@ class WorkerMemory:
 
     def _lasting(self) -> Parts:
         federation, model = self.federation, self.federation.learner.model
-        has_one_module = federation.declared.traits.replicated or isinstance(model, SavedModel)
+        has_one_module = federation.method_traits.replicated or isinstance(model, SavedModel)
         has_working_row = self._trains_alone and not has_one_module
         weights = (1 + has_working_row) * self._model + (self.passes.frozen_bytes if self.passes else 0)
         is_uploaded = self._on_gpu and not reads_on_demand(federation.data.x)
@@ -140,7 +140,7 @@ class WorkerMemory:
     def _graphs(self) -> int:
         """Clients with different numbers of samples leave a block one by one, which gives its steps further shapes."""
         federation, training = self.federation, self.federation.experiment.training
-        is_vectorised = training.engine == "vmap" and federation.declared.traits.gradients and not self._trains_alone
+        is_vectorised = training.engine == "vmap" and federation.method_traits.gradients and not self._trains_alone
         if not (self._on_gpu and is_vectorised) or federation.learner.trainer.noisy:
             return 0
         steps = (
@@ -270,7 +270,7 @@ class WorkerMemory:
 
     def _in_transit(self) -> float:
         """Return the bytes that a rank sends and receives in its largest exchange."""
-        if self.workers < 2 or self.federation.declared.traits.replicated:
+        if self.workers < 2 or self.federation.method_traits.replicated:
             return 0
         if self.federation.run_info.gossip:
             return 2 * self._neighbours * self._model

@@ -78,7 +78,7 @@ class BlockPlanner:
         """Return the relative cost of each block: its clients, plus their samples if they train for whole epochs."""
         federation = self._session.federation
         costs = np.array(self._block_sizes)
-        trains_by_epochs = federation.learner.trainer.steps is None and federation.declared.traits.gradients
+        trains_by_epochs = federation.learner.trainer.steps is None and federation.method_traits.gradients
         if trains_by_epochs:
             costs = costs + np.array([float(federation.counts[block].sum()) for block in self._blocks])
         return costs

@@ -118,7 +118,7 @@ def _pop_attack_metrics(federation: Federation, values: Tensors, counted: Tensor
     means: Metrics = {}
     for number in triggered_sets(federation):
         evaluation = federation.evaluations[number]
-        for name in map(evaluation.report_name, evaluation.only or ()):
+        for name in map(evaluation.report_name, evaluation.variant_metrics or ()):
             by_client = values.pop(name)[counted]
             means[str(MetricName.of(name).over("client"))] = float(by_client.mean()) if len(by_client) else None
     return means

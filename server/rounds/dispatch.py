@@ -120,7 +120,7 @@ class ScheduledRound(Round):
         self.deadline_s = federation.experiment.virtual_time.deadline_s or inf
         self.up_bytes = self._upload_bytes()
         self.down_bytes: float = broadcast_bytes(broadcast)
-        if federation.declared.traits.replicated:  # clients receive each other's messages instead of a model
+        if federation.method_traits.replicated:  # clients receive each other's messages instead of a model
             messages = 1 if broadcast.uses_aggregator else federation.experiment.cohort_size  # or only their aggregate
             self.down_bytes = self.up_bytes * messages if self.round >= 0 else 0
         self.receivers = self.lost = self.late = self.attempt = 0

@@ -161,7 +161,9 @@ def run_method_evaluator_on_peers(session: Session, state: Tensors, pending_stat
 
 def _find_whole_sets(session: Session) -> list[int]:
     """Return the numbers of the test set and the validation set, without their variants by domain or with a trigger."""
-    return [number for number, evaluation in enumerate(session.federation.evaluations) if evaluation.only is None]
+    return [
+        number for number, evaluation in enumerate(session.federation.evaluations) if evaluation.variant_metrics is None
+    ]
 
 
 def _evaluation_target(

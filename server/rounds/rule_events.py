@@ -24,7 +24,7 @@ def log_if_cohort_exceeds_f(session: Session, blocks: list[Tensor]) -> None:
     if not is_f_relevant(federation):
         return
     byzantine = int(federation.byzantine_among(torch.cat(blocks), session.run_state.round).sum())
-    setting, f = federation.tolerated
+    setting, f = federation.f_setting_and_value
     if byzantine > f:
         reason = f"{byzantine} of {sum(map(len, blocks))} clients are Byzantine, {setting} = {f}"
         session.journal.event("bound_broken", session.run_state.round, reason=reason, byzantine=byzantine, f=f)
@@ -38,7 +38,7 @@ def log_if_inboxes_exceed_f(session: Session, received: Matrix, senders: Array) 
     if not is_f_relevant(federation):
         return
     counts = byzantine_exposure(federation.participants, received, torch.from_numpy(senders), round)
-    setting, f = federation.tolerated
+    setting, f = federation.f_setting_and_value
     if len(counts) and counts.max() > f:
         most = int(counts.max())
         exposed = int((counts > f).sum())

@@ -233,7 +233,7 @@ def _advise_on_divergence(session: Session) -> str:
         return "the global model is not finite, so check training.server"
     if training.fit is not None:  # which refuses training.clip_norm
         return "lower training.optimizer.lr or check training.fit"
-    if session.federation.declared.traits.gradients:
+    if session.federation.method_traits.gradients:
         return "lower training.optimizer.lr or set training.clip_norm"
     return "lower training.optimizer.lr"
 
@@ -251,7 +251,7 @@ def _count_traffic(
     else:
         senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
         upload = row_bytes(broadcast, layout) * senders
-    if federation.declared.traits.replicated:  # every client rebuilds the model from the update log
+    if federation.method_traits.replicated:  # every client rebuilds the model from the update log
         download = logged_bytes * clients
     else:
         download = broadcast_bytes(broadcast) * receivers

@@ -21,7 +21,7 @@ INFINITE = "infinite in some rounds; return NaN for the samples that it should l
 def may_be_undefined(federation: Federation, name: str) -> bool:
     """Return whether a metric can be NaN although training has not diverged, as an AUC can and a loss cannot."""
     metric = MetricName.of(name)
-    if metric.is_loss or not federation.declared.traits.predicts:
+    if metric.is_loss or not federation.method_traits.predicts:
         return False
     return metric.split == "train" or metric.of_attack or metric.measure in federation.measures
 

@@ -27,7 +27,7 @@ def _unlearn(federation: Federation, state: Tensors, round: int) -> Tensor:
     """Unlearn as a task of a worker, which has the GPU if the run uses one."""
     learner = federation.learner
     classes = federation.dataset.targets.outputs
-    x, y = federation.samples_at(federation.trusted)
+    x, y = federation.samples_at(federation.unlearning_indices)
     lr = federation.experiment.aggregation.unlearning_lr
     seed = federation.streams.seed_for("unlearning", 0, round)
     return unlearn_backdoors(learner.model, state["model"].to(learner.device), x, y, classes, lr, seed)

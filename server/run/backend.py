@@ -68,7 +68,7 @@ def _preferred_backend(federation: Federation, environment: Mapping[str, str]) -
         return Backend("ray" if on_gpu else "processes", "runtime.workers is given")
     if on_gpu and not gpus() and _has_joined_ray():
         return Backend("ray", "this program has joined Ray, and has no GPU itself")
-    if federation.declared.traits.own_server and not _has_joined_ray():  # clients must not share the server's process
+    if federation.method_traits.own_server and not _has_joined_ray():  # clients must not share the server's process
         return Backend("ray" if on_gpu else "processes")
     if blocks_a_round(federation) < 2:
         return Backend("serial", "a round is one block, which one worker would train alone")
@@ -102,7 +102,7 @@ def _backend_in_task(federation: Federation, task: TaskResources) -> Backend:
     if not is_linux():
         return Backend("serial", "the run is inside a Ray task, and local worker processes need Linux")
     reason = f"the run uses the {format_count(task.cpus, 'CPU')} of its Ray task"
-    if experiment.runtime.workers != "auto" or federation.declared.traits.own_server:
+    if experiment.runtime.workers != "auto" or federation.method_traits.own_server:
         return Backend("processes", reason)
     if min(cores(), blocks_a_round(federation)) < 2:
         return Backend("serial", reason)

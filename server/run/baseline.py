@@ -73,7 +73,7 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
         return ""
     if "loss" in metrics and not is_changed:
         metrics.setdefault(section.loss_name, metrics["loss"])
-    verdict = None if federation.declared.traits.own_data else beats_constant(federation.dataset, metrics, y)
+    verdict = None if federation.method_traits.own_data else beats_constant(federation.dataset, metrics, y)
     if verdict is None or verdict.holds:
         return ""
     if verdict.untested:
@@ -194,7 +194,7 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
         return f"the attack {experiment.byzantine.attack.name!r} may be the cause: try another aggregation.rule"
     if not trained and not federation.run_info.private:
         return "no round was trained; see the notes on the setup exchange, or raise federation.rounds"
-    if federation.declared.traits.local and not federation.has_local_tests:
+    if federation.method_traits.local and not federation.has_local_tests:
         return "each client has learned only from its own samples, which data.client_test evaluates"
     if federation.method.personal and not federation.has_local_tests:
         return "this is the global model; data.client_test evaluates the clients' personalised models"

@@ -62,7 +62,7 @@ def stopping_of(federation: Federation) -> Stopping:
     section = federation.experiment.federation
     on = section.stop.on
     # Under central differential privacy, the length of a run must not reveal that nobody was admitted.
-    on_rejections = federation.privacy_mechanism.fixed_divisor is None and not federation.declared.traits.own_server
+    on_rejections = federation.privacy_mechanism.fixed_divisor is None and not federation.method_traits.own_server
     if on is None:
         return Stopping(on_rejections=on_rejections)
     known = directions(federation)
@@ -154,7 +154,7 @@ class BestModel:
 
 def _build_leads(federation: Federation) -> list[Lead]:
     """List the validation metrics that may choose the round, in order; none with unlearning, or without a model."""
-    if federation.experiment.aggregation.unlearning_samples or federation.declared.traits.local:
+    if federation.experiment.aggregation.unlearning_samples or federation.method_traits.local:
         return []
     known = directions(federation)
     on = federation.experiment.federation.stop.on

@@ -76,7 +76,7 @@ class Deployment:
 
     def check(self, federation: Federation, begins: bool) -> None:
         """Raise SettingError if the data or the machines do not allow the run."""
-        if not begins or federation.declared.traits.own_server:  # whose data and model are unknown
+        if not begins or federation.method_traits.own_server:  # whose data and model are unknown
             return
         experiment = federation.experiment
         check_schema_declared(experiment, federation.run_info, federation.method)
@@ -91,7 +91,7 @@ class Deployment:
 
     def write_files(self, folder: Path, federation: Federation) -> None:
         """Record in a new run folder who the participants are."""
-        if federation.declared.traits.own_data:
+        if federation.method_traits.own_data:
             return
         with atomic_path(folder / file_names.SHARDS) as scratch:
             scratch.write_bytes(
@@ -104,7 +104,7 @@ class Deployment:
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
         problems = (WarningNote(problem.message) for problem in problems_with_earlier_runs(federation))
-        about_gpus = filter(None, [federation.probe.untried, *idle_gpu_notes(federation.unresolved)])
+        about_gpus = filter(None, [federation.probe.gpu_note, *idle_gpu_notes(federation.unresolved)])
         return [*problems, *notes(federation, of_data), *about_gpus]
 
     def notes_after(self, federation: Federation, run_state: RunState) -> Sequence[str]:

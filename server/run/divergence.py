@@ -34,9 +34,9 @@ def describe_divergence(federation: Federation, records: Sequence[RoundRecord], 
     finding = _overflow(federation, records)
     if not finding and federation.alternates:
         finding = _of_discriminator(federation, records)
-    if not finding and federation.declared.traits.predicts:
+    if not finding and federation.method_traits.predicts:
         given = (initial or {}).get("loss")
-        has_gradients = federation.declared.traits.gradients
+        has_gradients = federation.method_traits.gradients
         finding = _with_gradients(federation, records, given) if has_gradients else _without_gradients(records, given)
     return WarningNote(f"{finding}; {_remedy(federation)}", Topic.DIVERGED) if finding else ""
 
@@ -44,7 +44,7 @@ def describe_divergence(federation: Federation, records: Sequence[RoundRecord], 
 def _remedy(federation: Federation) -> str:
     experiment = federation.experiment
     remedy = LOWER_RATE
-    if experiment.training.fit or federation.declared.traits.own_data:
+    if experiment.training.fit or federation.method_traits.own_data:
         remedy = "lower the learning rate of your training code"
     if experiment.federation.server_optimizer != FederationSection().server_optimizer:
         remedy += ", or the rate of federation.server_optimizer"
@@ -59,7 +59,7 @@ def _series(records: Sequence[RoundRecord], name: str) -> list[float]:
 
 def _overflow(federation: Federation, records: Sequence[RoundRecord]) -> str:
     has_usual_limit = federation.experiment.aggregation.norm_limit == AggregationSection().norm_limit
-    may_be_malformed = "training.method" in federation.custom or federation.declared.traits.own_data
+    may_be_malformed = "training.method" in federation.custom_components or federation.method_traits.own_data
     if records[-1].all_rejected and has_usual_limit and not may_be_malformed and not federation.run_info.cross_silo:
         return "the run has diverged, as all its last updates were too large or not finite"
     losses = [value for name, value in final_metrics(records).items() if name.endswith("loss") and value is not None]
@@ -121,7 +121,7 @@ def _with_gradients(federation: Federation, records: Sequence[RoundRecord], give
 def _loss_of_guess(federation: Federation) -> float:
     """Return the cross-entropy of a uniform prediction, or 0 for another loss."""
     experiment = federation.experiment
-    if experiment.training.compute_loss or federation.declared.traits.own_data:
+    if experiment.training.compute_loss or federation.method_traits.own_data:
         return 0.0
     loss = find_measure("loss", experiment.model.loss)
     is_from_torch = isinstance(loss, TorchLoss) and loss.function in OF_CLASSES and loss.reduction == "mean"

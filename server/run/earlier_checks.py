@@ -160,7 +160,7 @@ class _Comparison:
         if earlier.split_seed != federation.experiment.split_seed:
             remedy = f"set data.split_seed = {earlier.split_seed}, and the same"
         for what, numbers, keys in (
-            ("validation", federation.validation, "data.validation"),
+            ("validation", federation.validation_indices, "data.validation"),
             ("local test", torch.cat(federation.client_split.held_out_locally), "partition and data.client_test"),
         ):
             if leaked := _count(own[numbers.numpy()], seen, trained):

@@ -88,7 +88,7 @@ def closing_remarks(
             WarningNote(f"the generator has collapsed, or is not trained yet: {verdicts['collapsed'].reason}")
         )
     if divergence := describe_divergence(federation, records, initial):
-        remark = compare_with_baseline(federation, records, divergence) if federation.declared.traits.gradients else ""
+        remark = compare_with_baseline(federation, records, divergence) if federation.method_traits.gradients else ""
         remarks.append(reworded(divergence, remark) if topic_of(remark) == Topic.NOT_LEARNED else divergence)
     elif not (degrades and "hardly_learned" in failed):
         remarks.append(compare_with_baseline(federation, records))
@@ -113,7 +113,7 @@ def absent_attackers_warnings(federation: Federation, folder: Path) -> list[Warn
     experiment = federation.experiment
     section = experiment.byzantine
     attacks = section.clients and section.attack.name != "none" and section.start < experiment.federation.rounds
-    if not attacks or experiment.federation.mode != "star" or federation.declared.traits.own_server:
+    if not attacks or experiment.federation.mode != "star" or federation.method_traits.own_server:
         return []
     has_updates = False
     for kind in ("rejected", "admitted"):
@@ -145,9 +145,9 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
     """
     experiment = federation.experiment
     accuracy = record.metrics.get("accuracy")
-    untested = federation.method.personal and not (federation.has_local_tests or federation.declared.traits.local)
+    untested = federation.method.personal and not (federation.has_local_tests or federation.method_traits.local)
     gossip = experiment.merges_models
-    plain = federation.declared.traits.gradients and not untested and not gossip
+    plain = federation.method_traits.gradients and not untested and not gossip
     if accuracy is None or federation.dataset.kind != "classes" or plain or PERSONALISED in record.metrics:
         return None
     y, same = federation.dataset.test_y, federation.dataset.baseline or 0.0
@@ -175,7 +175,7 @@ def _learns_enough(federation: Federation, record: RoundRecord) -> Verdict | Non
 
 def _gan_remedy(federation: Federation) -> str:
     training = federation.experiment.training
-    suggested = federation.declared.traits.suggested
+    suggested = federation.method_traits.suggested
     defaults = TrainingSection.model_validate(suggested)
     if all(getattr(training, key) == getattr(defaults, key) for key in suggested):
         return "train longer"

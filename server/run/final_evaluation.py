@@ -87,7 +87,7 @@ class FinalEvaluation:
         """Evaluate as a round does, but in this process, as the workers have stopped."""
         federation = scorer.federation
         needs_workers = federation.only_workers_have_gpus or federation.experiment.cross_silo
-        if needs_workers or federation.declared.traits.own_server:
+        if needs_workers or federation.method_traits.own_server:
             return
         size, free = run_state.size_bytes(), free_bytes()
         if free is not None and 2 * size > free:
@@ -107,7 +107,7 @@ class FinalEvaluation:
         if scores_rows(federation):
             best = on_host(run_state.best["model"]) if run_state.best else None
             scorer = replace(scorer, rows=(on_host(loop.final_model(federation, run_state)), best))
-        if federation.declared.traits.replicated and federation.experiment.training.on_gpu:
+        if federation.method_traits.replicated and federation.experiment.training.on_gpu:
             run_state.state = {}  # it is saved, and the scored module needs its memory
         # The metrics of gossip are means over the peers, which can be far from the scores of their mean model.
         replaces_metrics = self._is_outdated and federation.experiment.federation.mode != "gossip"

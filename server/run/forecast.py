@@ -29,7 +29,7 @@ BLOCK_S = 0.003
 def round_s(federation: Federation, backend: Backend, rounds: int) -> float:
     """Estimate the seconds per round; 0 for short runs, gossip, methods that do more than train, or a failed trial."""
     experiment = federation.experiment
-    traits = federation.declared.traits
+    traits = federation.method_traits
     trains = traits.gradients and traits.predicts and not experiment.privacy.per_sample
     if experiment.federation.mode == "gossip" or not trains:
         return 0.0

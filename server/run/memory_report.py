@@ -34,7 +34,7 @@ WORKSPACE_BYTES = 70_000_000
 def worker_memory(federation: Federation, loop: Loop, workers: int, passes: PassMemory | None = None) -> WorkerMemory:
     """Estimate a round of training. For a large pretrained model, that assumes a method which exchanges only models."""
     model = federation.learner.model
-    if isinstance(model, SavedModel) and model.weightless and not federation.declared.traits.replicated:
+    if isinstance(model, SavedModel) and model.weightless and not federation.method_traits.replicated:
         return WorkerMemory(federation, {}, assumed_broadcast(federation), workers, passes)
     state = loop.initial_handles(federation)
     return WorkerMemory(federation, state, federation.method.broadcast(state, 0), workers, passes)
@@ -42,7 +42,7 @@ def worker_memory(federation: Federation, loop: Loop, workers: int, passes: Pass
 
 def plan_lines(federation: Federation, deployment: Deployment) -> list[str]:
     """Return the plans of a pretrained model, of a GPU, and of the host of Ray workers, as far as the run has these."""
-    if federation.declared.traits.own_server:  # whose model is unknown
+    if federation.method_traits.own_server:  # whose model is unknown
         return []
     on_gpu, on_ray = federation.experiment.training.on_gpu, deployment.backend(federation).name == "ray"
     pretrained = memory_plan(federation)
@@ -97,7 +97,7 @@ def with_memory_advice(message: str, error: Exception, federation: Federation, l
     `workers` counts Ray workers, and is 0 for other backends.
     """
     place = exhausted_memory(message) or ("host" if "limit of memory" in limit_reached(error) else "")
-    if not place or federation.declared.traits.own_server or federation.experiment.cross_silo:
+    if not place or federation.method_traits.own_server or federation.experiment.cross_silo:
         return message
     experiment = federation.experiment
     parts: Parts = Counter()
@@ -147,7 +147,7 @@ def _remedies(use: Use, federation: Federation, workers: int, place: str) -> lis
         Use.UPDATES: [*more_workers, fewer, *off_gpu],
         Use.GATHERED: [fewer, *off_gpu],
         Use.PEERS: [*more_workers, fewer, *off_gpu],
-        Use.SLICE: [] if federation.declared.traits.replicated else ["lower aggregation.slice"],
+        Use.SLICE: [] if federation.method_traits.replicated else ["lower aggregation.slice"],
         Use.CLIENT_STATE: [
             *more_workers,
             fewer_with_state,

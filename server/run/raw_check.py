@@ -59,7 +59,7 @@ class RawCheck:
 def check_raw_samples(federation: Federation, module: nn.Module, preparation: Preparation) -> RawCheck:
     """Pass a few test samples through the saved module, as the data set has them and as the run has scored them."""
     dataset = federation.dataset
-    # A user's data set keeps a few raw samples. For any other, only their indices are chosen here.
+    # A user's data set keeps a few raw samples. For any other, `raw` has evenly spaced indices, but no x and y.
     raw = dataset.raw_test or RawTest(numbers=RawTest.spread(dataset.test_x))
     test_set = federation.evaluations[0]
     indices = raw.numbers.to(federation.learner.device)
@@ -79,13 +79,15 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
     except Exception as error:
         raise_if_bug()
         return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
-    problem = _compare_outputs(TrainedModel(module, preparation, Path()), raw_x, prepared_x)
-    return RawCheck(problem, is_repeatable)
+    unused_folder = Path()
+    trained = TrainedModel(module, preparation, unused_folder)
+    return RawCheck(_compare_outputs(trained, raw_x, prepared_x), is_repeatable)
 
 
 def _is_repeatable(federation: Federation, module: nn.Module, x: Tensor, y: Tensor) -> bool:
     """Return whether the losses of the samples stay the same with another seed, and in a batch of half the size."""
     model = federation.learner.model
+    # A half needs two samples for batch normalisation, and `compute_loss` gives one loss for its whole batch.
     can_halve = len(y) > 3 and federation.experiment.training.compute_loss is None
     count = len(y) // 2 if can_halve else len(y)
     try:
@@ -103,6 +105,7 @@ def _compare_targets(dataset: Dataset, raw: RawTest, loaded_y: Tensor) -> str:
     """Describe the first target that was scored with another value than the data set has; "" if there is none."""
     if raw.y is None or dataset.given_y is None:
         return ""
+    # Restore the dtype, shape and labels with which the user has given the targets.
     in_raw_form = as_given(dataset.given_y, loaded_y, dataset.given_labels)
     scored_y = in_raw_form.double().reshape(len(loaded_y), -1)
     raw_y = raw.y.double().reshape(len(loaded_y), -1)
@@ -117,15 +120,16 @@ def _compare_targets(dataset: Dataset, raw: RawTest, loaded_y: Tensor) -> str:
 
 
 def _module_inputs(federation: Federation, preparation: Preparation, raw: RawTest, loaded_x: Tensor) -> Tensor:
-    """Return what the trained module gets for the raw samples: these themselves, or the outputs of a new encoder."""
+    """Return what the trained module gets for the raw samples: their embeddings if there is an encoder."""
     reader = preparation.intake
-    if not isinstance(reader, EncodedInputReader) or raw.x is None:
-        inputs = _raw_inputs(federation.dataset, raw, loaded_x)
-        factor = embedding_factor(preparation)  # by which the data set has scaled an encoder's outputs
-        return inputs if factor == 1 else inputs / factor
-    encoder = reader.module(data_folder(federation.experiment.runtime.data_dir)).to(loaded_x.device)
-    with torch.no_grad(), own_global_generators():
-        return embed(encoder, raw.x.to(loaded_x.device, copy=True))
+    if isinstance(reader, EncodedInputReader) and raw.x is not None:
+        encoder = reader.module(data_folder(federation.experiment.runtime.data_dir)).to(loaded_x.device)
+        with torch.no_grad(), own_global_generators():
+            return embed(encoder, raw.x.to(loaded_x.device, copy=True))
+    inputs = _raw_inputs(federation.dataset, raw, loaded_x)
+    # If they were reconstructed from loaded embeddings, undo the scaling that the data set has applied to these.
+    factor = embedding_factor(preparation)
+    return inputs if factor == 1 else inputs / factor
 
 
 def _raw_inputs(dataset: Dataset, raw: RawTest, loaded_x: Tensor) -> Tensor:
@@ -147,7 +151,7 @@ def _compare_outputs(trained: TrainedModel, raw_x: Tensor, prepared_x: Tensor) -
     except SettingError:  # only a custom method can evaluate this module
         return ""
     try:
-        with standardising(trained.module, trained.preparation):
+        with standardising(trained.module, trained.preparation):  # it then prepares its inputs, like result.model()
             outputs = trained.outputs(raw_x.clone()).reshape(len(raw_x), -1)
     except SettingError as error:
         return f"result.model() fails on the raw test samples ({format_exception(error.__cause__ or error)})"

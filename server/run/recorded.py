@@ -293,7 +293,7 @@ class Recorded:
         """Return whether the data are as many embeddings as before, but from a device that rounds differently."""
         data, device = self.environment["data"], federation.experiment.training.device
         is_encoded = federation.experiment.data.is_encoded
-        sizes = {"training": len(federation.training), "test": len(federation.dataset.test_y)}
+        sizes = {"training": len(federation.training_indices), "test": len(federation.dataset.test_y)}
         has_moved = self.environment.get("device", "cpu") != (gpu_model(device) or device)
         return is_encoded and has_moved and all(data.get(name) == size for name, size in sizes.items())
 
@@ -398,8 +398,8 @@ def describe_environment(
             "dataset": dataset.name,
             "sha256": dataset.sha256,
             **all_samples_record(dataset),
-            "training": len(federation.training),
-            "validation": len(federation.validation),
+            "training": len(federation.training_indices),
+            "validation": len(federation.validation_indices),
             "test": len(dataset.test_y),
             **({TEST_OF_CLIENTS: True} if dataset.has_test_of_clients else {}),
             **({file_names.CLIENT_TESTS: held_out} if (held_out := sum(map(len, federation.client_tests))) else {}),

@@ -519,7 +519,7 @@ class Runner:
     def _log_memory_plan(self, run_state: RunState, journal: Journal) -> None:
         """On a cluster, log the memory that each node needs. Raises an error if the run cannot fit."""
         factory = self._pool_factory
-        if factory.nodes and not self.federation.declared.traits.own_server:
+        if factory.nodes and not self.federation.method_traits.own_server:
             plan = check_needs(
                 self.federation, run_state.state, run_state.round, factory.nodes, factory.has_all_workers
             )

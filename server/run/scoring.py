@@ -67,7 +67,7 @@ INPUT_NUMBERS = 1 << 25
 @skipped_when_debugging(False)
 def is_scored(federation: Federation) -> bool:
     """Return whether the coordinator has a model that predicts the targets of its held-out samples."""
-    traits, experiment = federation.declared.traits, federation.experiment
+    traits, experiment = federation.method_traits, federation.experiment
     stays_at_sites = experiment.cross_silo and experiment.federation.mode == "gossip"
     return traits.predicts and not (traits.own_server or traits.local or stays_at_sites)
 
@@ -92,7 +92,7 @@ def score_initial_weights(session: Session) -> Metrics:
     federation = session.federation
     section = federation.experiment.model
     # A custom module may be trained already, and a method without gradients easily ruins it.
-    may_be_trained = has_own_model(federation.experiment) and not federation.declared.traits.gradients
+    may_be_trained = has_own_model(federation.experiment) and not federation.method_traits.gradients
     has_given_weights = section.weights is not None or is_pretrained(section) or may_be_trained
     if not is_scored(federation) or not (has_given_weights or federation.custom_evaluation):
         return {}
@@ -106,7 +106,7 @@ def score_initial_weights(session: Session) -> Metrics:
 
 def evaluate_initial_state(federation: Federation, _: None, part: SampleRange) -> Tensors:
     """A task that builds the initial state itself, so that a coordinator need not hold a large model."""
-    if federation.declared.traits.replicated:
+    if federation.method_traits.replicated:
         return evaluate_state(federation, registry.plugin("borrowed_initial_state")(federation), part)
     return evaluate_state(federation, federation.method.initial_state(0), part)
 
@@ -206,7 +206,7 @@ def _score_module(
             eval_data = EvalData(
                 federation.dataset.x, federation.dataset.y, samples.x, samples.y, samples.split == "test"
             )
-            return [samples.wanted(custom.per_sample(custom.evaluate_module(build(), eval_data), samples.y))]
+            return [samples.select_reported(custom.per_sample(custom.evaluate_module(build(), eval_data), samples.y))]
 
         return without_undefined(federation, reduce_to_metrics(federation, run_test_loop)), None
     module = build()
@@ -240,7 +240,7 @@ def _measure(
         x = preparation.normalise(evaluation.x[part])
         with federation.seeded("method", "evaluate"):
             values = federation.learner.model.evaluate_module(module, x, evaluation.y[part])
-        yield {name: on_host(value) for name, value in evaluation.wanted(values).items()}
+        yield {name: on_host(value) for name, value in evaluation.select_reported(values).items()}
 
 
 def differing(saved: Metrics, logged: Metrics) -> Sequence[str]:

@@ -55,7 +55,7 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
 
 def _is_comparable(federation: Federation) -> bool:
     """Return whether the run has a common model, whose initial weights are cheap to build again."""
-    traits = federation.declared.traits
+    traits = federation.method_traits
     if traits.local or traits.one_shot or traits.own_server or federation.evaluator_client_state:
         return False
     model = federation.learner.model
@@ -73,7 +73,7 @@ def _find_unchanged(federation: Federation, row: Tensor) -> list[str]:
     with cuda_as_host(federation.only_workers_have_gpus):
         initial = model.layout.view(_initial_row(federation, 0))
     final = layout.view(on_host(row))
-    tolerance = ROUNDING if federation.run_info.gossip or federation.declared.traits.replicated else 0.0
+    tolerance = ROUNDING if federation.run_info.gossip or federation.method_traits.replicated else 0.0
     local = model.policy.local_parameters(model.skeleton)
     trained = [name for name in model.parameters.shapes if initial[name].numel() and name not in local]
     changed = {name for name in trained if not _is_close(initial[name], final[name], tolerance)}

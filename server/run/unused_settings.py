@@ -60,9 +60,10 @@ class UnusedSettings:
         if record.round == 0 and OVERWRITTEN_AGGREGATE in used_settings():
             notes.append(DISCARDED_AGGREGATE.sentence(settings))
         notes += self._note_changed_attribute()
-        if not self._federation.custom:
+        if not self._federation.custom_components:
             return notes
-        for candidate in self._count_round(record, is_last):
+        self._count_round(record)
+        for candidate in self._list_due_settings(record, is_last):
             unused_keys = tuple(key for key in candidate.settings if key not in self._used_keys)
             if not unused_keys:
                 continue
@@ -79,17 +80,17 @@ class UnusedSettings:
         self._noted_attribute = True
         return [attribute_note(min(marks).removeprefix(CHANGED_ATTRIBUTE))]
 
-    def _count_round(self, record: RoundRecord, is_last: bool) -> list[NoEffect]:
-        """Record what a round has used, and return the settings whose check is due after it."""
+    def _count_round(self, record: RoundRecord) -> None:
         self._used_keys |= used_settings()
         if record.round == 0:
             self._saw_first_round = True
-        has_trained = record.round >= 0 and record.clients.admitted > 0 and not record.skipped
-        if has_trained:
+        if _has_trained(record):
             self._trained_rounds += 1
 
+    def _list_due_settings(self, record: RoundRecord, is_last: bool) -> list[NoEffect]:
+        """Return the settings that get a note after this round if they are still unused."""
         candidates: list[NoEffect] = []
-        reaches_limit = has_trained and self._trained_rounds == ROUNDS_BEFORE_NOTE
+        reaches_limit = _has_trained(record) and self._trained_rounds == ROUNDS_BEFORE_NOTE
         ends_before_limit = is_last and 0 < self._trained_rounds < ROUNDS_BEFORE_NOTE
         if reaches_limit or ends_before_limit:
             candidates += self._list_round_settings()
@@ -101,21 +102,22 @@ class UnusedSettings:
     def _list_round_settings(self) -> Iterator[NoEffect]:
         """Yield the settings that every round should use, and that a custom method or loop can bypass."""
         federation = self._federation
-        traits = federation.declared.traits
+        traits = federation.method_traits
         has_other_kind_of_round = traits.replicated or traits.alternating or traits.own_data or traits.one_shot
         if has_other_kind_of_round:  # as SPSA, GANs and Flower apps have
             return
         is_simulated = not federation.run_info.cross_silo  # sites do not report what they use
-        custom_components = self._name_custom_components([*METHOD_KEYS, "training.fit"])
-        if is_simulated and custom_components:
-            yield self._no_effect(self._list_training_keys(), custom_components, "use {them} in your code")
-        custom_components = self._name_custom_components(METHOD_KEYS)
-        is_aggregation_visible = is_simulated or not federation.run_info.gossip
-        if is_aggregation_visible and custom_components:
-            rule_keys = RULE + (CENTRAL_NOISE if federation.privacy_mechanism.linear else ())
-            yield self._no_effect(rule_keys, custom_components, "read inbox.aggregate or call inbox.derive")
-            yield self._no_effect(["federation.server_optimizer"], custom_components, "call apply_server_optimizer")
-            yield self._no_effect(["training.compression"], custom_components, 'send the updates in the phase "train"')
+        custom_training = self._name_custom_components([*METHOD_KEYS, "training.fit"])
+        if is_simulated and custom_training:
+            yield self._no_effect(self._list_training_keys(), custom_training, "use {them} in your code")
+        custom_method = self._name_custom_components(METHOD_KEYS)
+        sites_aggregate = federation.run_info.cross_silo and federation.run_info.gossip
+        if custom_method and not sites_aggregate:
+            adds_noise_to_aggregate = federation.privacy_mechanism.linear
+            rule_keys = RULE + (CENTRAL_NOISE if adds_noise_to_aggregate else ())
+            yield self._no_effect(rule_keys, custom_method, "read inbox.aggregate or call inbox.derive")
+            yield self._no_effect(["federation.server_optimizer"], custom_method, "call apply_server_optimizer")
+            yield self._no_effect(["training.compression"], custom_method, 'send the updates in the phase "train"')
 
     def _list_training_keys(self) -> list[str]:
         """Return the settings of local training whose use is recorded.
@@ -134,7 +136,10 @@ class UnusedSettings:
         custom_components = self._name_custom_components(
             [*METHOD_KEYS, "training.fit", "federation.selection", ATTACK_KEY]
         )
-        if custom_components and federation.experiment.byzantine.clients and not federation.attack.forger():
+        if not custom_components or not federation.experiment.byzantine.clients:
+            return
+        forges_bytes = bool(federation.attack.forger())  # such an attack changes the encoded message instead
+        if not forges_bytes:
             why = ", as it changed no update and no sample that a client read"
             yield NoEffect((ATTACK_KEY,), why, f"check {custom_components} and the rounds of [byzantine]")
 
@@ -144,9 +149,14 @@ class UnusedSettings:
 
     def _name_custom_components(self, keys: Sequence[str]) -> str:
         """Name the custom components among these settings; "" if there is none."""
-        custom = self._federation.custom
+        custom = self._federation.custom_components
         named = [f"{key} {custom[key]!r}" for key in keys if key in custom]
         return join_words(named) if named else ""
+
+
+def _has_trained(record: RoundRecord) -> bool:
+    is_setup_round = record.round < 0
+    return not is_setup_round and record.clients.admitted > 0 and not record.skipped
 
 
 def _by_dotted_key(experiment: Experiment) -> SettingValues:

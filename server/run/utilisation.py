@@ -52,7 +52,7 @@ class ReadingNotes:
 def idle_note(federation: Federation, workers: int) -> str:
     """Return a note if a round has fewer blocks than there are workers, else ""."""
     experiment, blocks, clients = federation.experiment, blocks_a_round(federation), clients_a_round(federation)
-    if blocks >= workers or federation.declared.traits.own_server or not experiment.federation.rounds:
+    if blocks >= workers or federation.method_traits.own_server or not experiment.federation.rounds:
         return ""
     if experiment.federation.buffer:  # every stale client is a block
         blocks = min(experiment.concurrency, workers)

@@ -292,7 +292,7 @@ def generators_of_run(folder: Path, best: bool = False) -> RunGenerators:
     recorded, federation, run_state = newest_state(folder)
     experiment = federation.experiment
     generators = generators_of(federation, run_state)
-    if generators is None and federation.declared.traits.one_shot:
+    if generators is None and federation.method_traits.one_shot:
         raise SettingError(
             f"{folder} has no generator yet: the run ended before it was made; `fedgen resume` continues it"
         )

@@ -136,7 +136,7 @@ def _bytes_of_run(experiment: Experiment, node: Node) -> tuple[int, int]:
     """Estimate the memory of a run's coordinator, and of its share of the cluster if it has one worker."""
     probe = ProbeResult.without_trial("") if custom_model_keys(experiment) else None
     federation = Federation(experiment, probe=probe, on_host=True)
-    if federation.declared.traits.own_server:  # whose data and model are unknown
+    if federation.method_traits.own_server:  # whose data and model are unknown
         return PROCESS_BYTES, PROCESS_BYTES
     state = loop_of(experiment).initial_handles(federation)
     layout = federation.method.layout

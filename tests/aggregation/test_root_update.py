@@ -22,17 +22,17 @@ def trusting(tiny: Tiny, **tables: dict[str, Any]) -> Experiment:
 
 def test_root_samples_are_held_out_and_not_used_for_validation(tiny: Tiny) -> None:
     federation, plain = Federation(trusting(tiny)), Federation(tiny())
-    assert federation.root is not None
-    assert len(federation.root) == 40
-    together = torch.cat([federation.root, federation.validation]).sort().values
-    assert torch.equal(together, plain.validation)
-    assert not torch.isin(federation.root, torch.cat(federation.shards)).any()
-    block = federation.block(federation.server, torch.zeros(federation.learner.model.layout.size), {}, 0)
-    assert torch.equal(block.y[0], federation.dataset.y[federation.root])
+    assert federation.root_indices is not None
+    assert len(federation.root_indices) == 40
+    together = torch.cat([federation.root_indices, federation.validation_indices]).sort().values
+    assert torch.equal(together, plain.validation_indices)
+    assert not torch.isin(federation.root_indices, torch.cat(federation.shards)).any()
+    block = federation.block(federation.server_as_client, torch.zeros(federation.learner.model.layout.size), {}, 0)
+    assert torch.equal(block.y[0], federation.dataset.y[federation.root_indices])
 
 
 def test_a_rule_without_root_data_leaves_everything_as_it_was(federation: Federation) -> None:
-    assert federation.root is None
+    assert federation.root_indices is None
     assert len(federation.counts) == federation.experiment.data.clients
 
 

@@ -197,10 +197,12 @@ class Asking:
     federation = Federation(tiny(data={"clients": 4, "partition": "asking:Asking"}, federation={"cohort": 2}))
     labels, x, numbers, domain, client = sys.modules["asking"].Asking.seen
     assert (domain, client) == (None, None)
-    assert torch.equal(torch.from_numpy(numbers), federation.training)
-    assert torch.equal(torch.from_numpy(labels), federation.dataset.y[federation.training])
-    assert torch.equal(torch.from_numpy(x), federation.dataset.x[federation.training])
-    assert [shard.tolist() for shard in federation.shards] == [[each] for each in federation.training[:4].tolist()]
+    assert torch.equal(torch.from_numpy(numbers), federation.training_indices)
+    assert torch.equal(torch.from_numpy(labels), federation.dataset.y[federation.training_indices])
+    assert torch.equal(torch.from_numpy(x), federation.dataset.x[federation.training_indices])
+    assert [shard.tolist() for shard in federation.shards] == [
+        [each] for each in federation.training_indices[:4].tolist()
+    ]
 
 
 def test_the_natural_partition_gives_each_owner_its_samples(tiny: Callable[..., Experiment], tmp_path: Path) -> None:

@@ -138,7 +138,7 @@ def test_small_numbers_are_read_as_numpy_reads_them(numbers: list[int]) -> None:
 def test_digits_is_the_same_whatever_the_seed(tiny: Callable[..., Experiment]) -> None:
     first, second = (Federation(tiny(experiment={"seed": seed})) for seed in (1, 2))
     assert first.dataset.sha256 == second.dataset.sha256
-    assert not torch.equal(first.validation, second.validation)
+    assert not torch.equal(first.validation_indices, second.validation_indices)
 
 
 @pytest.mark.extra
@@ -421,12 +421,12 @@ def test_the_data_hash_depends_on_every_value(change: dict[str, Any]) -> None:
 def test_shards_and_validation_share_no_sample(tiny: Callable[..., Experiment]) -> None:
     """A tenth of 1,437 rounds to 144; the twelve clients share the other 1,293."""
     federation = Federation(tiny(data={"clients": 12, "validation": 0.1}))
-    held, shared = federation.validation.tolist(), torch.cat(federation.shards).tolist()
+    held, shared = federation.validation_indices.tolist(), torch.cat(federation.shards).tolist()
     assert (len(held), len(shared)) == (144, 1293)
     assert sorted(held + shared) == list(range(1437))
     test, validation = federation.evaluations
     assert (test.split, validation.split) == ("test", "validation")
-    assert torch.equal(validation.x, federation.dataset.x[federation.validation])
+    assert torch.equal(validation.x, federation.dataset.x[federation.validation_indices])
     assert torch.equal(test.x, federation.dataset.test_x)
 
 

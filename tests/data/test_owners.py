@@ -50,7 +50,7 @@ def test_owners_are_those_of_the_file_with_every_seed(
         federation = Federation(visits(seed, clients, partition))
         assert len(federation.owners) == clients
         assert min(map(len, federation.shards)) > 0
-        held = len(federation.validation) + len(federation.training)
+        held = len(federation.validation_indices) + len(federation.training_indices)
         assert held == len(federation.dataset.y)
 
 
@@ -100,7 +100,7 @@ def test_classes_keep_a_sample_to_train_on(visits: Callable[..., Experiment], tm
     )
     for seed in range(12):
         federation = Federation(visits(seed, 5, "iid", test=0.1))
-        assert torch.bincount(federation.dataset.y[federation.training], minlength=3).min() > 0
+        assert torch.bincount(federation.dataset.y[federation.training_indices], minlength=3).min() > 0
 
 
 def test_owners_keep_a_sample_when_test_samples_are_drawn() -> None:

@@ -141,7 +141,7 @@ def test_noise_grows_from_client_to_client(federation: Federation, variance: flo
         assert float(noise.var()) == pytest.approx(variance * (client + 1) / 12, rel=0.08)
     alone = apply_feature_skew(dataset, shards, Noise(variance=variance), Streams(seed))
     assert torch.equal(alone.x, changed.x)
-    assert torch.equal(changed.x[federation.validation], dataset.x[federation.validation])
+    assert torch.equal(changed.x[federation.validation_indices], dataset.x[federation.validation_indices])
 
 
 @given(st.integers(0, 5), st.integers(1, 6), st.integers(1, 6))

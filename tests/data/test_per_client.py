@@ -78,7 +78,7 @@ def test_without_a_test_set_every_client_holds_out_a_fraction(data, clients, not
 def test_without_a_test_set_val_is_the_test_set(reading, test, validation, samples, noted):
     federation = federation_of({"train": [part(1), part(2)], "val": part(3)}, {"name": given, "reading": reading})
     assert marks(federation.dataset.test_x) == test
-    assert (len(federation.validation), int(federation.counts.sum())) == (validation, samples)
+    assert (len(federation.validation_indices), int(federation.counts.sum())) == (validation, samples)
     assert any(noted in note for note in notes(federation))
 
 

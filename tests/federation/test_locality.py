@@ -88,7 +88,7 @@ def experiment(training: dict[str, Any], mode: str) -> Experiment:
 
 def apart(whole: Federation, client: int | None) -> Federation:
     """What a real client has, or for None a real server: its own samples, and of the others what they tell."""
-    numbers = whole.validation if client is None else whole.shards[client]
+    numbers = whole.validation_indices if client is None else whole.shards[client]
     dataset = whole.dataset
     x = dataset.x[numbers]
     y = dataset.y[numbers]

@@ -154,9 +154,11 @@ def test_no_uncleaned_round_is_named_as_the_best(
 def test_trusted_samples_neither_validate_nor_belong_to_clients_or_the_rule(tiny: Tiny) -> None:
     aggregation = {"rule": {"name": "fltrust", "root_samples": 40}, "unlearning_samples": 100}
     federation = Federation(tiny(data=ON["data"], aggregation=aggregation))
-    assert len(federation.trusted) == 100
-    together = torch.cat([federation.root, federation.trusted, federation.validation]).sort().values
-    assert torch.equal(together, Federation(tiny(data=ON["data"])).validation)
+    assert len(federation.unlearning_indices) == 100
+    together = (
+        torch.cat([federation.root_indices, federation.unlearning_indices, federation.validation_indices]).sort().values
+    )
+    assert torch.equal(together, Federation(tiny(data=ON["data"])).validation_indices)
 
 
 @pytest.mark.usefixtures("short")

@@ -30,7 +30,7 @@ def describe_offer(site: Site, trial: Trial) -> dict[str, str]:
     gate = trial.gate
     federation = gate.federation
     experiment = federation.experiment
-    traits = federation.declared.traits
+    traits = federation.method_traits
     question = question_of(federation.method)
     method = experiment.training.method.name
     sizes = "" if traits.one_shot else f", {human_bytes(trial.sent_bytes)} each"
@@ -98,7 +98,7 @@ def _describe_readers(site: Site, trial: Trial) -> str:
     )
     if trial.gate.gossips:
         return f"The neighbours that merge the model; {server} relays it encrypted.{key_caveat}"
-    traits = trial.gate.federation.declared.traits
+    traits = trial.gate.federation.method_traits
     others = (
         "receive the same bytes" if traits.replicated else f"get the common {'counts' if traits.one_shot else 'model'}"
     )

@@ -90,7 +90,7 @@ class Gate:
         """Raise Refused for a kind of request that does not occur in this experiment."""
         if kind == "model" and not self.gossips:
             return
-        applies_updates = self.federation.declared.traits.replicated and not self.federation.method.setup_rounds
+        applies_updates = self.federation.method_traits.replicated and not self.federation.method.setup_rounds
         known: tuple[str, ...]
         if self.gossips:
             known = ("peer trains", "peer merges")
@@ -168,7 +168,7 @@ class Gate:
     @property
     def collects_statistics(self) -> bool:
         """Whether the method only collects statistics, so that the shapes of its state change between rounds."""
-        return bool(self.federation.declared.traits.one_shot)
+        return bool(self.federation.method_traits.one_shot)
 
     @lazy_property
     def initial_state(self) -> Tensors:

@@ -184,7 +184,7 @@ class JoinedRun:
         round = require_int(head["round"], "round")
         row = tensors["model"]
         facts = {**head["facts"]}
-        if federation.declared.traits.replicated:
+        if federation.method_traits.replicated:
             self._replica.step(round, require_int(details["heard"], "heard"), str(details["log"]))
             row = federation.for_evaluation(self._replica.state)["model"]
         self.gate.check_state({"model": row})

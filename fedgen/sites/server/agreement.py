@@ -275,7 +275,7 @@ def build_server_federation(
     client_split = ClientSplit.of_server(
         held_out=torch.arange(len(dataset.y) if has_validation else 0),
         counts=torch.tensor(manifest.counts),
-        tested=torch.tensor(manifest.tested),
+        test_counts=torch.tensor(manifest.tested),
         class_counts=None if manifest.held is None else torch.tensor(manifest.held),
         owners=manifest.offer.names,
     )

@@ -73,7 +73,7 @@ class Participation:
         self, pool: Pool, federation: Federation, model: Tensor, facts: Mapping[str, Json]
     ) -> Iterator[str]:
         """Distribute the final model if the server's file says so. Yield a message for each site that missed it."""
-        traits = federation.declared.traits
+        traits = federation.method_traits
         has_network = traits.predicts and not federation.method.personal
         if not self.file.keys.hand_on or not has_network:
             return

@@ -146,7 +146,7 @@ class SitePool:
     @property
     def _sites_apply_updates(self) -> bool:
         """Whether sites apply the updates to their own copy of the model."""
-        return self._federation.declared.traits.replicated and not self._federation.method.setup_rounds
+        return self._federation.method_traits.replicated and not self._federation.method.setup_rounds
 
     def _answers_with_log(
         self, items: Sequence[BlockClients | DirectRequest], common: bytes

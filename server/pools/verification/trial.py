@@ -96,7 +96,7 @@ def _measure(federation: Federation, start: Tensor, seed: int) -> Measures:
     trainer = federation.learner.trainer
     block = _choose_block(federation, start)
     values = {}
-    if federation.declared.traits.predicts and not trainer.model.alternates and federation.custom_evaluation is None:
+    if federation.method_traits.predicts and not trainer.model.alternates and federation.custom_evaluation is None:
         x, y = federation.samples_at(federation.shards[int(block.clients[0])][: trainer.batch_size])
         for name, value in trainer.model.evaluate(block.start[0], x, y).items():
             values["loss" if name == "loss" else f"metric {name}"] = value
@@ -132,7 +132,7 @@ def _train_on_one_batch(federation: Federation, block: Block, seed: int) -> dict
         if has_custom_method and experiment.federation.mode == "star" and not method.setup_rounds:
             broadcast = method.broadcast({**method.initial_state(0), "model": block.start[0]}, 0)
             return {"update": method.client_update(broadcast, replace(block, start=broadcast.start[None])).rows}
-        if federation.declared.traits.gradients:
+        if federation.method_traits.gradients:
             return {"update": trainer.train(block).rows - block.start}
     return {}
 

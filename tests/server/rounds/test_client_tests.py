@@ -42,8 +42,8 @@ def test_every_client_holds_out_a_fraction_of_its_samples(tiny: Callable[..., Ex
         assert torch.equal(torch.cat([left, held]).sort().values, before.sort().values)
         assert len(held) == min(int(0.3 * len(before) + 0.5), len(before) - 1)
     held = torch.cat(parted.client_tests)
-    assert not torch.isin(held, parted.training).any()
-    assert len(held) + len(parted.training) == len(whole.training)
+    assert not torch.isin(held, parted.training_indices).any()
+    assert len(held) + len(parted.training_indices) == len(whole.training_indices)
     alone = [client for client, shard in enumerate(whole.shards) if len(shard) == 1]
     [note] = notes(parted)
     assert note.startswith(f"data.client_test = 0.3: {len(alone)} of 300 clients have too few samples")

@@ -492,6 +492,6 @@ def test_sums_are_flooded_to_all_peers(registered: Callable[..., Any], run_in: C
     registered("wrapper", "counting")(dataclass(frozen=True, kw_only=True)(SampleCounter))
     experiment = gossip_experiment(training={**BASE["training"], "wrappers": ["counting"]})
     result = run_in(experiment)
-    total = float(len(Federation(experiment).training))
+    total = float(len(Federation(experiment).training_indices))
     assert load_peer_states(result)["samples"].flatten().tolist() == [total] * PEERS
     assert result.rounds == ROUNDS

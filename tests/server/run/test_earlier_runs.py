@@ -72,7 +72,7 @@ def test_the_same_split_and_other_samples_get_no_note(messages, tmp_path):
 
 def test_validation_samples_that_an_earlier_run_trained_on_are_reported(messages, tiny, data):
     earlier, now = (Federation(tiny(data=data, experiment={"seed": seed})) for seed in (3, 4))
-    shared = len({*earlier.training.tolist()} & {*now.validation.tolist()})
+    shared = len({*earlier.training_indices.tolist()} & {*now.validation_indices.tolist()})
     assert f"trained on {shared} of this run's 16 validation samples" in messages(seed=4)
     assert "data.split_seed = 3" in messages(seed=4)
     assert "local test samples" in messages(client_test=0.2)
@@ -82,7 +82,7 @@ def test_validation_samples_that_an_earlier_run_trained_on_are_reported(messages
 def test_test_samples_are_found_in_a_reordered_copy_of_the_data(standardise, messages, tiny, data, tmp_path):
     changes = {"dataset": images(tmp_path / "copy.npz", X[::-1], test=0.4), "standardise": standardise}
     earlier, now = Federation(tiny(data=data)), Federation(tiny(data=data | changes | {"standardise": False}))
-    seen = {sample.tobytes() for sample in earlier.dataset.x[earlier.training].numpy()}
+    seen = {sample.tobytes() for sample in earlier.dataset.x[earlier.training_indices].numpy()}
     shared = sum(sample.tobytes() in seen for sample in now.dataset.test_x.numpy())
     assert f"trained on {shared} of this run's 80 test samples" in messages(**changes)
 
@@ -194,7 +194,7 @@ def test_a_split_seed_fixes_the_data_split_and_nothing_else(tiny):
     assert kept.dataset.sha256 == first.dataset.sha256 != other.dataset.sha256
     for name in ("shards", "client_tests"):
         assert all(map(torch.equal, getattr(kept, name), getattr(first, name)))
-    assert torch.equal(kept.validation, first.validation)
+    assert torch.equal(kept.validation_indices, first.validation_indices)
     assert torch.equal(kept.method.initial_state(0)["model"], other.method.initial_state(0)["model"])
     assert build(3, 3).experiment.identity == first.experiment.identity
     assert kept.experiment.identity != other.experiment.identity

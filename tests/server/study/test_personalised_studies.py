@@ -112,7 +112,7 @@ def test_reports_choose_the_round_by_the_metric_of_the_best_model():
 def test_pooled_validation_samples_go_to_clients_of_their_class(tiny):
     data = {"partition": {"name": "classes", "per_client": 2}, "client_test": 0.2}
     federation = Federation(tiny(data=data, training={"method": "ditto"}))
-    assert torch.equal(torch.cat(federation.client_validation).sort().values, federation.validation)
+    assert torch.equal(torch.cat(federation.client_validation).sort().values, federation.validation_indices)
     for numbers, shard in zip(federation.client_validation, federation.shards, strict=True):
         assert {*federation.dataset.y[numbers].tolist()} <= {*federation.dataset.y[shard].tolist()}
 
