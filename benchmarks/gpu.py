@@ -21,7 +21,7 @@ from torch import nn
 
 from benchmarks.helpers.harness import header, table
 from fedgen.contracts import Block, Samples
-from fedgen.engines.trial import measure_model
+from fedgen.engines.trial import probe_training
 from fedgen.engines.vmap import Vmap
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
@@ -66,7 +66,7 @@ class Work:
         generator = torch.Generator().manual_seed(seed)
         self.x = torch.rand(case.clients, BATCH, *case.shape, generator=generator)
         self.y = torch.randint(CLASSES, (case.clients, BATCH), generator=generator)
-        on_host = measure_model(Model(self.module, cross_entropy, {}, seed=seed), self.x[0], self.y[0])
+        on_host = probe_training(Model(self.module, cross_entropy, {}, seed=seed), self.x[0], self.y[0])
         self.model = replace(on_host, device=device)
         self.x, self.y = self.x.to(device), self.y.to(device)
 

@@ -29,7 +29,7 @@ from benchmarks.helpers.harness import ROOT, header, table
 from benchmarks.loop import RunRounds, alternating, as_fast, fedgen_runner
 from fedgen import Experiment, load_experiment, registry
 from fedgen.federation import Federation
-from fedgen.federation.custom_training import function_of
+from fedgen.federation.custom_training import load_function
 
 CLIENTS, SAMPLES = 100, 64
 ALGORITHMS = {"FedProto": "fedproto", "FedDF": "feddf", "FedGen": "fedgen"}
@@ -59,8 +59,8 @@ def local_sgd(model: nn.Module, loader: Loader, context: Any) -> None:
 
 def plain_loop(experiment: Experiment, loaders: Sequence[Loader], copies: bool) -> RunRounds:
     training = experiment.training
-    fit = function_of("fit", training.fit, "model", "loader", "context") or local_sgd
-    server: Callable[..., object] | None = function_of("server", training.server, "model", "replies", "context")
+    fit = load_function("fit", training.fit, "model", "loader", "context") or local_sgd
+    server: Callable[..., object] | None = load_function("server", training.server, "model", "replies", "context")
     assert server is not None
     model = registry.import_object("model", experiment.model.name)()
     own = [deepcopy(model) for _ in loaders]

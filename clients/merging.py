@@ -28,7 +28,7 @@ from fedgen.aggregation.admission import Decision, decide, measure_honest_distan
 from fedgen.aggregation.batches import weigh_ahead, weighing_rule
 from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.aggregation.running_statistics import merge_batched
-from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used
+from fedgen.basics.used_settings import CENTRAL_NOISE_KEYS, RULE_KEYS, mark_used
 from fedgen.clients.compressing import public_or
 from fedgen.clients.inbox_attacks import attack_inboxes
 from fedgen.clients.inboxes import admit_messages, compute_admitted_shares, compute_shares, gather_inbox
@@ -135,7 +135,9 @@ def _present_changes_as_aggregate(
     mechanism_context = components.mechanism_context(receivers, equal_weights, inputs.layout, inputs.round)
 
     def compute_changes() -> Aggregation:
-        mark_used(*RULE, *CENTRAL_NOISE)  # records that the settings of the rule and of noise have taken effect
+        mark_used(
+            *RULE_KEYS, *CENTRAL_NOISE_KEYS
+        )  # records that the settings of the rule and of noise have taken effect
         changes = merged_models.sub_(base_models)[:, : components.method.layout.size]
         if inputs.public is not None:
             changes = changes * float(components.experiment.gossip.consensus_step)

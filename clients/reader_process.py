@@ -28,7 +28,7 @@ from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.errors import FedgenError
-from fedgen.federation.custom_training import function_of
+from fedgen.federation.custom_training import load_function
 from fedgen.machine.device import VISIBLE_GPUS, pin_for_one_use
 from fedgen.machine.linux import die_before_parent, end_with_parent, file_positions, is_linux, memory_file, reopen_files
 from fedgen.machine.process import as_in_a_new_process, prepare_process
@@ -217,7 +217,7 @@ class RequestedSamples(Dataset[Any]):
 
     @lazy_property
     def _collate(self) -> Callable[[Any], object] | None:
-        return function_of("data.collate", self._experiment.data.collate, "samples")
+        return load_function("data.collate", self._experiment.data.collate, "samples")
 
     def __getitems__(self, request: SampleRequest | None) -> _Pickled | ReaderFailure | None:
         if request is None:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, ClassVar
 _USED: set[str] = set()
 
 OPTIMIZER = ("training.optimizer", "training.schedule")
-RULE = ("aggregation.rule", "aggregation.wrappers")
-CENTRAL_NOISE = ("privacy.epsilon", "privacy.release")
-OF_AGGREGATE = (*RULE, "federation.server_optimizer")
+RULE_KEYS = ("aggregation.rule", "aggregation.wrappers")
+CENTRAL_NOISE_KEYS = ("privacy.epsilon", "privacy.release")
+AGGREGATE_KEYS = (*RULE_KEYS, "federation.server_optimizer")
 
 OVERWRITTEN_AGGREGATE = "overwritten aggregate"
-"""Marked if `training.server` has discarded the model that the settings `OF_AGGREGATE` made."""
+"""Marked if `training.server` has discarded the model that the settings `AGGREGATE_KEYS` made."""
 
 CHANGED_ATTRIBUTE = "changed attribute "
 """Marked, followed by its name, if a client has changed a plain attribute of the module that the trial did not."""

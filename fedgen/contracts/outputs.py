@@ -12,7 +12,7 @@ from fedgen.contracts.targets import IGNORED, Targets
 
 Scale = Literal["logits", "log_probabilities", "probabilities"]
 
-OWN_LOSS = "set training.compute_loss to a function (model, batch) -> loss"
+COMPUTE_LOSS_ADVICE = "set training.compute_loss to a function (model, batch) -> loss"
 OTHER_SHAPES = "for several shapes, set training.compute_loss, with data.collate or training.evaluate"
 """The remedy for samples and outputs that fedgen cannot interpret."""
 

@@ -23,17 +23,17 @@ _ON_GPU: WeakValueDictionary[tuple[object, ...], Tensor] = WeakValueDictionary()
 """The weights that the user's own modules have on a GPU, by `_key_of`."""
 
 
-def is_of(package: str, value: object) -> bool:
+def is_from_package(package: str, value: object) -> bool:
     """Return whether the class of a value, or one of its bases, belongs to a package, without importing that."""
     return any(kind.__module__.partition(".")[0] == package for kind in type(value).__mro__)
 
 
 def is_hugging_face(module: object) -> bool:
-    return is_of("transformers", module) or is_of("peft", module)
+    return is_from_package("transformers", module) or is_from_package("peft", module)
 
 
-def has_part_of(package: str, module: nn.Module) -> bool:
-    return any(is_of(package, part) for part in module.modules())
+def has_layer_from_package(package: str, module: nn.Module) -> bool:
+    return any(is_from_package(package, part) for part in module.modules())
 
 
 def contains_hugging_face(module: object) -> bool:
@@ -65,7 +65,7 @@ def converted_weights(module: nn.Module, weights: Iterable[nn.Parameter], conver
     """
     copies: dict[int, Any] = {}
     for weight in weights:
-        if is_of("bitsandbytes", weight):
+        if is_from_package("bitsandbytes", weight):
             copies[id(weight)] = Tensor._make_subclass(type(weight), convert(weight.data), weight.requires_grad)
         elif type(weight) is nn.Parameter:  # other subclasses have constructors of their own
             copies[id(weight)] = nn.Parameter(convert(weight.detach()), weight.requires_grad)
@@ -73,7 +73,7 @@ def converted_weights(module: nn.Module, weights: Iterable[nn.Parameter], conver
             continue
         vars(copies[id(weight)]).update(vars(weight))
     for layer in module.modules():
-        if is_of("bitsandbytes", layer) and id(layer._parameters.get("weight")) in copies:
+        if is_from_package("bitsandbytes", layer) and id(layer._parameters.get("weight")) in copies:
             _convert_scales(layer, copies, convert)
     return copies
 

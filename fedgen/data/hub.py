@@ -71,10 +71,10 @@ def quiet() -> Iterator[None]:
             reports.enable_progress_bar()
 
 
-LARGE = 50_000_000
+LARGE_MODEL_PARAMETERS = 50_000_000
 """The parameter count from which a pretrained model trains one client at a time, and is not loaded to plan a run."""
 
-HUGE = 1_000_000_000
+HUGE_MODEL_PARAMETERS = 1_000_000_000
 """The parameter count from which a GPU run probes a model without its weights, since the CPU would take minutes."""
 
 _PLANNING = ContextVar("planning", default=False)
@@ -254,7 +254,10 @@ def _download(name: str, revision: str | None, weights: bool, is_local: bool = F
     modules: Any = settings_in(str(folder), "modules.json")  # further layers of a sentence encoder
     others = [f"{module['path']}/{pattern}" for module in modules if module["path"] for pattern in FILES]
     files = [*others, *_weight_files(folder)]
-    if not weights and sum(each.file_size for each in fetch(allow_patterns=files, dry_run=True)) >= 4 * LARGE:
+    if (
+        not weights
+        and sum(each.file_size for each in fetch(allow_patterns=files, dry_run=True)) >= 4 * LARGE_MODEL_PARAMETERS
+    ):
         return folder, False
     fetch(allow_patterns=["config.json", *others, _weight_files(folder)[0]])
     fetch(allow_patterns=["config.json", *_weight_files(folder)])  # shards, unless there was a single file

@@ -10,7 +10,7 @@ import numpy as np
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.arrays import Array
-from fedgen.contracts.outputs import OWN_LOSS
+from fedgen.contracts.outputs import COMPUTE_LOSS_ADVICE
 from fedgen.custom.moving import to_host
 from fedgen.errors import SettingError
 
@@ -31,7 +31,7 @@ def split_record(name: str, record: object) -> tuple[Any, Array, object]:
         if target is None or not columns:
             raise SettingError(
                 f"data.dataset {name!r} gives records with the columns {', '.join(map(str, record))}; expected one "
-                f"called {' or '.join(TARGETS)}, and others with the sample; for other records, {OWN_LOSS}"
+                f"called {' or '.join(TARGETS)}, and others with the sample; for other records, {COMPUTE_LOSS_ADVICE}"
             )
         x = columns[0] if len(columns) == 1 else columns
         return x, _target_of(name, record[target]), record.get("client")
@@ -40,7 +40,7 @@ def split_record(name: str, record: object) -> tuple[Any, Array, object]:
     count = f" of {len(record)} values" if isinstance(record, tuple | list) else ""
     raise SettingError(
         f"data.dataset {name!r} gives {type(record).__name__}{count}; expected samples (x, y), or records; for other "
-        f"samples, {OWN_LOSS}"
+        f"samples, {COMPUTE_LOSS_ADVICE}"
     )
 
 
@@ -50,7 +50,7 @@ def _target_of(name: str, y: object) -> Array:
             return np.asarray(y)
     raise SettingError(
         f"data.dataset {name!r} gives targets of several parts ({type(y).__name__}), and model.loss takes one tensor; "
-        f"{OWN_LOSS}"
+        f"{COMPUTE_LOSS_ADVICE}"
     )
 
 
@@ -81,11 +81,11 @@ def array_of(name: str, x: object) -> Array:
         ):
             raise SettingError(
                 f"data.dataset {name!r} gives samples of {len(parts)} inputs, and the model is called with one tensor; "
-                f"join them, or {OWN_LOSS}"
+                f"join them, or {COMPUTE_LOSS_ADVICE}"
             )
         raise SettingError(
             f"data.dataset {name!r} gives samples that are not numbers or images ({str(x)[:40]!r}); choose the columns "
             "in a custom function; for texts see the data sets text, tokenised and corpus; for other "
-            f"samples, {OWN_LOSS}"
+            f"samples, {COMPUTE_LOSS_ADVICE}"
         )
     return array

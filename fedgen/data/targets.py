@@ -134,7 +134,7 @@ def imported_targets(
 ) -> ImportedTargets:
     """Read an imported data set's targets, given for each split. Classes are numbered from 0 without gaps.
 
-    `has_tokens` says whether the samples x are integers. `as_task` may later choose another kind.
+    `has_tokens` says whether the samples x are integers. `resolve_kind` may later choose another kind.
     """
     infers_task = ReadingRules(reading).infers_task_from_targets
     if np.issubdtype(y[0].dtype, np.floating):
@@ -150,7 +150,7 @@ def imported_targets(
     return ImportedTargets.of("tokens", token_names(None, [*(part.clip(0) for part in y), *inputs], name), tensors)
 
 
-def as_task(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset:
+def resolve_kind(dataset: Dataset, *accepted: Collection[TargetKind]) -> Dataset:
     """Read ambiguous targets of an imported data set, such as rows of 0 and 1, as a kind that the experiment accepts.
 
     `accepted` are the kinds that the loss and each metric support. If none suits all, the loss decides.
@@ -223,7 +223,7 @@ def describe_outputs(labels: Sequence[object]) -> str:
 
 
 def as_given(given: Tensor, y: Tensor, labels: GivenLabels | None = None) -> Tensor:
-    """Undo `as_task` for targets y[b, ...]: restore the `labels`, and the dtype and the shape of given[0, ...]."""
+    """Undo `resolve_kind` for targets y[b, ...]: restore the `labels`, and the dtype and the shape of given[0, ...]."""
     y = y if labels is None else given_values(labels, y)
     if y.dim() == 1 and given.shape[1:].numel() > 1:
         y = y[:, None] == torch.arange(given.shape[1], device=y.device)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.data.hub import HUGE
+from fedgen.data.hub import HUGE_MODEL_PARAMETERS
 from fedgen.diagnostics.allocations import AllocationCounter, longest_sample, repeat_sample
 from fedgen.diagnostics.step_memory import (
     MemoryPlan,
@@ -28,7 +28,7 @@ from fedgen.federation.gpu_trial import custom_model_keys
 from fedgen.federation.probing import count_parameters
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.generator import own_global_generators
-from fedgen.models.in_parts import part_size
+from fedgen.models.in_parts import evaluation_batch_size
 from fedgen.privacy.dp_sgd import unfused_attention
 from fedgen.training.torch_optimizers import TorchOptimizer
 
@@ -48,7 +48,10 @@ class PassMemory:
 def pass_memory(federation: Federation, plan: MemoryPlan | None) -> PassMemory | None:
     """Take the activations from a pretrained model's plan, or count them in a trial. Return None if it cannot run."""
     if plan is None:
-        is_too_slow = federation.experiment.training.on_gpu and count_parameters(federation.learner.model) >= HUGE
+        is_too_slow = (
+            federation.experiment.training.on_gpu
+            and count_parameters(federation.learner.model) >= HUGE_MODEL_PARAMETERS
+        )
         return None if is_too_slow else _try_passes(federation)
     if plan.step_bytes is None or plan.evaluation_bytes is None:
         return None
@@ -85,7 +88,7 @@ def _try_passes(federation: Federation) -> PassMemory | None:
     largest_set_size = max(len(federation.dataset.test_y), len(federation.validation_indices))
     evaluation_size = min(largest_set_size, BLOCK)
     if x.dim() > 3 or not x.is_floating_point():  # images and tokens are evaluated in smaller batches
-        evaluation_size = min(evaluation_size, part_size(x, on_gpu))
+        evaluation_size = min(evaluation_size, evaluation_batch_size(x, on_gpu))
 
     def peak_of(module: nn.Module, samples: int, trains: bool) -> int:
         """Return the peak bytes of a pass over so many samples, with the run's kernels and without the gradients."""

@@ -9,7 +9,7 @@ from torch import nn
 
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
-from fedgen.custom.weight_copies import has_part_of
+from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import read_weights, without_prefix
 from fedgen.diagnostics.peft_export import (
@@ -25,7 +25,7 @@ from fedgen.models.model import Model
 from fedgen.models.peft_adapters import head_order
 from fedgen.models.pretrained import head_of
 from fedgen.models.task_modules import LanguageModel, Pretrained
-from fedgen.models.weight_files import other_head
+from fedgen.models.weight_files import find_mismatched_head
 from fedgen.settings.sections import ModelSection
 
 NEW_HEAD_REMEDY = "train the new head, or use data with the classes of these weights"
@@ -48,7 +48,7 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
 
 def _lora_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterator[str]:
     module = model.skeleton
-    if has_part_of("peft", module):
+    if has_layer_from_package("peft", module):
         yield WarningNote(
             'model.trained = "lora" adds a second adapter on top of those of peft, and it cannot be exported; leave '
             "model.trained out to train peft's"
@@ -83,7 +83,7 @@ def _has_balancing_loss(module: nn.Module) -> bool:
 
 
 def _trains_beside_quantised(module: nn.Module) -> bool:
-    return has_part_of("bitsandbytes", module) and not has_part_of("peft", module)
+    return has_layer_from_package("bitsandbytes", module) and not has_layer_from_package("peft", module)
 
 
 def _head_notes(weights: str, model: Model) -> Iterator[str]:
@@ -93,7 +93,7 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     adapter = read_adapter(weights)
     if adapter is None:  # the file has plain weights
         tensors = without_prefix(read_weights(weights), module.state_dict())
-        if other_head(module, model.find_last_layer, tensors):
+        if find_mismatched_head(module, model.find_last_layer, tensors):
             yield WarningNote(f"{subject} has another number of outputs, and is not loaded; {NEW_HEAD_REMEDY}")
         return
     assert isinstance(module, Pretrained)

@@ -22,7 +22,7 @@ from fedgen.basics.notes import WarningNote
 from fedgen.engines.reach import parameters_named_by
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.custom_training import fit_of
+from fedgen.federation.custom_training import load_fit
 from fedgen.federation.head import trace_head
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.machine.generator import isolated_rng
@@ -222,7 +222,7 @@ def _outside_parameters_note(federation: Federation) -> str:
 
 
 def _fit_parameters_note(federation: Federation) -> str:
-    fit = fit_of(federation.experiment)
+    fit = load_fit(federation.experiment)
     names = parameters_named_by(fit.function) if fit else []
     if not names:
         return ""
@@ -238,7 +238,7 @@ def _weight_decay_note(federation: Federation) -> str:
     names = federation.learner.model.reach.unused
     optimizer = federation.learner.trainer.optimizer
     skips = isinstance(optimizer, TorchOptimizer) and optimizer.skips_unused
-    decays_unused = not skips and getattr(optimizer, "weight_decay", 0)
+    decays_unused = not skips and bool(getattr(optimizer, "weight_decay", 0))
     if experiment.training.fit or not names or not decays_unused:
         return ""
     return WarningNote(

@@ -22,9 +22,9 @@ from fedgen.federation import Federation
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.generator import evaluating, isolated_rng
 from fedgen.models.frozen import FrozenLayers
-from fedgen.models.in_parts import part_size
+from fedgen.models.in_parts import evaluation_batch_size
 from fedgen.models.model import Model
-from fedgen.models.quantised import base_weight, marked_layers
+from fedgen.models.quantised import base_weight, quantised_layers
 from fedgen.models.saved import SavedModel
 from fedgen.models.stand_ins import stored_dtype
 
@@ -97,7 +97,7 @@ def count_frozen_bytes(model: Model) -> int:
     bytes_per_value: dict[Tensor, float] = {
         weight: stored_dtype(weight, model.frozen_dtype).itemsize for weight in frozen
     }
-    for layer in marked_layers(model.skeleton).values():
+    for layer in quantised_layers(model.skeleton).values():
         bytes_per_value[base_weight(layer)] = layer.bytes_per_weight
     return round(sum(weight.numel() * size for weight, size in bytes_per_value.items()))
 
@@ -149,7 +149,7 @@ def _forward(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) ->
 
 def _evaluate(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
     largest = max(len(federation.dataset.test_y), len(federation.validation_indices))
-    count = min(largest, part_size(x, on_gpu=federation.experiment.training.device != "cpu"))
+    count = min(largest, evaluation_batch_size(x, on_gpu=federation.experiment.training.device != "cpu"))
     with torch.no_grad(), isolated_rng(), evaluating(model.module):
         model.batch_loss(model.module, repeat_sample(x, count), repeat_sample(y, count))
 

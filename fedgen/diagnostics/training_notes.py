@@ -7,15 +7,15 @@ from fedgen.basics.notes import WarningNote
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.hub import display_name, has_weights
 from fedgen.federation import Federation
-from fedgen.models.kept import IN_MEMORY
+from fedgen.models.kept import MAX_BYTES_IN_MEMORY
 from fedgen.models.task_modules import Pretrained
-from fedgen.training.schedules import standstill
+from fedgen.training.schedules import first_round_of_zero_rate
 
 
 def zero_rate_note(federation: Federation) -> str:
     rounds = federation.experiment.federation.rounds
     try:
-        zero_round = standstill(federation.learner.trainer.schedule, rounds)
+        zero_round = first_round_of_zero_rate(federation.learner.trainer.schedule, rounds)
     except Exception:  # a custom schedule; the first client that trains reports the error
         raise_if_bug()
         return ""
@@ -45,8 +45,8 @@ def frozen_cache_note(federation: Federation) -> str:
     samples = len(federation.dataset.y) + len(federation.dataset.test_y)
     size = frozen.size_bytes * samples
     where = "of memory"
-    if size > IN_MEMORY:  # the cache's limit in bytes
-        where = f"in each worker, {human_bytes(IN_MEMORY)} in memory and more on disk"
+    if size > MAX_BYTES_IN_MEMORY:
+        where = f"in each worker, {human_bytes(MAX_BYTES_IN_MEMORY)} in memory and more on disk"
     cost = f"which takes up to {human_bytes(size)} {where}"
     if frozen.in_training:
         return f"layers that are not trained are computed once for each sample, {cost}"

@@ -51,10 +51,10 @@ SEQUENCES = (nn.RNNBase, nn.MultiheadAttention)
 TRIED_ALONE = 2
 """The number of samples on which operations are counted."""
 
-TRIED = 8
+TRIAL_SAMPLES = 8
 """The number of samples on which a module is probed."""
 
-ALONE = ("planar", "reference", "sequential")
+ONE_BY_ONE_ENGINES = ("planar", "reference", "sequential")
 """Engines that train one client after another."""
 
 
@@ -73,7 +73,7 @@ def choose_engine(
     `torch_for` names a setting that only torch supports, or is "". `largest` is the parameter limit of lockstep. Raises
     SettingError if the requested engine cannot train the model.
     """
-    draws = _draws(model, x[:TRIED], y[:TRIED])
+    draws = _draws(model, x[:TRIAL_SAMPLES], y[:TRIAL_SAMPLES])
     trials: dict[str, Callable[[Model, Tensor, Tensor], str]] = {
         "stacked": _stacked_fails,
         "deferred": _stacked_fails,
@@ -138,7 +138,7 @@ def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:
         return "it does not know the layers of transformers"
     try:
         if not model.has_gradients:
-            return _stacked_losses_differ(model, x[:TRIED], y[:TRIED])
+            return _stacked_losses_differ(model, x[:TRIAL_SAMPLES], y[:TRIAL_SAMPLES])
         return _fails(model, x, y, stacked.gradients_of, tries_length=isinstance(model.skeleton, AlternatingModel))
     except KeyError as error:
         if "weight" not in str(error) and "bias" not in str(error):  # it names no parameter
@@ -166,7 +166,7 @@ def _fails(
     tries_length: bool,
 ) -> str:
     reasons = [
-        lockstep_fails(model, x[:TRIED], y[:TRIED], objective, gradients_of(model, objective))
+        lockstep_fails(model, x[:TRIAL_SAMPLES], y[:TRIAL_SAMPLES], objective, gradients_of(model, objective))
         for objective in model.objectives
     ]
     if reason := next(filter(None, reasons), ""):
@@ -176,7 +176,9 @@ def _fails(
     return ""
 
 
-def without_gradients(setting: str, model: Model, x: Tensor, y: Tensor, torch_for: str) -> tuple[str, str]:
+def choose_engine_without_gradients(
+    setting: str, model: Model, x: Tensor, y: Tensor, torch_for: str
+) -> tuple[str, str]:
     """Choose "stacked" or "sequential" for a method that computes only losses."""
     engine, _ = choose_engine(setting, model, x, y, torch_for)
     dense = engine == "deferred" and model.layout.size <= LARGEST_DENSE

@@ -36,7 +36,7 @@ COUNTED_PASSES = 100
 """The number of further passes for a module that counts them, as it may change a tensor only now and then."""
 
 
-def measure_model(model: Model, x: Tensor, y: Tensor) -> Model:
+def probe_training(model: Model, x: Tensor, y: Tensor) -> Model:
     """Probe the module on x[s, ...], y[s], and record its properties in the model, unless the module fails."""
     model.policy.check_patterns(model.skeleton)
     if local := model.policy.local_names(model.skeleton):

@@ -34,7 +34,7 @@ FUNCTIONS: Mapping[type, Callable[..., Tensor]] = {
 }
 """The losses of outputs and targets, and the function behind each."""
 
-OF_CLASSES = (functional.cross_entropy, functional.nll_loss)
+CROSS_ENTROPY_LOSSES = (functional.cross_entropy, functional.nll_loss)
 """These divide by the total weight of the targets, rather than by their number."""
 
 LEAST_WEIGHT = 1e-12
@@ -57,7 +57,7 @@ class TorchLoss:
 
     def for_targets(self, targets: Targets) -> Callable[[Tensor, Tensor], Tensor]:
         """Return the loss for a data set; a built-in one, which the fastest engines know, if it is the same."""
-        if self.function not in OF_CLASSES:
+        if self.function not in CROSS_ENTROPY_LOSSES:
             return self
         ignores = targets.kind != "classes" or 0 <= self.ignore_index < targets.outputs
         ignores |= targets.given is not None and targets.given.ignore_index == self.ignore_index
@@ -72,7 +72,7 @@ class TorchLoss:
         return int(self.options.get("ignore_index", -100))
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        if self.function in OF_CLASSES:
+        if self.function in CROSS_ENTROPY_LOSSES:
             outputs = outputs.movedim(-1, 1) if self.classes_last else outputs
         elif self.function is not functional.multi_margin_loss:
             targets = targets.reshape(outputs.shape).float()

@@ -21,7 +21,7 @@ from fedgen.custom.origin import names_custom_code
 from fedgen.data.targets import as_given
 from fedgen.evaluation.adapting import adapted, with_call, with_targets, without_padding
 from fedgen.evaluation.measure import declared_traits
-from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
+from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss
 from fedgen.federation.output_trial import (
     find_form,
 )
@@ -82,7 +82,7 @@ def _with_given_targets(model: Model, form: OutputForm | None, dataset: Dataset)
 
 def _find_padding(section: ModelSection, loss: PerSample) -> int | None:
     """Return the target token that the measures leave out, if there is one."""
-    if section.ignored_target == "auto" and isinstance(loss, TorchLoss) and loss.function in OF_CLASSES:
+    if section.ignored_target == "auto" and isinstance(loss, TorchLoss) and loss.function in CROSS_ENTROPY_LOSSES:
         return loss.ignore_index
     return section.ignored_target if isinstance(section.ignored_target, int) else None
 

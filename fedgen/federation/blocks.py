@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from fedgen.contracts.dataset import Dataset
-from fedgen.engines.choose import ALONE, operations
+from fedgen.engines.choose import ONE_BY_ONE_ENGINES, operations
 from fedgen.machine.memory import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from fedgen.models.model import Model
 from fedgen.rows import SLICE
@@ -56,7 +56,7 @@ class ClientCost:
     ) -> ClientCost:
         """Estimate the cost of a client with so many samples. The operations are counted here unless given."""
         row_bytes = 4 * model.layout.size  # float32
-        if engine not in ALONE or experiment.training.block != "auto":
+        if engine not in ONE_BY_ONE_ENGINES or experiment.training.block != "auto":
             return cls(row_bytes)
         training = experiment.training
         steps = training.steps or (training.epochs or 1) * max(1.0, samples / training.batch_size)

@@ -52,7 +52,7 @@ def check_target_types(
     )
 
 
-def supported_kinds(experiment: Experiment) -> list[tuple[TargetKind, ...]]:
+def target_types_of_measures(experiment: Experiment) -> list[tuple[TargetKind, ...]]:
     """Return the target types that the loss supports, and those of each metric."""
     named = [("loss", experiment.model.loss_name), *(("metric", name) for name in experiment.model.metric_names)]
     return [declared_traits(registry.find(component_kind, name)).target_types for component_kind, name in named]

@@ -27,8 +27,8 @@ from fedgen.errors import SettingError
 from fedgen.federation.checks import has_own_data
 from fedgen.federation.partitioning import (
     check_partition,
+    divide_into_shards,
     find_owners,
-    shards_of,
 )
 from fedgen.parameters import Array
 from fedgen.settings.experiment import Experiment
@@ -131,7 +131,7 @@ def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) 
     except SettingError:
         if not has_own_data(experiment):
             raise
-    # These clients load their own data, so a partition that fails is no obstacle. Each gets a placeholder of one sample.
+    # These clients load their own data, so a partition that fails is no obstacle. Each gets one placeholder sample.
     training, held_out = _hold_out_for_server(experiment, dataset, None, Streams(experiment.split_seed))
     shards = [training[:1]] * experiment.data.clients
     tests = [training[:0]] * experiment.data.clients
@@ -146,7 +146,7 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     ownership = find_owners(experiment, dataset)
     owners = ownership.names if ownership is not None and len(ownership.names) == section.clients else ()
     training, held_out = _hold_out_for_server(experiment, dataset.labelled, ownership, streams)
-    whole_shards = shards_of(experiment, dataset, training, streams)
+    whole_shards = divide_into_shards(experiment, dataset, training, streams)
     dataset = apply_feature_skew(dataset, whole_shards, skew, streams)
     shards, tests = hold_out_local(section.client_test, whole_shards, streams)
     if section.client_test:
@@ -169,7 +169,7 @@ def _group_by_owner(owner_of_sample: Tensor, owner_count: int) -> list[Tensor]:
     """
     sizes = (owner_of_sample + 1).bincount(minlength=owner_count + 1).tolist()
     _without_owner, *by_owner = owner_of_sample.argsort(stable=True).split(sizes)
-    return by_owner
+    return list(by_owner)
 
 
 def _find_test_owners(experiment: Experiment, dataset: Dataset) -> Tensor | None:
@@ -205,7 +205,7 @@ def _hold_out_for_server(
     samples = len(dataset.y)
     if dataset.validation:  # the data set ends with so many validation samples
         return torch.arange(samples - dataset.validation), torch.arange(samples - dataset.validation, samples)
-    shuffled = shuffled_numbers("validation", torch.arange(samples), streams)
+    shuffled = shuffle_indices("validation", torch.arange(samples), streams)
     is_protected = np.zeros(samples, np.bool_)  # in the order of `shuffled`
     reading_version = min(choice.params.get("reading", 2) for choice in (data.dataset, data.partition))
     if ReadingRules(reading_version).splits_by_group:  # false only to repeat the runs of early versions
@@ -233,7 +233,7 @@ def hold_out_local(share: float, shards: list[Tensor], streams: Streams) -> tupl
         return shards, [shard[:0] for shard in shards]
     training, held_out = [], []
     for shard in shards:
-        shuffled = shuffled_numbers("client_test", shard, streams)
+        shuffled = shuffle_indices("client_test", shard, streams)
         count = min(int(share * len(shard) + 0.5), len(shard) - 1)
         held_out.append(shuffled[:count].sort().values)
         training.append(shuffled[count:].sort().values)
@@ -262,11 +262,11 @@ def split_off_root(
             f"the server, and data.validation = {experiment.data.validation} holds out {len(held_out)}; raise "
             "data.validation or lower root_samples"
         )
-    shuffled = shuffled_numbers("root", held_out, streams)
+    shuffled = shuffle_indices("root", held_out, streams)
     return shuffled[:count].sort().values, shuffled[count:].sort().values
 
 
-def shuffled_numbers(purpose: str, indices: Tensor, streams: Streams) -> Tensor:
+def shuffle_indices(purpose: str, indices: Tensor, streams: Streams) -> Tensor:
     """Return the sample indices in a random order that depends on the purpose."""
     random_keys = streams.words(purpose, 0, indices, 1)[:, 0]
     return indices[torch.from_numpy(random_keys.argsort(kind="stable"))]

@@ -36,7 +36,7 @@ from fedgen.data.hub import is_planning
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation.byzantine_bound import with_byzantine_bound
 from fedgen.federation.custom_parts import custom_parts
-from fedgen.federation.custom_training import with_functions
+from fedgen.federation.custom_training import with_training_functions
 from fedgen.federation.engine_choice import engine_of
 from fedgen.federation.function_setup import function_setup
 from fedgen.federation.gpu_trial import building_device, probe_for_gpu
@@ -216,7 +216,7 @@ class Components:
         choice = unresolved.training.effective_method
         fields = {"run_info": run_info, "learner": learner}
         inner = registry.build("method", choice.name, choice.params, **fields)
-        inner = with_functions(unresolved, inner, run_info, learner, counts)
+        inner = with_training_functions(unresolved, inner, run_info, learner, counts)
         method: Method = _wrap(inner, "wrapper", unresolved.training.wrappers, fields)
         return method
 

@@ -23,7 +23,7 @@ from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.scalars import SetScalar, find_direction
 from fedgen.federation.components import Components
-from fedgen.federation.custom_training import function_of
+from fedgen.federation.custom_training import load_function
 from fedgen.machine.device import HOST
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
@@ -48,7 +48,7 @@ class CustomEvaluation:
 
     def __init__(self, components: Components, dataset: Dataset, known_names: tuple[str, ...] | None = None) -> None:
         training = components.experiment.training
-        function = function_of(KEY, training.evaluate, "model", "loader", "context")
+        function = load_function(KEY, training.evaluate, "model", "loader", "context")
         assert function is not None
         self._model = components.learner.model
         self._function = EvaluateFunction(criterion_on(function, self._model.device), self._model, training.batch_size)

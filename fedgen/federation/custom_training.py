@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.basics.used_settings import OF_AGGREGATE
+from fedgen.basics.used_settings import AGGREGATE_KEYS
 from fedgen.contracts import Method, RunInfo
 from fedgen.custom.arguments import Convention, bind
 from fedgen.settings.choice import Choice
@@ -26,7 +26,7 @@ from fedgen.training.learner import Learner
 SECURE_AGGREGATION_REASON = "secure aggregation reveals only the sum of the updates; leave privacy.sums out"
 
 
-def function_of(key: str, setting: str | Choice | None, *arguments: str) -> Callable[..., Any] | None:
+def load_function(key: str, setting: str | Choice | None, *arguments: str) -> Callable[..., Any] | None:
     """Import the function that a setting names, if any, and bind its parameters.
 
     Raises SettingError unless it takes these positional arguments and those parameters.
@@ -39,8 +39,8 @@ def function_of(key: str, setting: str | Choice | None, *arguments: str) -> Call
     return partial(function, **binding.settings)
 
 
-def fit_of(experiment: Experiment) -> Fit | None:
-    function = function_of("training.fit", experiment.training.fit, "model", "loader", "context")
+def load_fit(experiment: Experiment) -> Fit | None:
+    function = load_function("training.fit", experiment.training.fit, "model", "loader", "context")
     if function is None:
         return None
     why_cannot_send = _why_no_extras(experiment)
@@ -49,15 +49,15 @@ def fit_of(experiment: Experiment) -> Fit | None:
     return Fit(function, experiment.data.augment_dataset, why_cannot_send)
 
 
-def personalise_of(experiment: Experiment) -> Fit | None:
+def load_personalise(experiment: Experiment) -> Fit | None:
     key = "training.personalise"
-    function = function_of(key, experiment.training.personalise, "model", "loader", "context")
+    function = load_function(key, experiment.training.personalise, "model", "loader", "context")
     if function is None:
         return None
     return Fit(function, experiment.data.augment_dataset, "only training.fit can send", key)
 
 
-def with_functions(
+def with_training_functions(
     experiment: Experiment, inner: Method, run_info: RunInfo, learner: Learner, counts: Tensor
 ) -> Method:
     """Wrap a method for local parameters, `training.fit` and `training.server`. counts[N] are the clients' samples."""
@@ -88,10 +88,10 @@ def _find_local_parameters(experiment: Experiment, learner: Learner) -> frozense
 def _build_server_step(experiment: Experiment, run_info: RunInfo, counts: Tensor) -> object:
     """Build the step that calls `training.server`."""
     training = experiment.training
-    load_server_function = partial(function_of, "training.server", training.server, "model", "replies", "context")
+    load_server_function = partial(load_function, "training.server", training.server, "model", "replies", "context")
     load_server_function()  # refuses an invalid function before the run
     settings = SettingValues(experiment, path="", values={}, defaults={})
-    configures_aggregate = any(settings.is_set(key) for key in OF_AGGREGATE)
+    configures_aggregate = any(settings.is_set(key) for key in AGGREGATE_KEYS)
     return registry.plugin("server_step")(
         load=load_server_function,
         streams=run_info.streams,

@@ -10,14 +10,14 @@ from __future__ import annotations
 from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
-from fedgen.data.hub import LARGE
+from fedgen.data.hub import LARGE_MODEL_PARAMETERS
 from fedgen.engines.choose import (
     LOCKSTEP_SIZE,
     LOCKSTEP_SIZE_ON_GPU,
-    TRIED,
+    TRIAL_SAMPLES,
     choose_engine,
+    choose_engine_without_gradients,
     vmap_fails,
-    without_gradients,
 )
 from fedgen.errors import SettingError
 from fedgen.federation.checks import has_own_data
@@ -25,7 +25,7 @@ from fedgen.federation.model_checks import first_samples
 from fedgen.federation.probing import count_parameters
 from fedgen.machine.device import HOST
 from fedgen.models.model import Model
-from fedgen.models.quantised import marked_layers
+from fedgen.models.quantised import quantised_layers
 from fedgen.models.saved import SavedModel
 from fedgen.models.task_modules import LanguageModel, Pretrained
 from fedgen.privacy.dp_sgd import unfused_attention
@@ -47,7 +47,7 @@ def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[s
     if saves_memory or dataset.has_answers:  # the samples are prompts with answers
         engine = "sequential" if training.engine == "auto" else training.engine
         return engine, ""
-    if training.engine == "auto" and marked_layers(model.skeleton):
+    if training.engine == "auto" and quantised_layers(model.skeleton):
         return "sequential", ""
     if training.engine in ("auto", "sequential") and _is_too_large_to_try(experiment, model):
         return "sequential", ""
@@ -71,9 +71,9 @@ def _choose_by_trials(experiment: Experiment, model: Model, dataset: Dataset, pr
     training = experiment.training
     why_torch = _find_setting_that_needs_torch(experiment)
     if not registry.declared_class("method", training.method.name).gradients:
-        return without_gradients(training.engine, model, *first_samples(dataset, model), why_torch)
+        return choose_engine_without_gradients(training.engine, model, *first_samples(dataset, model), why_torch)
     # A module may depend on the size of its batch, so the trial has more than a whole one, up to a limit.
-    trial_size = max(TRIED, min(training.batch_size + 1, 128))
+    trial_size = max(TRIAL_SAMPLES, min(training.batch_size + 1, 128))
     max_lockstep_size = LOCKSTEP_SIZE if training.device == "cpu" else LOCKSTEP_SIZE_ON_GPU
     x, y = first_samples(dataset, model, trial_size)
     engine, reason = choose_engine(
@@ -86,7 +86,7 @@ def _choose_by_trials(experiment: Experiment, model: Model, dataset: Dataset, pr
 
 def _is_too_large_to_try(experiment: Experiment, model: Model) -> bool:
     """Whether a pretrained model gets the sequential engine without a trial of the others, which would copy it."""
-    if not isinstance(model, SavedModel) or count_parameters(model) < LARGE:
+    if not isinstance(model, SavedModel) or count_parameters(model) < LARGE_MODEL_PARAMETERS:
         return False
     if model.weightless:  # its weights have not been loaded
         return True

@@ -32,7 +32,7 @@ class Evaluation:
     Attributes:
         split: "test" or "validation".
         x, y: The inputs and the targets.
-        variant_metrics: For a variant, {measure: the name under which it is reported}. None for a whole set, which has all.
+        variant_metrics: {measure: the name under which a variant reports it}. None for a whole set, which has all.
         is_domain: Whether it is the variant of one domain. These are averaged into "domain_accuracy".
         is_triggered: Whether it is the variant with a backdoor's trigger.
     """

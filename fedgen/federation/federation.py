@@ -30,12 +30,12 @@ from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.errors import ErrorCollector
 from fedgen.federation.adaptation import ATTACKERS_SAMPLES, Adaptation
 from fedgen.federation.checks import check_batches, check_targets
-from fedgen.federation.client_split import ClientSplit, divide_dataset, shuffled_numbers, split_off_root
+from fedgen.federation.client_split import ClientSplit, divide_dataset, shuffle_indices, split_off_root
 from fedgen.federation.client_validation import validation_by_client
 from fedgen.federation.components import Components
 from fedgen.federation.custom_evaluation import CustomEvaluation
 from fedgen.federation.custom_poisoning import prepare_poisoning
-from fedgen.federation.custom_training import personalise_of
+from fedgen.federation.custom_training import load_personalise
 from fedgen.federation.evaluation_sets import Evaluation, build_evaluations
 from fedgen.federation.holdings import Holdings
 from fedgen.federation.partitioning import find_owners
@@ -45,7 +45,7 @@ from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, re
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.scheduling import local_steps
 from fedgen.federation.synthetic import SyntheticPool
-from fedgen.federation.unlearning import trusted_of
+from fedgen.federation.unlearning import split_off_unlearning
 from fedgen.machine.device import HOST
 from fedgen.machine.process import prepare_process
 from fedgen.models.custom_task import TaskModel
@@ -53,7 +53,7 @@ from fedgen.parameters import Tensors
 from fedgen.scheduling.devices import Devices
 from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.privacy_gaps import gaps_of
+from fedgen.settings.privacy_gaps import find_privacy_gaps
 from fedgen.streams import Streams
 from fedgen.training.fit import module_at
 
@@ -126,8 +126,8 @@ class Federation(Components):
         root_size = 0 if client_split.is_site else self.rule.root_samples
         split_streams = Streams(experiment.split_seed)
         self.root_indices, other_held_out = split_off_root(experiment, root_size, client_split.held_out, split_streams)
-        self.unlearning_indices, self.validation_indices = trusted_of(self, other_held_out)
-        self.personalise = personalise_of(experiment)
+        self.unlearning_indices, self.validation_indices = split_off_unlearning(self, other_held_out)
+        self.personalise = load_personalise(experiment)
 
         # 4. The tensors from which blocks are built.
         all_shards = list(self.shards)
@@ -298,7 +298,7 @@ class Federation(Components):
         if not attackers:  # the attack's success is also measured without attackers
             attackers = list(range(len(self.shards)))
         sample_indices = torch.cat([self.shards[client] for client in attackers])
-        sample_indices = shuffled_numbers("attackers_samples", sample_indices, self.streams)[:ATTACKERS_SAMPLES]
+        sample_indices = shuffle_indices("attackers_samples", sample_indices, self.streams)[:ATTACKERS_SAMPLES]
         x, y = self.samples_at(sample_indices)
         return Adaptation(self, build, x, y, self._build_evaluations)
 
@@ -340,7 +340,7 @@ class Federation(Components):
         all_clients = torch.arange(self.run_info.clients)
         if not self.owners:
             return all_clients
-        shuffled = shuffled_numbers("cross_evaluated", all_clients, Streams(self.experiment.split_seed))
+        shuffled = shuffle_indices("cross_evaluated", all_clients, Streams(self.experiment.split_seed))
         return shuffled[:MAX_CROSS_EVALUATED_CLIENTS].sort().values
 
     # The clients' own held-out sets
@@ -434,7 +434,7 @@ class Federation(Components):
     @lazy_property
     def why_no_epsilon(self) -> list[str]:
         """The reasons why the run has no epsilon, although it has noise."""
-        return gaps_of(self.experiment, self)
+        return find_privacy_gaps(self.experiment, self)
 
     @lazy_property
     def fits_custom_encoder(self) -> bool:

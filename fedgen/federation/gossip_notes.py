@@ -8,9 +8,9 @@ import torch
 
 from fedgen.basics.notes import WarningNote
 from fedgen.custom.origin import names_custom_code
-from fedgen.custom.weight_copies import has_part_of
+from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.federation.diffusion import constant_gain_note
-from fedgen.files.edge_lists import UNUSED
+from fedgen.files.edge_lists import UNUSED_WEIGHTS_REMARK
 from fedgen.topology.file import File
 from fedgen.topology.graph import GivenMixing
 from fedgen.topology.nodes import unmatched_nodes
@@ -39,9 +39,9 @@ def _file_notes(federation: Federation) -> list[str]:
     topology = federation.network.topology
     remarks = topology.remarks(federation.network.peers) if isinstance(topology, File) else []
     uses_weights = federation.experiment.gossip.mixing == "given"
-    notes = [f"gossip.topology.path: {remark}" for remark in remarks if remark != UNUSED]
-    if UNUSED in remarks and not uses_weights:
-        notes.append(WarningNote(f"gossip.topology.path: {UNUSED}"))
+    notes = [f"gossip.topology.path: {remark}" for remark in remarks if remark != UNUSED_WEIGHTS_REMARK]
+    if UNUSED_WEIGHTS_REMARK in remarks and not uses_weights:
+        notes.append(WarningNote(f"gossip.topology.path: {UNUSED_WEIGHTS_REMARK}"))
     return notes
 
 
@@ -96,7 +96,7 @@ def _equal_start_note(federation: Federation) -> str:
     is_custom = names_custom_code(experiment.model.name) and not experiment.model.weights
     if experiment.gossip.seed_agreement or not (is_corrected or is_custom):
         return ""
-    if has_part_of("peft", model.skeleton):  # whose adapters always start equal
+    if has_layer_from_package("peft", model.skeleton):  # whose adapters always start equal
         return ""
     if not torch.equal(model.initial(federation.streams, 0), model.initial(federation.streams, 1)):
         return ""

@@ -20,7 +20,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.origin import is_custom, names_custom_code
 from fedgen.custom.tracebacks import DEVICE_ADVICE
-from fedgen.engines.choose import ALONE, operations
+from fedgen.engines.choose import ONE_BY_ONE_ENGINES, operations
 from fedgen.engines.trial import check_autocast
 from fedgen.errors import SettingError
 from fedgen.federation.client_optimizer import client_optimizer
@@ -103,7 +103,7 @@ def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: t
         check_autocast(model, *first_samples(dataset, model, 2), training.precision)
     engine, reason = engine_of(experiment, model, dataset)
     client_optimizer(experiment, model, engine)  # only to try it on this device
-    trains_one_by_one = engine in ALONE  # only then does the size of a block depend on the operations
+    trains_one_by_one = engine in ONE_BY_ONE_ENGINES  # only then does the size of a block depend on the operations
     operation_count = operations(model, dataset.x, dataset.y) if trains_one_by_one else None
     return replace(ProbeResult.of(model, engine, reason), operations=operation_count)
 

@@ -18,7 +18,7 @@ from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.moving import criterion_on
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError, suggest
-from fedgen.federation.custom_training import function_of
+from fedgen.federation.custom_training import load_function
 from fedgen.federation.task_trial import first_batch_size
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_global_generators, seed_global_generators
@@ -73,13 +73,13 @@ def _run_trial(experiment: Experiment, dataset: Dataset, module: nn.Module) -> s
     """Trace a call of the module, or of `training.compute_loss` if there is one, without affecting random numbers."""
     device = next(module.parameters()).device
     training = experiment.training
-    compute_loss = function_of("training.compute_loss", training.compute_loss, "model", "batch")
+    compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
     with own_global_generators(), cuda_as_host(device == HOST):
         seed_global_generators(0)
         if compute_loss is None:
             x = dataset.x[:2].to(device, copy=True)
             return find_used_last(module.eval(), lambda module: module(x))
-        collate = function_of("data.collate", experiment.data.collate, "samples")
+        collate = load_function("data.collate", experiment.data.collate, "samples")
         task = CustomTask(criterion_on(compute_loss, device), collate, dataset.samples, training.batch_size)
         size = first_batch_size(dataset, training.batch_size)
         batch = task.batch(dataset.x[:size].to(device), dataset.y[:size].to(device))

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from fedgen.contracts.dataset import Dataset
-from fedgen.custom.weight_copies import is_hugging_face, is_of
+from fedgen.custom.weight_copies import is_from_package, is_hugging_face
 from fedgen.errors import SettingError
 from fedgen.models.model import Model
 from fedgen.models.pretrained import filler
@@ -24,7 +24,7 @@ def prepare_module(section: ModelSection, target_kind: str, module: Any) -> nn.M
     generates_text = target_kind == "tokens" and is_hugging_face(module) and hasattr(module, "generate")
     if not generates_text:
         return module  # type: ignore[no-any-return]
-    if is_of("peft", module) and module.active_peft_config.is_prompt_learning:
+    if is_from_package("peft", module) and module.active_peft_config.is_prompt_learning:
         raise SettingError(
             f"model.name {section.name!r} learns a prompt, whose virtual tokens shift its outputs; use an adapter "
             "such as LoRA, or give your own samples and training.compute_loss"
@@ -35,7 +35,7 @@ def prepare_module(section: ModelSection, target_kind: str, module: Any) -> nn.M
 
 def _prepare_quantised_layers(section: ModelSection, module: Any) -> None:
     for layer in module.modules():
-        if not is_of("bitsandbytes", layer):
+        if not is_from_package("bitsandbytes", layer):
             continue
         if section.trained.name in ("lora", "subspace"):
             raise SettingError(

@@ -36,7 +36,7 @@ from fedgen.settings.choice import name_of
 from fedgen.settings.experiment import Experiment
 
 
-def has_own_model(experiment: Experiment) -> bool:
+def has_custom_module(experiment: Experiment) -> bool:
     """Return whether the model is the user's module, as opposed to one whose outputs fedgen sizes."""
     name = experiment.model.name
     if not names_custom_code(name):
@@ -45,7 +45,7 @@ def has_own_model(experiment: Experiment) -> bool:
     return not is_sized_by_fedgen
 
 
-def has_own_encoder(experiment: Experiment) -> bool:
+def has_custom_encoder(experiment: Experiment) -> bool:
     encoder = experiment.data.encoder
     return encoder is not None and names_custom_code(encoder.name)
 
@@ -99,7 +99,7 @@ class InputTrial:
 
     def _build_module(self) -> object:
         section = self._experiment.model
-        is_custom = has_own_model(self._experiment)
+        is_custom = has_custom_module(self._experiment)
         model = registry.build("model", section.name, section.params) if is_custom else nn.Identity()
         encoder_choice = self._experiment.data.encoder
         if encoder_choice is None or not isinstance(model, nn.Module):
@@ -174,7 +174,7 @@ class InputTrial:
 
     def numbering(self, x: Tensor, labels: tuple[int, ...]) -> Numbering | None:
         """Decide what the sorted, distinct labels mean. None leaves the decision to the reader."""
-        if not has_own_model(self._experiment):
+        if not has_custom_module(self._experiment):
             return None
         numbering = self._label_trial.decide_by_settings(labels)
         if numbering is not None:
@@ -185,7 +185,7 @@ class InputTrial:
 
     def takes_numbers(self, values: tuple[int, ...]) -> bool:
         """Return whether targets of several integers each, with these distinct values, are a regression."""
-        return has_own_model(self._experiment) and self._label_trial.is_vector_regression(values)
+        return has_custom_module(self._experiment) and self._label_trial.is_vector_regression(values)
 
 
 def _find_setting_that_needs_floats(experiment: Experiment) -> str:

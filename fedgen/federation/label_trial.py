@@ -20,7 +20,7 @@ from fedgen.contracts.targets import IGNORED
 from fedgen.data.receiver import Numbering
 from fedgen.data.targets import MOST_TOKENS, VOID, describe_outputs
 from fedgen.errors import SettingError
-from fedgen.federation.checks import supported_kinds, target_types
+from fedgen.federation.checks import target_types, target_types_of_measures
 from fedgen.federation.loss_trial import LossTrial
 from fedgen.settings.experiment import Experiment
 
@@ -45,7 +45,7 @@ class LabelTrial:
         self._model_name = f"model.name {experiment.model.name!r}"
         self._loss = LossTrial(experiment.model.loss)
         self._has_custom_loop = experiment.training.fit is not None
-        types_by_measure = supported_kinds(experiment)  # of the loss, and then of each metric
+        types_by_measure = target_types_of_measures(experiment)  # of the loss, and then of each metric
         self._loss_supports_regression = "numbers" in types_by_measure[0] and not self._loss.takes_indices
         self._all_support_regression = all("numbers" in types for types in types_by_measure)
         self._all_support_classes = all("classes" in types for types in types_by_measure)

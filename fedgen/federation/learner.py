@@ -9,10 +9,10 @@ from fedgen.basics.lazy_samples import is_random
 from fedgen.contracts.dataset import Dataset
 from fedgen.engines.native import descent_of
 from fedgen.federation.client_optimizer import client_optimizer
-from fedgen.federation.custom_training import fit_of
+from fedgen.federation.custom_training import load_fit
 from fedgen.machine.device import HOST, device_of
 from fedgen.models.model import Model
-from fedgen.models.saved import as_single
+from fedgen.models.saved import with_single_module
 from fedgen.settings.experiment import Experiment
 from fedgen.training.augment import Augmenter
 from fedgen.training.learner import Learner
@@ -28,7 +28,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
     has_gradients = registry.declared_class("method", training.method.name).gradients
     module_changes_itself = not model.settled
     if device != HOST and not has_gradients and not module_changes_itself:
-        model = as_single(model)  # keeps one module on the GPU instead of two
+        model = with_single_module(model)  # keeps one module on the GPU instead of two
     server_choice = experiment.federation.server_optimizer
     rounds = experiment.federation.rounds
     local_optimizer = client_optimizer(experiment, model, engine)
@@ -47,7 +47,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
         clip_norm=training.clip_norm,
         precision=training.precision,
         micro_batch_size=training.micro_batch_size,
-        fit=fit_of(experiment),
+        fit=load_fit(experiment),
         drop_last=training.drop_last,
     )
     server_optimizer = registry.build(

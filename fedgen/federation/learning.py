@@ -18,7 +18,7 @@ import torch
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import names_custom_code
-from fedgen.data.hub import HUGE, LARGE, is_planning
+from fedgen.data.hub import HUGE_MODEL_PARAMETERS, LARGE_MODEL_PARAMETERS, is_planning
 from fedgen.data.prompts import Prompts
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import declared_traits
@@ -74,7 +74,7 @@ def _check_and_probe(experiment: Experiment, model: Model, dataset: Dataset) -> 
     section = experiment.model
     if isinstance(model, SavedModel) and (is_planning() or experiment.training.device != "cpu"):
         # A large model is probed without its weights if this process will not train it on the CPU.
-        size_limit = LARGE if is_planning() else HUGE
+        size_limit = LARGE_MODEL_PARAMETERS if is_planning() else HUGE_MODEL_PARAMETERS
         model = model.replace(weightless=count_parameters(model) >= size_limit)
     check_module(experiment, model)
     if model.shared_weights is not None:  # the user has loaded a model of transformers, perhaps in 16 bits

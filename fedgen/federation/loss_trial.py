@@ -10,13 +10,13 @@ from fedgen.contracts.targets import IGNORED, Targets
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.evaluation.losses import absolute_error, huber, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
-from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
+from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss
 from fedgen.federation.measures import build_measure, find_measure
 from fedgen.machine.generator import own_global_generators
 from fedgen.settings.choice import Choice
 
 _INDEX_LOSSES = (
-    *OF_CLASSES,
+    *CROSS_ENTROPY_LOSSES,
     functional.multi_margin_loss,
     functional.binary_cross_entropy,
     functional.binary_cross_entropy_with_logits,
@@ -51,7 +51,7 @@ class LossTrial:
     def ignore_index(self) -> int | None:
         """The label that the loss is known to ignore."""
         if isinstance(self._loss, TorchLoss):
-            return self._loss.ignore_index if self._loss.function in OF_CLASSES else None
+            return self._loss.ignore_index if self._loss.function in CROSS_ENTROPY_LOSSES else None
         return IGNORED if self.takes_indices else None
 
     def fails_because_of(self, labels: tuple[int, ...], outputs: Tensor) -> bool:

@@ -12,7 +12,7 @@ from torch import Tensor
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.notes import Note, Topic
 from fedgen.contracts.dataset import Dataset
-from fedgen.contracts.outputs import OWN_LOSS, OutputForm, Scale, expected_outputs, form_of
+from fedgen.contracts.outputs import COMPUTE_LOSS_ADVICE, OutputForm, Scale, expected_outputs, form_of
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import names_custom_code
 from fedgen.errors import SettingError
@@ -53,7 +53,8 @@ def _refuse_measures_of_logits(section: ModelSection, model: Model, dataset: Dat
             shape = ", ".join(map(str, ["b", *outputs.shape[1:]]))
             raise SettingError(
                 f"model.name {section.name!r} gives outputs [{shape}], and {name} needs "
-                f"{expected_outputs(dataset.targets, dataset.y.shape[1:])}; change the last layer, or {OWN_LOSS}"
+                f"{expected_outputs(dataset.targets, dataset.y.shape[1:])}; change the last layer, or "
+                f"{COMPUTE_LOSS_ADVICE}"
             )
 
 
@@ -100,7 +101,7 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
     return bool(outputs.min() >= 0 and 0 < outputs.max() <= 1 + 1e-6)
 
 
-def with_output_kind(experiment: Experiment, form: OutputForm | None) -> Experiment:
+def resolve_output_kind(experiment: Experiment, form: OutputForm | None) -> Experiment:
     """Resolve `model.output_kind`, so that the finding is stored with the run."""
     if form is None or form.targets.kind == "numbers" or experiment.model.output_kind != "auto":
         return experiment

@@ -1,6 +1,6 @@
 """Client sampling, and the random choice of Byzantine clients and stragglers.
 
-`streams.uniform(purpose, round, clients, 1)[:, 0]` is one random number per client, which depends only on the run's seed
+`streams.uniform(purpose, round, clients, 1)[:, 0]` is one random number per client, which depends only on the seed
 and on these arguments. `streams.words` gives integers in the same way.
 """
 

@@ -51,7 +51,7 @@ def _build_partition(experiment: Experiment) -> Partition:
     return partition
 
 
-def shards_of(experiment: Experiment, dataset: Dataset, training: Tensor, streams: Streams) -> list[Tensor]:
+def divide_into_shards(experiment: Experiment, dataset: Dataset, training: Tensor, streams: Streams) -> list[Tensor]:
     """Split the sample indices `training` into one non-empty shard per client, without overlap."""
     clients = experiment.data.clients
     name = experiment.data.partition.name

@@ -3,8 +3,8 @@
 To *pin* a model or data set of the Hugging Face Hub is to write its commit into the settings as `revision`, so that
 every process and every resume loads the same files. A `HubSnapshot` is the local folder of one such commit.
 
-Besides the model, four things may come from the Hub: the data set, its own tokenizer or encoder, `data.encoder`, and the
-encoder that evaluates generated samples. The data set "encoded" wraps another one, which is its parameter `dataset`.
+Besides the model, four things may come from the Hub: the data set, its own tokenizer or encoder, `data.encoder`, and
+the encoder that evaluates generated samples. The data set "encoded" wraps another one, its parameter `dataset`.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ def _resize_settings(table: Table, model: HubSnapshot, experiment: Experiment) -
     return {} if size is None or size == images.size else {"size": [*size]}
 
 
-def named_in(experiment: Experiment) -> Iterator[HubSnapshot]:
+def list_hub_models(experiment: Experiment) -> Iterator[HubSnapshot]:
     """Yield each pretrained model of a pinned experiment once."""
     params = experiment.data.dataset.params
     revisions = {experiment.model.name: experiment.model.params.get("revision")}
@@ -231,7 +231,7 @@ def named_in(experiment: Experiment) -> Iterator[HubSnapshot]:
 
 def pretrained_record(experiment: Experiment) -> dict[str, Json]:
     """Return what a run folder records about the models and the data set from the Hub."""
-    models: list[Json] = [snapshot.record() for snapshot in named_in(experiment)]
+    models: list[Json] = [snapshot.record() for snapshot in list_hub_models(experiment)]
     record: dict[str, Json] = {"pretrained": {"models": models, "packages": versions()}} if models else {}
     source = hub_dataset(experiment)
     if source is not None:

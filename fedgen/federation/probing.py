@@ -17,17 +17,17 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.engines.trial import measure_model, smallest_batch, takes_channels_last
+from fedgen.engines.trial import probe_training, smallest_batch, takes_channels_last
 from fedgen.errors import SettingError
 from fedgen.federation.adapted_measures import adapt_measures, adapt_measures_later
-from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, first_samples, outputs_of
+from fedgen.federation.model_checks import check_measures, check_objectives, check_outputs, first_samples, try_forward
 from fedgen.federation.output_trial import find_form
 from fedgen.files.progress import say
 from fedgen.machine.generator import isolated_rng
 from fedgen.machine.memory import free_heap
 from fedgen.models.changing import StatePolicy
 from fedgen.models.custom_task import TaskFindings, TaskModel
-from fedgen.models.find_frozen import free_layers, frozen_in, is_worth_caching
+from fedgen.models.find_frozen import collecting_cacheable_layers, find_cacheable_layers, is_worth_caching
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.last_layer import LastLayer
 from fedgen.models.model import GradientReach, Model
@@ -157,21 +157,21 @@ def probe_model(
         return probed.replace(form=logits_form), frozen
     if model.alternates:  # a GAN, which computes its own losses
         check_objectives(section, model, dataset)
-        model = measure_model(model, x, y).replace(form=None)
+        model = probe_training(model, x, y).replace(form=None)
         _release_trial_modules(model)
         return model, FrozenLayers()
     if is_debugging():  # debug mode does not run the model before the first round
-        return measure_model(adapt_measures_later(section, model, dataset), x, y), FrozenLayers()
+        return probe_training(adapt_measures_later(section, model, dataset), x, y), FrozenLayers()
 
-    outputs = outputs_of(section, model, x[:2])
+    outputs = try_forward(section, model, x[:2])
     form = find_form(section, model, dataset, outputs)
     model = adapt_measures(section, model, form, dataset)
     check_measures(section, model, outputs, y[:2])
-    model = measure_model(model, x, y).replace(form=form)
+    model = probe_training(model, x, y).replace(form=form)
     _release_trial_modules(model)
     if not model.settled:  # even its frozen layers may change
         return model, FrozenLayers()
-    return model, frozen_in(model.module, x, without_dropout, model.has_gradients)
+    return model, find_cacheable_layers(model.module, x, without_dropout, model.has_gradients)
 
 
 def _release_trial_modules(model: Model) -> None:
@@ -197,7 +197,11 @@ def _probe_pretrained(
         few_x = few_x[..., :TOKENS]
         few_y = few_y[:, :TOKENS]
     try:
-        with model.trial_module() as module, isolated_rng(), free_layers(module, model.has_gradients) as cacheable:
+        with (
+            model.trial_module() as module,
+            isolated_rng(),
+            collecting_cacheable_layers(module, model.has_gradients) as cacheable,
+        ):
             outputs = module(few_x)
         generates_answers = model.answers is not None
         cannot_cache = model.weightless or generates_answers or model.is_quantised
@@ -214,7 +218,7 @@ def _probe_pretrained(
             return model, FrozenLayers()
         if model.weightless:  # try again with the real weights
             return _probe_pretrained(model.replace(weightless=False), section, x, y, without_dropout)
-        outputs = outputs_of(section, model, few_x)  # tries both modes, and explains the failure
+        outputs = try_forward(section, model, few_x)  # tries both modes, and explains the failure
         should_cache, cacheable_paths = False, ()
 
     # 2. The loss and the metrics must accept these outputs.
@@ -231,4 +235,4 @@ def _probe_pretrained(
     if not should_cache:
         # Layers that are listed as `uncached` still lose their dropout, so that the result does not depend on caching.
         return model, FrozenLayers(uncached=cacheable_paths if without_dropout else ())
-    return model, frozen_in(model.module, x, without_dropout, model.has_gradients)
+    return model, find_cacheable_layers(model.module, x, without_dropout, model.has_gradients)

@@ -1,7 +1,7 @@
 """Applies `model.quantisation`, and refuses the quantised models and settings that cannot be trained.
 
 A model is quantised either in its files, or by that setting while it is loaded. In both cases, its 4-bit layers are
-*marked* with the attribute `bytes_per_weight`, by which `marked_layers` finds them.
+*marked* with the attribute `bytes_per_weight`, by which `quantised_layers` finds them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from fedgen.data.archive import read_weights, without_prefix
 from fedgen.data.hub import HubSnapshot, is_planning
 from fedgen.errors import SettingError
 from fedgen.models.pretrained import saved_quantisation
-from fedgen.models.quantised import BYTES_PER_WEIGHT, base_weight, bitsandbytes, marked_layers, quantisable_layers
+from fedgen.models.quantised import BYTES_PER_WEIGHT, base_weight, bitsandbytes, quantisable_layers, quantised_layers
 from fedgen.settings.sections import ModelSection
 
 
@@ -60,7 +60,7 @@ def check_start_weights(section: ModelSection, module: nn.Module) -> None:
     """Raise SettingError if `model.weights` would change a matrix that the model's files have in 4 bits."""
     if section.weights is None:
         return
-    layers = marked_layers(module)
+    layers = quantised_layers(module)
     if not layers:
         return
     if read_adapter(section.weights) is not None:
@@ -79,7 +79,7 @@ def check_start_weights(section: ModelSection, module: nn.Module) -> None:
 
 def mark_quantised(section: ModelSection, module: nn.Module) -> None:
     """Mark the frozen linear layers for `model.quantisation`. Raises SettingError if a quantised one is trained."""
-    quantised_in_files = marked_layers(module)
+    quantised_in_files = quantised_layers(module)
     if quantised_in_files:
         trained = [path for path, layer in quantised_in_files.items() if base_weight(layer).requires_grad]
         if trained:

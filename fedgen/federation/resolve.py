@@ -15,7 +15,7 @@ from fedgen.federation.blocks import ClientCost, block_size, slice_width
 from fedgen.federation.consensus_step import with_consensus_step
 from fedgen.federation.diffusion import with_diffusion_defaults
 from fedgen.federation.head import resolve_head
-from fedgen.federation.output_trial import with_output_kind
+from fedgen.federation.output_trial import resolve_output_kind
 from fedgen.federation.probing import ProbeResult
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name
@@ -80,7 +80,7 @@ def resolve_for_model(
 
     The findings of the probe become settings too, so that a stored run can be read without its data.
     """
-    experiment = with_output_kind(experiment, model.form)
+    experiment = resolve_output_kind(experiment, model.form)
     experiment = _resolve_aggregated_tensors(experiment, model)
     if probe.model_has_run:
         experiment = resolve_head(experiment, model)

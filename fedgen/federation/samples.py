@@ -29,11 +29,11 @@ from fedgen.data.dataset import Source
 from fedgen.data.embeddings import Encoding
 from fedgen.data.encoded import encode_dataset
 from fedgen.data.encoder_device import encoding_for
-from fedgen.data.targets import as_task, describe_outputs
+from fedgen.data.targets import describe_outputs, resolve_kind
 from fedgen.errors import SettingError
-from fedgen.federation.checks import supported_kinds
-from fedgen.federation.custom_training import function_of
-from fedgen.federation.input_trial import InputTrial, has_custom_networks, has_own_encoder, has_own_model
+from fedgen.federation.checks import target_types_of_measures
+from fedgen.federation.custom_training import load_function
+from fedgen.federation.input_trial import InputTrial, has_custom_encoder, has_custom_module, has_custom_networks
 from fedgen.federation.standardising import normalises_itself, standardise_data
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import limiting_streams
@@ -153,7 +153,7 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
     if experiment.training.compute_loss:
         settings["label"] = data.label
     if names_custom_code(data.dataset.name):
-        settings["target_types"] = str(supported_kinds(experiment))  # they decide on ambiguous targets
+        settings["target_types"] = str(target_types_of_measures(experiment))  # they decide on ambiguous targets
     key = json.dumps(settings)
     if input_trial is None:
         return key, key
@@ -173,7 +173,7 @@ def read_dataset(experiment: Experiment) -> Dataset:
 
 
 def _create_input_trial(experiment: Experiment) -> InputTrial | None:
-    return InputTrial(experiment) if has_own_model(experiment) or has_own_encoder(experiment) else None
+    return InputTrial(experiment) if has_custom_module(experiment) or has_custom_encoder(experiment) else None
 
 
 def _trains_gan(experiment: Experiment) -> bool:
@@ -184,7 +184,7 @@ def _read_dataset(experiment: Experiment, input_trial: InputTrial | None) -> Dat
     source = _build_source(experiment)
     name = experiment.data.dataset.name
     folder = data_folder(experiment.runtime.data_dir)
-    label = function_of("data.label", experiment.data.label, "sample")
+    label = load_function("data.label", experiment.data.label, "sample")
     try:
         with (
             encoding_for(experiment.training.device, experiment.training.precision),
@@ -203,8 +203,9 @@ def _read_dataset(experiment: Experiment, input_trial: InputTrial | None) -> Dat
             f"data.dataset {name!r}: load must return a fedgen.data.dataset.Dataset; it returned "
             f"{type(dataset).__name__}"
         )
-    dataset = as_task(dataset, *supported_kinds(experiment))
-    has_untried_module = has_own_model(experiment) and input_trial is not None and not input_trial.was_tried
+    # Targets such as rows of 0 and 1 may be labels or numbers. The loss and the metrics decide.
+    dataset = resolve_kind(dataset, *target_types_of_measures(experiment))
+    has_untried_module = has_custom_module(experiment) and input_trial is not None and not input_trial.was_tried
     if has_untried_module or has_custom_networks(experiment):  # a trial would have made its own note
         dataset = _with_mapping_note(dataset)
     return _apply_encoder(experiment, dataset, folder)
@@ -217,7 +218,7 @@ def _call_reader(
     label: Callable[..., object] | None,
     input_trial: InputTrial | None,
 ) -> Dataset:
-    """Load the samples in the form that suits their consumer: a custom loss, a custom module, a GAN or another model."""
+    """Load the samples in the form that suits a custom loss, a custom module, a GAN or another model."""
     if experiment.training.compute_loss is not None and source.has_custom_samples:
         return source.load_custom(folder, label)
     partition_column = str(experiment.data.partition.params.get("by", ""))

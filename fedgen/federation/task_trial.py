@@ -22,11 +22,11 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom.moving import criterion_on
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.custom_samples import CustomSamples
-from fedgen.engines.choose import TRIED
-from fedgen.engines.trial import measure_model
+from fedgen.engines.choose import TRIAL_SAMPLES
+from fedgen.engines.trial import probe_training
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName
-from fedgen.federation.custom_training import function_of
+from fedgen.federation.custom_training import load_function
 from fedgen.federation.model_checks import first_samples
 from fedgen.federation.task_metrics import (
     add_output_metrics,
@@ -49,8 +49,8 @@ TEST_LOOP_ADVICE = "; to evaluate in another way than you train, name a test loo
 
 def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Model:
     training = experiment.training
-    compute_loss = function_of("training.compute_loss", training.compute_loss, "model", "batch")
-    collate = function_of("data.collate", experiment.data.collate, "samples")
+    compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
+    collate = load_function("data.collate", experiment.data.collate, "samples")
     assert compute_loss is not None
     task = CustomTask(
         criterion_on(compute_loss, model.device),
@@ -103,7 +103,7 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
 
     trial_model = with_findings(model.replace(task=task), section, findings)
     model.drop_module()  # frees its memory for the next trial
-    probed = measure_model(trial_model, x[:TRIED], y[:TRIED])
+    probed = probe_training(trial_model, x[:TRIAL_SAMPLES], y[:TRIAL_SAMPLES])
     # The run needs the task with all samples. Only the user's code knows the inputs, so their memory format stays.
     return probed.replace(task=model.task, channels_last=False)
 

@@ -19,7 +19,9 @@ CELL = re.compile(r'"([^"]*)"|(\{.*\}|[^\s,;]+)')
 COMMENT = re.compile(r"^\s*%.*|#(?![A-Z/0]+[!?]|N/A).*")
 """A comment, unless it is a spreadsheet's error value such as #REF!, which must not hide an edge."""
 
-UNUSED = 'the weights and other columns of edges are unused; set gossip.mixing = "given" to mix with the weights'
+UNUSED_WEIGHTS_REMARK = (
+    'the weights and other columns of edges are unused; set gossip.mixing = "given" to mix with the weights'
+)
 
 WEIGHT = re.compile(r"""\{.*['"]weight['"]: *([^,}]+).*\}""")
 
@@ -42,7 +44,7 @@ def read_edges(path: Path, peers: int, format: Format) -> tuple[list[Edge], list
     if format == "adjacency":
         return [(row[0], other, {}) for row in rows for other in row[1:]], remarks
     if any(row[2:] not in ([], ["{}"]) for row in rows):
-        remarks.append(UNUSED)
+        remarks.append(UNUSED_WEIGHTS_REMARK)
     return [(row[0], row[1], _edge_data(row[2:])) for row in rows if len(row) > 1], remarks
 
 

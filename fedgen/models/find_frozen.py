@@ -26,7 +26,9 @@ SHARE = 0.1
 """The share of a pretrained model's computation that its cached layers must have. Filling the cache costs a pass."""
 
 
-def frozen_in(module: nn.Module, x: Tensor, still: bool = False, with_autograd: bool = True) -> FrozenLayers:
+def find_cacheable_layers(
+    module: nn.Module, x: Tensor, still: bool = False, with_autograd: bool = True
+) -> FrozenLayers:
     """Find the cacheable layers by a trial on x[s, ...]; none if caching changes the outputs. `still`: no dropout."""
     paths = _frozen_paths(module)
     weights = {id(each): each.numel() for path in paths for each in module.get_submodule(path).parameters()}
@@ -43,7 +45,7 @@ def frozen_in(module: nn.Module, x: Tensor, still: bool = False, with_autograd: 
 
 
 @contextmanager
-def free_layers(module: nn.Module, with_autograd: bool) -> Iterator[set[nn.Module]]:
+def collecting_cacheable_layers(module: nn.Module, with_autograd: bool) -> Iterator[set[nn.Module]]:
     """Collect the frozen layers whose inputs carry no gradient in a pass. Without any, nothing can be cached."""
     layers: set[nn.Module] = set()
 

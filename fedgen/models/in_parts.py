@@ -26,7 +26,7 @@ def _is_text(x: Tensor) -> bool:
     return not x.is_floating_point() and x.dim() > 1
 
 
-def part_size(x: Tensor, on_gpu: bool) -> int:
+def evaluation_batch_size(x: Tensor, on_gpu: bool) -> int:
     """Texts or images like x[s, ...] that make one part."""
     if _is_text(x):
         return max(1, TOKENS // x.shape[-1])
@@ -35,7 +35,7 @@ def part_size(x: Tensor, on_gpu: bool) -> int:
 
 def samples_at_once(forward: Forward, x: Tensor, remembers: bool = False) -> int:
     """Return the part size for x[s, ...]: all, except for texts and batch-independent images of a stateless module."""
-    size = part_size(x, on_gpu=x.device != HOST)
+    size = evaluation_batch_size(x, on_gpu=x.device != HOST)
     if _is_text(x):
         return size
     if x.dim() < 4 or remembers or len(x) <= 2 * size:

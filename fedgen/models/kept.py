@@ -16,7 +16,7 @@ from torch import Tensor
 from fedgen.files.disk_cache import DiskCache
 from fedgen.files.overflow import Bytes, Overflow
 
-IN_MEMORY = 1 << 30
+MAX_BYTES_IN_MEMORY = 1 << 30
 """Bytes that a process keeps in memory; more go to disk."""
 
 FOR_LATER = 1 << 16
@@ -38,7 +38,7 @@ class TensorForm(NamedTuple):
 class SampleCache:
     """A cache {key of a sample: its tensors}."""
 
-    _arrays: Overflow = field(default_factory=lambda: Overflow(IN_MEMORY))
+    _arrays: Overflow = field(default_factory=lambda: Overflow(MAX_BYTES_IN_MEMORY))
     _forms: dict[Key, tuple[TensorForm, ...]] = field(default_factory=dict)
     _alike: dict[tuple[TensorForm, ...], tuple[TensorForm, ...]] = field(default_factory=dict)
     _disk_cache: DiskCache | None = None

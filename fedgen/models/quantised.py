@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from torch.nn.utils.parametrize import is_parametrized, type_before_parametrizations
 
-from fedgen.custom.weight_copies import converted_state, is_of
+from fedgen.custom.weight_copies import converted_state, is_from_package
 from fedgen.data.hub import package
 from fedgen.models.frozen import override_members
 from fedgen.models.mapped import move_into
@@ -111,7 +111,7 @@ def packed_forward(layer: Any, x: Tensor) -> Tensor:
     return outputs if layer.bias is None else outputs + layer.bias.to(outputs.dtype)
 
 
-def marked_layers(module: nn.Module) -> dict[str, Any]:
+def quantised_layers(module: nn.Module) -> dict[str, Any]:
     """Return the layers that are quantised, or will be, by their paths. Each has `bytes_per_weight`."""
     return {path: layer for path, layer in module.named_modules() if "bytes_per_weight" in vars(layer)}
 
@@ -163,13 +163,13 @@ def rounded_weight(layer: Any, device: torch.device) -> Tensor:
 
 def pack(module: nn.Module, device: torch.device) -> None:
     """Put the weights of the marked layers on the device in 4 bits, one at a time."""
-    for layer in marked_layers(module).values():
+    for layer in quantised_layers(module).values():
         _install(layer, packed_weight(layer, device))
 
 
 def pack_fake(module: nn.Module) -> None:
     """Let a module of fake tensors allocate and save what a packed one does."""
-    for layer in marked_layers(module).values():
+    for layer in quantised_layers(module).values():
         _install(layer, FakeWeight(_oriented(layer, base_weight(layer).detach())))
 
 
@@ -197,7 +197,7 @@ def adopt(model: Any, missing: set[str]) -> None:
     A layer whose weight is `missing` from the files, such as a new head, is initialised and not quantised.
     """
     for path, loaded in [*model.named_modules()]:
-        if not is_of("bitsandbytes", loaded):
+        if not is_from_package("bitsandbytes", loaded):
             continue
         if f"{path}.weight" in missing:
             model.set_submodule(path, nn.Linear(loaded.in_features, loaded.out_features, loaded.bias is not None))
@@ -217,7 +217,7 @@ def adopt(model: Any, missing: set[str]) -> None:
 
 def unpack(module: nn.Module) -> nn.Module:
     """Give the layers of `adopt` their dequantised weights, in place."""
-    for layer in filter(is_packed, marked_layers(module).values()):
+    for layer in filter(is_packed, quantised_layers(module).values()):
         layer.weight = nn.Parameter(rounded_weight(layer, layer.packed.codes.device).contiguous())
         del layer.packed, layer.bytes_per_weight
     return module

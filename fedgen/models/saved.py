@@ -23,7 +23,7 @@ from fedgen.models.low_rank import detach_adapters
 from fedgen.models.mapped import move_into
 from fedgen.models.model import DeferredTensor, Model
 from fedgen.models.placing import compute_in_half, keep_weights_in_place, place, place_views
-from fedgen.models.quantised import base_weight, marked_layers, pack, pack_fake, rounded_weight
+from fedgen.models.quantised import base_weight, pack, pack_fake, quantised_layers, rounded_weight
 from fedgen.models.stand_ins import copy_module, fake_copy, stored_dtype, without_weights
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Tensors
@@ -64,7 +64,7 @@ class SingleTaskModel(SingleModel, TaskModel):
     """The `SingleModel` of `training.compute_loss`."""
 
 
-def as_single(model: Model) -> Model:
+def with_single_module(model: Model) -> Model:
     """Return the model with one module in place of two, if its class has such a form."""
     if type(model) is TaskModel:
         return model.as_a(SingleTaskModel, task=model.task, findings=model.findings, row_metrics=model.row_metrics)
@@ -103,7 +103,7 @@ class SavedModel(SingleModel):
 
     @property
     def is_quantised(self) -> bool:
-        return bool(marked_layers(self.skeleton))
+        return bool(quantised_layers(self.skeleton))
 
     @property
     def can_be_tried(self) -> bool:
@@ -171,7 +171,7 @@ class SavedModel(SingleModel):
         adapters = detach_adapters(module)
         state = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
         uses = Counter(map(id, state.values()))
-        quantised = {id(base_weight(layer)): layer for layer in marked_layers(module).values()}
+        quantised = {id(base_weight(layer)): layer for layer in quantised_layers(module).values()}
 
         def final(tensor: Tensor) -> Tensor:
             value = torch.empty(tensor.shape, dtype=stored_dtype(tensor, torch.float32))
@@ -196,6 +196,6 @@ class SavedModel(SingleModel):
 
 def _skeleton_of(module: nn.Module) -> nn.Module:
     skeleton = without_weights(module).train()
-    for layer in marked_layers(skeleton).values():
+    for layer in quantised_layers(skeleton).values():
         vars(layer).pop("packed", None)
     return skeleton

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.custom.weight_copies import converted_weights, has_part_of, is_of, to_device_once
+from fedgen.custom.weight_copies import converted_weights, has_layer_from_package, is_from_package, to_device_once
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import generator_state, isolated_rng, seed_rng
 from fedgen.models.frozen_guard import FrozenChecksums
@@ -45,7 +45,7 @@ class SharedWeights:
         """
         if self._is_overwritten:
             return False
-        return has_part_of("peft", self.original) or not self._is_random or seed == self._seed
+        return has_layer_from_package("peft", self.original) or not self._is_random or seed == self._seed
 
     def copy(self, device: torch.device, frozen_dtype: torch.dtype, changing: Collection[str]) -> nn.Module | None:
         """Return a module whose frozen weights are on the device; None if one matches a `changing` pattern."""
@@ -68,8 +68,8 @@ class SharedWeights:
             is_rounded = frozen_dtype != torch.float32 and weight.is_floating_point() and weight.dim() > 1
             return to_device_once(weight.to(frozen_dtype) if is_rounded else weight, device)
 
-        quantised = [weight for weight in frozen if is_of("bitsandbytes", weight)]
-        plain = [weight for weight in frozen if not is_of("bitsandbytes", weight)]
+        quantised = [weight for weight in frozen if is_from_package("bitsandbytes", weight)]
+        plain = [weight for weight in frozen if not is_from_package("bitsandbytes", weight)]
         weights = converted_weights(self.original, quantised, partial(to_device_once, device=device))
         return copy_module(self.original, weights | converted_weights(self.original, plain, convert))
 

@@ -17,13 +17,13 @@ def fit_weights(module: nn.Module, find_head: Callable[[nn.Module], set[str]], t
     """Return the tensors under the module's names, and without a last layer that has another number of outputs."""
     if isinstance(module, Pretrained) and not tensors.keys() <= module.state_dict().keys():
         tensors = _convert_names(module, tensors)
-    head = other_head(module, find_head, tensors)
+    head = find_mismatched_head(module, find_head, tensors)
     if isinstance(module, Pretrained):
         module.new |= {f"model.{name}" for name in head}
     return {name: value for name, value in tensors.items() if name not in head}
 
 
-def other_head(module: nn.Module, find_head: Callable[[nn.Module], set[str]], tensors: Tensors) -> set[str]:
+def find_mismatched_head(module: nn.Module, find_head: Callable[[nn.Module], set[str]], tensors: Tensors) -> set[str]:
     """Return the names of the tensors of the last layer that differ from the module's in their number of outputs."""
     own = module.state_dict(keep_vars=True)
     shapes = {name: (value.shape, own[name].shape) for name, value in tensors.items() if name in own}

@@ -86,7 +86,7 @@ def _of_reading(tables: Tables, reading: DataRecords, fitted: bool) -> Iterator[
             yield "data.dataset: the vocabulary is learned from the training texts; name others in parameters.files"
 
 
-def gaps_of(experiment: Any, built: object, with_schema: bool = True) -> list[str]:
+def find_privacy_gaps(experiment: Any, built: object, with_schema: bool = True) -> list[str]:
     """Return why the noise of an experiment gives no epsilon, as far as its `Federation` is built; [] without noise.
 
     Custom code is trusted to keep its contract, unless the contract itself lets it read what the noise must hide.
@@ -147,7 +147,7 @@ def _classes_of_one_client(dataset: Any, class_counts: Any, held_out: set[int]) 
 def refused_gaps(experiment: Any, built: object) -> list[str]:
     """Return a refusal for each gap if the experiment asks for an epsilon. Schemas are checked apart, with a draft."""
     asked = asks_for_epsilon(experiment, built)
-    gaps = gaps_of(experiment, built, with_schema=False) if asked else ()
+    gaps = find_privacy_gaps(experiment, built, with_schema=False) if asked else ()
     without = f"leave {asked if asked.startswith('privacy.') else 'its epsilon'} out"
     return [f"{asked} asks for a guarantee that does not hold with {gap}, or {without}" for gap in gaps]
 

@@ -22,7 +22,7 @@ from fedgen.spsa.log import LogFormat
 from fedgen.spsa.recipe import Distribution, Recipe
 from fedgen.training.learner import Learner
 from fedgen.training.optimizers import Sgd
-from fedgen.training.schedules import Schedule, standstill
+from fedgen.training.schedules import Schedule, first_round_of_zero_rate
 
 CONSTANT_SCHEDULE = Choice(name="constant")
 
@@ -136,7 +136,7 @@ class SpsaParameters(Method):
             raise SettingError(
                 f"training.method.pool = {self.pool} makes weights sums over the pool; leave directions out"
             )
-        round_without_eps = standstill(self._eps_schedule, self.run_info.rounds)
+        round_without_eps = first_round_of_zero_rate(self._eps_schedule, self.run_info.rounds)
         if round_without_eps is not None:
             raise SettingError(
                 f"training.method.eps_schedule reaches 0 in round {round_without_eps}, where the finite difference is "

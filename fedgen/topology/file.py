@@ -11,7 +11,7 @@ from pydantic import Field
 
 from fedgen import registry
 from fedgen.errors import SettingError
-from fedgen.files.edge_lists import UNUSED, Format, read_edges
+from fedgen.files.edge_lists import UNUSED_WEIGHTS_REMARK, Format, read_edges
 from fedgen.files.folders import RECEIVED
 from fedgen.machine.libraries import networkx as nx
 from fedgen.registry import register
@@ -74,7 +74,7 @@ class File(Topology):
             graph = nx.read_graphml(self.file)
         except Exception as error:
             raise SettingError(f"no graph can be read from {self.path!r}: {error}") from error
-        return graph, [UNUSED] if any(data for _, _, data in graph.edges(data=True)) else []
+        return graph, [UNUSED_WEIGHTS_REMARK] if any(data for _, _, data in graph.edges(data=True)) else []
 
     def remarks(self, peers: int) -> list[str]:
         """Say what was assumed about the file, and what of it is unused."""

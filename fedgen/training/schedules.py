@@ -123,12 +123,12 @@ def schedule_of(member: Any) -> Any:
     return member
 
 
-def standstill(schedule: Schedule, rounds: int) -> int | None:
+def first_round_of_zero_rate(schedule: Schedule, rounds: int) -> int | None:
     """Return the round from which the learning rate stays 0, or None if the run trains to its end.
 
-    >>> standstill(Cosine(rounds=4), 10), standstill(Cosine(planned_rounds=10), 10)
+    >>> first_round_of_zero_rate(Cosine(rounds=4), 10), first_round_of_zero_rate(Cosine(planned_rounds=10), 10)
     (4, None)
-    >>> standstill(Cosine(planned_rounds=100_000), 100_000) is None
+    >>> first_round_of_zero_rate(Cosine(planned_rounds=100_000), 100_000) is None
     True
     """
     first = rounds

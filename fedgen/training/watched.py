@@ -19,7 +19,7 @@ from fedgen.training.trainer import Trainer
 OF_BATCHES = ("batch_size", "drop_last", "epochs", "steps", "augmenter")
 OF_STEPS = ("optimizer", "schedule", "keep_optimizer", "proximal", "clip_norm", "micro_batch_size", "precision")
 
-KEYS = {name: f"training.{name}" for name in (*OF_BATCHES, *OF_STEPS, "fit")} | {"augmenter": "data.augment"}
+WATCHED_KEYS = {name: f"training.{name}" for name in (*OF_BATCHES, *OF_STEPS, "fit")} | {"augmenter": "data.augment"}
 """Field of `Trainer` -> its setting."""
 
 
@@ -28,7 +28,7 @@ class WatchedTrainer(MarksReads, Trainer):
     """A trainer that marks the settings which it applies. `configured` has their values before any `replace`."""
 
     read_settings: ClassVar[Mapping[str, tuple[str, ...]]] = {
-        **{name: (key,) for name, key in KEYS.items()},
+        **{name: (key,) for name, key in WATCHED_KEYS.items()},
         "optimizer_of": OPTIMIZER,
     }
 
@@ -53,7 +53,7 @@ class WatchedTrainer(MarksReads, Trainer):
         return super()._build_task(block, control, objectives)
 
     def _mark(self, *names: str) -> None:
-        mark_used(*(KEYS[name] for name in names if getattr(self, name) is self.configured[name]))
+        mark_used(*(WATCHED_KEYS[name] for name in names if getattr(self, name) is self.configured[name]))
 
 
 @dataclass(frozen=True)

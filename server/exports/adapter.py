@@ -22,14 +22,14 @@ from fedgen.data.hub import COMMIT, display_name
 from fedgen.data.preparation import Preparation
 from fedgen.diagnostics.peft_export import why_no_adapter
 from fedgen.errors import SettingError
-from fedgen.federation.input_trial import has_own_model
+from fedgen.federation.input_trial import has_custom_module
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.files.atomic import write_files
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.models.peft_adapters import adapter_of
 from fedgen.models.pretrained import from_folder, saved_quantisation
-from fedgen.models.quantised import linear_layers, marked_layers
+from fedgen.models.quantised import linear_layers, quantised_layers
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained, without_wrapper
 from fedgen.parameters import Tensors
@@ -82,7 +82,7 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     recorded = Recorded.read(run)
     registry.search_in(recorded.search_path)
     experiment = recorded.experiment({})
-    is_custom = has_own_model(experiment)
+    is_custom = has_custom_module(experiment)
     if not is_custom and (why := why_no_adapter(experiment.model)):
         raise SettingError(f"{run} {why}; export the whole model, without --adapter")
     recorded.check_code(experiment)
@@ -157,7 +157,7 @@ def _of_pretrained_model(experiment: Experiment, preparation: Preparation, model
     config, tensors = adapter_of(module, model.layout.shapes, experiment.model.trained.params["alpha"])
     config |= _base_of(module)
     settings = _base_settings(module)
-    on_host = {"device_map": "cpu"} if marked_layers(module) else {}
+    on_host = {"device_map": "cpu"} if quantised_layers(module) else {}
     return _Adapter(
         config,
         tensors,
@@ -189,7 +189,7 @@ def _base_settings(module: Pretrained) -> dict[str, Any]:
         settings["pad_token_id"] = module.padding
     elif isinstance(module, Outputs):
         settings["text_config"] = {"pad_token_id": module.padding}
-    if (quantised := marked_layers(module.model)) and not saved_quantisation(module.home):
+    if (quantised := quantised_layers(module.model)) and not saved_quantisation(module.home):
         settings["quantization_config"] = {
             "quant_method": "bitsandbytes",
             "load_in_4bit": True,

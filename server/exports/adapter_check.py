@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.custom.weight_copies import is_of
+from fedgen.custom.weight_copies import is_from_package
 from fedgen.data.hub import package, quiet
 from fedgen.errors import SettingError
 from fedgen.machine.generator import isolated_rng, seed_rng
@@ -34,22 +34,22 @@ def load_adapter(folder: Path, base: nn.Module) -> Any:
 def in_float32(module: nn.Module) -> nn.Module:
     """Let a module compute in float32, in place, so that rounding hides no difference. Quantised weights stay."""
     for layer in module.modules():
-        if is_of("bitsandbytes", layer):
+        if is_from_package("bitsandbytes", layer):
             vars(layer).update(compute_dtype=torch.float32, support_avx512bf16_for_cpu=False)
     for tensor in (*module.parameters(), *module.buffers()):
-        if tensor.is_floating_point() and not is_of("bitsandbytes", tensor):  # whose codes may have any dtype
+        if tensor.is_floating_point() and not is_from_package("bitsandbytes", tensor):  # whose codes may have any dtype
             tensor.data = tensor.data.float()
     return module
 
 
 def _base_of(model: Any) -> Any:
-    return model.get_base_model() if is_of("peft", model) else model
+    return model.get_base_model() if is_from_package("peft", model) else model
 
 
 def reload_base(model: Any) -> nn.Module | None:
     """Load the base of a custom model from its files, with its class, dtype and quantisation; None without files."""
     base = _base_of(model)
-    if not is_of("transformers", base) or not base.config.name_or_path:
+    if not is_from_package("transformers", base) or not base.config.name_or_path:
         return None
     config = deepcopy(base.config)
     settings = {
@@ -76,7 +76,7 @@ def reload_base(model: Any) -> nn.Module | None:
 
 def without_adapters(model: Any) -> Any:
     """Remove peft's adapters from an untrained model, in place."""
-    if is_of("peft", model):
+    if is_from_package("peft", model):
         return model.get_base_model() if model.active_peft_config.is_prompt_learning else model.unload()
     if getattr(model, "peft_config", None):
         model.delete_adapter(list(model.peft_config))
@@ -140,7 +140,7 @@ def _first_output(model: nn.Module, inputs: Tensor | Tensors) -> Tensor:
 
 def _candidate_inputs(base: Any, samples: Tensor | None) -> Iterator[Tensor | Tensors]:
     """Yield one random text, image or sound for a model of transformers, and then the run's samples."""
-    if is_of("transformers", base):
+    if is_from_package("transformers", base):
         text_config = base.config.get_text_config()
         tokens = torch.randint(min(1000, getattr(text_config, "vocab_size", None) or 2), (1, 8))
         if isinstance(end_token := getattr(text_config, "eos_token_id", None), int):

@@ -11,7 +11,7 @@ from typing import Any
 from safetensors.torch import load_file
 
 from fedgen.basics.json_types import Json
-from fedgen.custom.weight_copies import has_part_of, is_hugging_face, is_of
+from fedgen.custom.weight_copies import has_layer_from_package, is_from_package, is_hugging_face
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.errors import SettingError
@@ -27,7 +27,7 @@ def custom_adapter(section: ModelSection, model: Model, module: Any) -> tuple[di
     own: Any = without_wrapper(module)
     if _saves_adapter(own) and section.trained.name != "lora":
         return _saved_by_peft(own)
-    if not is_hugging_face(own) or has_part_of("peft", own) or section.trained.name != "lora":
+    if not is_hugging_face(own) or has_layer_from_package("peft", own) or section.trained.name != "lora":
         raise SettingError(
             f"model.name {section.name!r} gives no adapter, which takes a model from peft.get_peft_model, or one of "
             'transformers with model.trained = "lora"; export the whole model, without --adapter'
@@ -42,19 +42,19 @@ def custom_adapter(section: ModelSection, model: Model, module: Any) -> tuple[di
 
 def _saves_adapter(model: Any) -> bool:
     """Return whether a model is one of peft, or one of transformers after `add_adapter` or `load_adapter`."""
-    if is_of("peft", model):
+    if is_from_package("peft", model):
         return hasattr(model, "save_pretrained")
-    return is_of("transformers", model) and bool(getattr(model, "peft_config", None))
+    return is_from_package("transformers", model) and bool(getattr(model, "peft_config", None))
 
 
 def _saved_by_peft(model: Any) -> tuple[dict[str, Json], Tensors]:
-    active = model.active_adapters if is_of("peft", model) else model.active_adapters()
+    active = model.active_adapters if is_from_package("peft", model) else model.active_adapters()
     if len(active) > 1:
         raise SettingError(
             f"the model has the active adapters {', '.join(active)}, and peft loads one from a folder; save them all "
             "with result.model().save_pretrained(FOLDER)"
         )
-    options = {"selected_adapters": [model.active_adapter]} if is_of("peft", model) else {}
+    options = {"selected_adapters": [model.active_adapter]} if is_from_package("peft", model) else {}
     with TemporaryDirectory() as scratch, warnings.catch_warnings(action="ignore"):
         model.save_pretrained(scratch, **options)
         folder = next(Path(scratch).rglob(ADAPTER_CONFIG)).parent

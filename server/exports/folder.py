@@ -20,7 +20,7 @@ from fedgen.basics.json_types import Json
 from fedgen.contracts import Method
 from fedgen.contracts.intake import InputReader
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.custom.weight_copies import has_part_of, is_of
+from fedgen.custom.weight_copies import has_layer_from_package, is_from_package
 from fedgen.data.images import ImageInputReader
 from fedgen.data.preparation import Preparation
 from fedgen.data.prompts import Prompts
@@ -115,11 +115,11 @@ def _export_model(run: Path, folder: Path, best: bool, client: str | int | None)
 
 def _merged(run: Path, module: CustomLanguageModel) -> CustomLanguageModel:
     """Convert the user's language model to float32, and merge the adapters of peft into it."""
-    if has_part_of("bitsandbytes", module):
+    if has_layer_from_package("bitsandbytes", module):
         raise SettingError(
             f"{run} has trained a quantised model, whose weights would round a merged adapter away; use --adapter"
         )
-    if is_of("peft", module.float().model):
+    if is_from_package("peft", module.float().model):
         module.model = module.model.merge_and_unload()
     return module
 

@@ -23,7 +23,7 @@ from fedgen.clients.reduction import Sum, reduction_of
 from fedgen.clients.sharded import OWN_PAGE_BYTES
 from fedgen.contracts import Broadcast
 from fedgen.diagnostics.activation_memory import PassMemory, optimizer_rows
-from fedgen.engines.choose import ALONE
+from fedgen.engines.choose import ONE_BY_ONE_ENGINES
 from fedgen.engines.vmap_on_gpu import recorded_bytes
 from fedgen.federation import Federation
 from fedgen.machine.exact_noise import GPU_TRIES
@@ -296,7 +296,7 @@ class WorkerMemory:
         """Whether the clients of a block train one after another."""
         training = self.federation.experiment.training
         is_pretrained = isinstance(self.federation.learner.model, SavedModel)
-        return is_pretrained or training.engine in ALONE or training.fit is not None
+        return is_pretrained or training.engine in ONE_BY_ONE_ENGINES or training.fit is not None
 
     @property
     def _is_summed(self) -> bool:

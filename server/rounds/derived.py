@@ -22,7 +22,7 @@ from torch import Tensor
 from fedgen.aggregation.admission import Decision, HonestMean, Limits, Quorum, decide
 from fedgen.aggregation.filtering import with_all_rows
 from fedgen.basics.once import Collect, Result, run_once
-from fedgen.basics.used_settings import CENTRAL_NOISE, RULE, mark_used
+from fedgen.basics.used_settings import CENTRAL_NOISE_KEYS, RULE_KEYS, mark_used
 from fedgen.clients.attacking import find_honest_mean
 from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Inbox, Rule
 from fedgen.contracts.reply import from_private_form
@@ -73,7 +73,7 @@ class RowDerivation:
 
     def __call__(self, derived: Derived) -> Aggregation:
         """Aggregate the derived rows. Raises TooFewRows if fewer are admitted than the rule needs."""
-        mark_used(*RULE, *CENTRAL_NOISE)  # so that these settings are not reported as unused
+        mark_used(*RULE_KEYS, *CENTRAL_NOISE_KEYS)  # so that these settings are not reported as unused
         if derived.groups is not None:
             return self._aggregate_group(derived, on_host(derived.groups) == derived.group)
         context = replace(
@@ -164,7 +164,7 @@ def with_privacy_mechanism(
     """Wrap `combine` so that the privacy mechanism is applied to its aggregate."""
 
     def combine_with_noise() -> Aggregation:
-        mark_used(*CENTRAL_NOISE, *(RULE if broadcast.uses_aggregator else ()))
+        mark_used(*CENTRAL_NOISE_KEYS, *(RULE_KEYS if broadcast.uses_aggregator else ()))
         aggregation = combine()
         mechanism_context = _build_mechanism_context(session, broadcast, clients, weights)
         parts = private_parts(broadcast, session.federation.run_info, session.federation.method.layout)

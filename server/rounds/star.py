@@ -251,9 +251,7 @@ def _count_traffic(
     else:
         senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
         upload = row_bytes(broadcast, layout) * senders
-    if federation.method_traits.replicated:  # every client rebuilds the model from the update log
-        download = logged_bytes * clients
-    else:
-        download = broadcast_bytes(broadcast) * receivers
+    replays_log = federation.method_traits.replicated  # every client rebuilds the model from the update log
+    download = logged_bytes * clients if replays_log else broadcast_bytes(broadcast) * receivers
     download += static_bytes(broadcast, session.run_state.round) * clients
     return Traffic(up=upload, down=download)

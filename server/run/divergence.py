@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from math import isfinite, log
 
 from fedgen.basics.notes import Topic, WarningNote
-from fedgen.evaluation.torch_losses import OF_CLASSES, TorchLoss
+from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss
 from fedgen.federation import Federation
 from fedgen.federation.measures import find_measure
 from fedgen.settings.sections import AggregationSection, FederationSection
@@ -124,7 +124,7 @@ def _loss_of_guess(federation: Federation) -> float:
     if experiment.training.compute_loss or federation.method_traits.own_data:
         return 0.0
     loss = find_measure("loss", experiment.model.loss)
-    is_from_torch = isinstance(loss, TorchLoss) and loss.function in OF_CLASSES and loss.reduction == "mean"
+    is_from_torch = isinstance(loss, TorchLoss) and loss.function in CROSS_ENTROPY_LOSSES and loss.reduction == "mean"
     if not is_from_torch and experiment.model.loss_name != "cross_entropy":
         return 0.0
     return log(max(1, len(federation.dataset.classes)))

@@ -8,7 +8,7 @@ from time import perf_counter
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import raise_unless_custom
-from fedgen.engines.choose import ALONE
+from fedgen.engines.choose import ONE_BY_ONE_ENGINES
 from fedgen.federation import Federation
 from fedgen.models.saved import SavedModel
 from fedgen.models.task_modules import LanguageModel
@@ -58,7 +58,7 @@ def _alone_s(federation: Federation, rounds: int, blocks: int) -> float:
     if not cohort:  # Poisson sampling may choose nobody
         return 0.0
     clients = cohort[0]
-    if experiment.training.engine in ALONE:
+    if experiment.training.engine in ONE_BY_ONE_ENGINES:
         clients = clients[len(clients) // 2 :][:1]
     samples = float(federation.counts[: experiment.data.clients].double().mean())
     steps = trainer.steps or (trainer.epochs or 1) * ceil(samples / trainer.batch_size)

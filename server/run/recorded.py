@@ -26,7 +26,7 @@ from fedgen.data.targets import reading_of
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.federation.pretrained import named_in, pretrained_record
+from fedgen.federation.pretrained import list_hub_models, pretrained_record
 from fedgen.files.atomic import write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
@@ -305,7 +305,7 @@ class Recorded:
                 f"data.dataset {federation.dataset.name!r} has changed since this run began (its hash differs); "
                 "restore the data or start a new run"
             )
-        now = {model.name: model.weights for model in named_in(federation.experiment)}
+        now = {model.name: model.weights for model in list_hub_models(federation.experiment)}
         for model in get(self.environment, "pretrained.models", []):
             weights = now.get(model["name"], {})
             shared = weights.keys() & model["sha256"].keys()  # a cache may hold other copies, which are not loaded

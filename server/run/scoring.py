@@ -21,13 +21,13 @@ from fedgen.contracts.method import EvalData
 from fedgen.custom.bugs import raise_unless_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.embeddings import EncodedInputReader
-from fedgen.data.hub import LARGE
+from fedgen.data.hub import LARGE_MODEL_PARAMETERS
 from fedgen.data.preparation import Preparation
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
 from fedgen.federation.evaluation_sets import Evaluation
-from fedgen.federation.input_trial import has_own_model
+from fedgen.federation.input_trial import has_custom_module
 from fedgen.federation.learning import is_pretrained
 from fedgen.federation.probing import count_parameters
 from fedgen.federation.stored_module import module_with
@@ -92,7 +92,7 @@ def score_initial_weights(session: Session) -> Metrics:
     federation = session.federation
     section = federation.experiment.model
     # A custom module may be trained already, and a method without gradients easily ruins it.
-    may_be_trained = has_own_model(federation.experiment) and not federation.method_traits.gradients
+    may_be_trained = has_custom_module(federation.experiment) and not federation.method_traits.gradients
     has_given_weights = section.weights is not None or is_pretrained(section) or may_be_trained
     if not is_scored(federation) or not (has_given_weights or federation.custom_evaluation):
         return {}
@@ -213,7 +213,9 @@ def _score_module(
     measure = partial(_measure, federation, module, preparation, interrupt)
     metrics = without_undefined(federation, reduce_to_metrics(federation, lambda number, _: measure(sets[number])))
     intake = preparation.intake
-    is_own = has_own_model(federation.experiment) or (isinstance(intake, EncodedInputReader) and ":" in intake.encoder)
+    is_own = has_custom_module(federation.experiment) or (
+        isinstance(intake, EncodedInputReader) and ":" in intake.encoder
+    )
     return metrics, check_raw_samples(federation, module, preparation) if is_own else None
 
 
@@ -221,9 +223,9 @@ def _check_resources(federation: Federation) -> None:
     """Free the weights of training, and raise SettingError if this process is too small for the saved model."""
     model = federation.learner.model
     parameters = count_parameters(model)
-    if parameters >= LARGE or model.device != HOST:
+    if parameters >= LARGE_MODEL_PARAMETERS or model.device != HOST:
         model.release()
-    if parameters < LARGE:
+    if parameters < LARGE_MODEL_PARAMETERS:
         return
     needed, free = 2 * 4 * parameters, free_bytes()  # float32, in the file's tensors and in the module
     if free is not None and needed > free:

@@ -15,11 +15,11 @@ from dataclasses import replace
 
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.used_settings import (
-    CENTRAL_NOISE,
+    AGGREGATE_KEYS,
+    CENTRAL_NOISE_KEYS,
     CHANGED_ATTRIBUTE,
-    OF_AGGREGATE,
     OVERWRITTEN_AGGREGATE,
-    RULE,
+    RULE_KEYS,
     used_settings,
 )
 from fedgen.diagnostics.module_notes import attribute_note
@@ -28,7 +28,7 @@ from fedgen.server.words import format_count, join_words
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.idle import SettingValues
 from fedgen.tracking.record import RoundRecord
-from fedgen.training.watched import KEYS
+from fedgen.training.watched import WATCHED_KEYS
 
 ROUNDS_BEFORE_NOTE = 10
 """The number of rounds after which an unused setting is noted, unless the run is shorter."""
@@ -37,7 +37,7 @@ METHOD_KEYS = ("training.method", "training.wrappers")
 ATTACK_KEY = "byzantine.attack"
 
 DISCARDED_AGGREGATE = NoEffect(
-    OF_AGGREGATE,
+    AGGREGATE_KEYS,
     ", as training.server overwrote all weights of `model` in the first round without reading them",
     "start from `model` instead of the replies, or leave {them} out",
 )
@@ -114,7 +114,7 @@ class UnusedSettings:
         sites_aggregate = federation.run_info.cross_silo and federation.run_info.gossip
         if custom_method and not sites_aggregate:
             adds_noise_to_aggregate = federation.privacy_mechanism.linear
-            rule_keys = RULE + (CENTRAL_NOISE if adds_noise_to_aggregate else ())
+            rule_keys = RULE_KEYS + (CENTRAL_NOISE_KEYS if adds_noise_to_aggregate else ())
             yield self._no_effect(rule_keys, custom_method, "read inbox.aggregate or call inbox.derive")
             yield self._no_effect(["federation.server_optimizer"], custom_method, "call apply_server_optimizer")
             yield self._no_effect(["training.compression"], custom_method, 'send the updates in the phase "train"')
@@ -128,7 +128,7 @@ class UnusedSettings:
         resolved_defaults = {"training.epochs": 1, "training.keep_optimizer": self._federation.run_info.gossip}
         values = _by_dotted_key(self._federation.experiment)
         at_default = {key for key, default in resolved_defaults.items() if values[key] == default}
-        return [key for key in KEYS.values() if key not in at_default]
+        return [key for key in WATCHED_KEYS.values() if key not in at_default]
 
     def _list_attack_settings(self) -> Iterator[NoEffect]:
         """Yield the attack, if custom code can keep it from acting."""

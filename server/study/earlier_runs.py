@@ -18,7 +18,7 @@ from fedgen.basics.json_types import Table
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.hub_datasets import dataset_revision
 from fedgen.errors import SettingError
-from fedgen.federation.pretrained import DATASETS, hub_dataset, named_in, pin_revisions
+from fedgen.federation.pretrained import DATASETS, hub_dataset, list_hub_models, pin_revisions
 from fedgen.files.keys import get
 from fedgen.server.store import file_names
 from fedgen.server.store.run_folder import read_object
@@ -104,7 +104,7 @@ def revisions_of(index: Index, runs: Sequence[Planned], resizings: dict[str, Tab
             revisions[f"{DATASETS}{source.name}"] = dataset_revision(source.name, None)
         is_pinned = run.experiment.model.params.get("revision") or run.experiment.data.dataset.params.get("revision")
         if not is_pinned:
-            for model in named_in(pin_revisions(run.experiment, revisions, resizings)):
+            for model in list_hub_models(pin_revisions(run.experiment, revisions, resizings)):
                 revisions.setdefault(model.name, model.revision)
     return revisions
 

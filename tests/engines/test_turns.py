@@ -14,7 +14,7 @@ from fedgen import registry
 from fedgen.contracts import Block, Samples
 from fedgen.engines import stacked
 from fedgen.engines.choose import choose_engine
-from fedgen.engines.trial import measure_model
+from fedgen.engines.trial import probe_training
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.generative.base import Judged, Objective
@@ -283,7 +283,7 @@ def with_own_generator() -> Model:
 )
 def test_the_engine_of_a_gan_is_found_by_trial(model: Model, engine: str) -> None:
     x, y = torch.rand(8, *SHAPE), torch.randint(CLASSES, (8,))
-    assert choose_engine("auto", measure_model(model, x, y), x, y)[0] == engine
+    assert choose_engine("auto", probe_training(model, x, y), x, y)[0] == engine
     if engine != "stacked":
         with pytest.raises(SettingError, match=r"training\.engine 'stacked' cannot train this model"):
             choose_engine("stacked", model, x, y)

@@ -14,7 +14,7 @@ from peft_models import TOKENS, compute_loss, emulate_kernels, load_with_lora, t
 import fedgen
 from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.federation import Federation
-from fedgen.models.quantised import is_packed, marked_layers
+from fedgen.models.quantised import is_packed, quantised_layers
 from fedgen.server.exports.folder import open_model
 
 pytestmark = [pytest.mark.usefixtures("one_gpu")]
@@ -115,7 +115,7 @@ def test_the_example_for_a_7b_model_runs_with_a_tiny_one(tmp_path, dtype):
     assert result.saved_metrics["loss"] == pytest.approx(result.metrics["loss"], abs=1e-3)
     predictor = open_model(result.folder)
     assert predictor.device.type == "cuda"
-    assert {is_packed(layer) for layer in marked_layers(predictor.module).values()} == {True}
+    assert {is_packed(layer) for layer in quantised_layers(predictor.module).values()} == {True}
     tolerance = 32 * torch.finfo(getattr(torch, dtype)).eps
     torch.testing.assert_close(predictor.outputs(TOKENS), result.model()(TOKENS), rtol=0, atol=tolerance)
     assert len(fedgen.predict(result, ["w1"], max_new_tokens=2).texts) == 1

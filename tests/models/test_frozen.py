@@ -20,7 +20,7 @@ from fedgen.federation import Federation
 from fedgen.files.disk_cache import DiskCache
 from fedgen.files.overflow import Overflow
 from fedgen.models import find_frozen
-from fedgen.models.find_frozen import frozen_in
+from fedgen.models.find_frozen import find_cacheable_layers
 from fedgen.models.stand_ins import copy_module
 from fedgen.server.pools import process_pool
 
@@ -104,8 +104,8 @@ def test_outputs_and_gradients_are_those_of_the_module_itself(name: str) -> None
     torch.manual_seed(0)
     make, samples, read = MODULES[name]
     module, x = make(), samples()
-    kept = frozen_in(module, x)
-    assert frozen_in(module, x, with_autograd=False).calls == kept.calls
+    kept = find_cacheable_layers(module, x)
+    assert find_cacheable_layers(module, x, with_autograd=False).calls == kept.calls
     assert sum(kept.calls.values()) == read, "what others read, and nothing between"
     assert kept.in_training
     keeping = copy_module(module)
@@ -135,7 +135,7 @@ def test_a_sample_is_computed_once() -> None:
     x = (8 * x).round()  # sums of integers are exact, so that batches change no bit on any processor
     for parameter in module[0].parameters():  # type: ignore[index]
         parameter.data = (8 * parameter.data).round()
-    frozen_in(module, x[:4]).install(module)
+    find_cacheable_layers(module, x[:4]).install(module)
     times.clear()
     for _ in range(3):
         module(x)
@@ -151,7 +151,7 @@ def test_small_cached_outputs_are_reused_by_later_processes(tmp_path: Path) -> N
         """Of a process of its own, as far as it knows."""
         module = trained(nn.Sequential(deepcopy(first), deepcopy(second)), "1")
         module[0].bias.data += bias
-        frozen = frozen_in(module, x[:4])
+        frozen = find_cacheable_layers(module, x[:4])
         frozen.keep_for_later(module, x[:4], tmp_path)
         frozen.install(module)
         module[0].register_forward_hook(lambda layer, inputs, outputs: times.append(len(inputs[0])))
@@ -191,23 +191,25 @@ class Choosing(nn.Module):
 
 def test_outputs_that_training_changes_are_not_cached() -> None:
     torch.manual_seed(0)
-    assert not frozen_in(trained(nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 2)), "0"), torch.randn(8, 4)).calls
-    assert not frozen_in(trained(Choosing(), "choose", "head"), 5 * torch.randn(8, 4)).calls
+    assert not find_cacheable_layers(
+        trained(nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 2)), "0"), torch.randn(8, 4)
+    ).calls
+    assert not find_cacheable_layers(trained(Choosing(), "choose", "head"), 5 * torch.randn(8, 4)).calls
     normalising = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Linear(5, 2))
-    assert [call.path for call in frozen_in(trained(normalising, "2"), torch.randn(8, 4)).calls] == ["0"]
+    assert [call.path for call in find_cacheable_layers(trained(normalising, "2"), torch.randn(8, 4)).calls] == ["0"]
 
 
 def test_frozen_layers_with_dropout_are_cached_in_training_only_if_it_is_disabled() -> None:
     torch.manual_seed(0)
     module, x = trained(Texts(dropout=0.5), "layers.2", "head"), ids()
-    kept = frozen_in(module, x)
-    assert frozen_in(module, x, with_autograd=False).calls == kept.calls
+    kept = find_cacheable_layers(module, x)
+    assert find_cacheable_layers(module, x, with_autograd=False).calls == kept.calls
     assert kept.calls
     assert not kept.in_training
     dropping = copy_module(module).train()
     kept.install(dropping)
     assert not torch.equal(dropping(x), dropping(x))
-    still = frozen_in(module, x, still=True)
+    still = find_cacheable_layers(module, x, still=True)
     assert still.in_training
     keeping = copy_module(module).train()
     still.install(keeping, still=True)
@@ -267,7 +269,7 @@ def test_runs_with_and_without_the_cache_reach_the_same_metrics(
 def test_a_note_reports_how_much_memory_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     (note,) = [note for note in notes(Federation(small())) if "not trained" in note]
     assert not missing(note, "once for each sample", "115 kB")
-    monkeypatch.setattr("fedgen.diagnostics.training_notes.IN_MEMORY", 50_000)
+    monkeypatch.setattr("fedgen.diagnostics.training_notes.MAX_BYTES_IN_MEMORY", 50_000)
     assert any(not missing(note, "115 kB in each worker", "50.0 kB in memory") for note in notes(Federation(small())))
 
 

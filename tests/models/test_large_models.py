@@ -114,8 +114,8 @@ def passes(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
     for kind in forwards:
         monkeypatch.setattr(kind, "forward", counted)
-    monkeypatch.setattr(learning, "LARGE", 0)
-    monkeypatch.setattr(engine_choice, "LARGE", 0)
+    monkeypatch.setattr(learning, "LARGE_MODEL_PARAMETERS", 0)
+    monkeypatch.setattr(engine_choice, "LARGE_MODEL_PARAMETERS", 0)
     monkeypatch.setattr(engine_choice, "LOCKSTEP_SIZE", 0)
     return seen
 
@@ -216,7 +216,7 @@ def test_a_coordinator_of_gpu_workers_never_loads_a_huge_model(
 ) -> None:
     expected = Federation(classifier(folder, trained=LORA)).method.initial_state(0)["model"]
     passes.clear()
-    monkeypatch.setattr(learning, "HUGE", 0)
+    monkeypatch.setattr(learning, "HUGE_MODEL_PARAMETERS", 0)
     monkeypatch.setattr(SavedModel, "module", property(lambda model: pytest.fail("the weights were loaded")))
     on_ray = classifier(folder, {"device": "cuda"}, trained=LORA).replace(runtime={"backend": "ray"})
     assert torch.equal(check_federation(on_ray, begins=True).method.initial_state(0)["model"], expected)

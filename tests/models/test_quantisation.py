@@ -15,7 +15,7 @@ from fedgen.data.hub import planning
 from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.models.quantised import is_packed, marked_layers
+from fedgen.models.quantised import is_packed, quantised_layers
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
 from fedgen.server.exports.folder import open_model
@@ -190,7 +190,7 @@ def test_the_plan_counts_the_bytes_of_packed_weights(folder, tmp_path):
     word_tokenizer().save_pretrained(tmp_path)
     federation = Federation(finetuning(folder, str(tmp_path), **QLORA))
     module = federation.learner.model.module
-    packed = [layer.packed for layer in marked_layers(module).values()]
+    packed = [layer.packed for layer in quantised_layers(module).values()]
     held = [each for weight in packed for each in (weight.codes, weight.state.absmax, weight.state.state2.absmax)]
     held += [weight for weight in module.parameters() if not weight.requires_grad]
     assert memory_plan(federation).frozen_bytes == sum(tensor.nbytes for tensor in held)
@@ -261,7 +261,7 @@ def test_predictions_keep_the_base_packed_and_equal_the_merged_model(folder, tmp
     experiment = finetuning(folder, name, **model).replace(training={"optimizer": {"name": "sgd", "lr": 1.0}})
     result = fedgen.run(experiment, tmp_path / "run")
     predictor = open_model(result.folder)
-    layers = marked_layers(predictor.module).values()
+    layers = quantised_layers(predictor.module).values()
     assert layers
     assert all(map(is_packed, layers))
     tokens = torch.arange(4, 12)[None]

@@ -17,7 +17,7 @@ from torch.nn.utils.parametrizations import spectral_norm
 from fedgen import registry
 from fedgen.contracts import Block, Samples
 from fedgen.engines.choose import choose_engine
-from fedgen.engines.trial import measure_model, smallest_batch
+from fedgen.engines.trial import probe_training, smallest_batch
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.models.model import Model
@@ -262,7 +262,7 @@ def samples_of(specimen: Specimen, n: int, m: int) -> tuple[Tensor, Tensor]:
 
 def model_of(specimen: Specimen) -> Model:
     x, y = samples_of(specimen, 1, 8)
-    return measure_model(Model(specimen.make, cross_entropy, {}, seed=5), x[0], y[0])
+    return probe_training(Model(specimen.make, cross_entropy, {}, seed=5), x[0], y[0])
 
 
 def task_of(specimen: Specimen, clients: tuple[int, ...] = (0, 1, 2)) -> Task:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedgen.contracts.targets import Targets
-from fedgen.data.hub import HUGE
+from fedgen.data.hub import HUGE_MODEL_PARAMETERS
 from fedgen.data.texts import padding_mask
 from fedgen.errors import SettingError
 from fedgen.models.hub.mask_position import looking_at, narrow_to_mask
@@ -171,7 +171,7 @@ def load_prompted_model(
         row = [*tokens(after.replace(GAP, mask)), *([] if end is None else [end])]
         gap = row.index(tokenizer.mask_token_id)
     label_words = LabelWords(model, [_token(tokens, word, named) for word in words])
-    if model.num_parameters() < HUGE:  # else the passes below read the mapped files, in their dtype
+    if model.num_parameters() < HUGE_MODEL_PARAMETERS:  # else the passes below read the mapped files, in their dtype
         model.float()
     model.set_output_embeddings(label_words)
     longest = getattr(model.config, "max_position_embeddings", None)

@@ -123,7 +123,7 @@ def test_a_method_that_evaluates_another_function_than_it_saves_is_reported(tiny
 
 
 def test_a_model_that_cannot_be_loaded_is_a_note(tiny, run_in, monkeypatch):
-    monkeypatch.setattr("fedgen.server.run.scoring.LARGE", 1)
+    monkeypatch.setattr("fedgen.server.run.scoring.LARGE_MODEL_PARAMETERS", 1)
     monkeypatch.setattr("fedgen.server.run.scoring.free_bytes", lambda: 100)
     result = run_in(tiny())
     assert (result.state, result.saved_metrics) == ("completed", None)
