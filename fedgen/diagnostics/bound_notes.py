@@ -100,7 +100,9 @@ def _check_inboxes(federation: Components) -> str:
         return ""
     max_attackers = int(counts.max())
     finding = f"{exposed_peers} honest peers have more Byzantine neighbours than that, up to {max_attackers}"
-    return _describe_excess(federation, finding, max_attackers, int(graph.degrees.max()))
+    # A fixed graph is refused if any inbox is too small for f, and a changing one only if all are.
+    inbox_size = graph.degrees.min() if federation.network.static else graph.degrees.max()
+    return _describe_excess(federation, finding, max_attackers, int(inbox_size))
 
 
 def _describe_excess(federation: Components, finding: str, max_attackers: int, update_count: int) -> str:

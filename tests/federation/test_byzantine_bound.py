@@ -13,8 +13,10 @@ from fedgen.aggregation.rule_traits import is_mean_without_f
 from fedgen.diagnostics.bound_notes import derived_f_note, insufficient_f_note, low_f_note
 from fedgen.diagnostics.notes import notes
 from fedgen.diagnostics.robustness_notes import undefended_note
+from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server import experiment_file
+from fedgen.server.rounds.inbox_sizes import check_inbox_sizes
 from fedgen.settings.experiment import parse_experiment
 
 ALL = {"cohort": 12}
@@ -159,3 +161,18 @@ def test_the_rule_auto_warns_if_it_replaces_an_explicit_zero(tiny):
 
     assert "has f = 2" in note_for(f=0)
     assert note_for() == note_for(f=1) == ""
+
+
+def test_the_advised_f_fits_the_smallest_inbox_of_a_fixed_graph(tiny: Callable[..., Experiment]) -> None:
+    ring_with_chord = [[peer, (peer + 1) % 12] for peer in range(12)] + [[3, 9]]
+    experiment = tiny(
+        federation={"mode": "gossip"},
+        gossip={"topology": {"name": "file", "edges": ring_with_chord}},
+        aggregation={"rule": "median"},
+        byzantine={"attack": "ipm", "clients": [0]},
+    )
+    with pytest.raises(SettingError, match=r"aggregation\.f = 1"):
+        check_inbox_sizes(Federation(experiment.replace(aggregation={"f": 1})))
+    note = low_f_note(Federation(experiment))
+    assert "set aggregation.f" not in note
+    assert "of 2 updates" in note
