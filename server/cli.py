@@ -232,13 +232,13 @@ def _overrides(parsed: argparse.Namespace) -> dict[str, object]:
 def _run(parsed: argparse.Namespace) -> int:
     from fedgen.errors import SettingError
     from fedgen.registry import declared_class, search_in
-    from fedgen.server.experiment_file import home_of, read_text
+    from fedgen.server.experiment_file import module_folder_of, read_text
     from fedgen.server.store.run_folder import choose
 
     if parsed.debug and (parsed.address or parsed.chaos):
         raise SettingError("--debug runs in one process, and --address and --chaos need Ray workers; leave them out")
     path = Path(parsed.file)
-    search_path = (home_of(path), *_search_path_beside(path))
+    search_path = (module_folder_of(path), *_search_path_beside(path))
     search_in(search_path)
     if parsed.out is not None and not parsed.check:
         choose(parsed.out, path.stem)  # before parts are imported that need torch
@@ -262,14 +262,14 @@ def _experiment_in(path: Path, settings: Mapping[str, object]) -> Experiment:
     if "sweep" not in tables:
         return experiment_of(tables, str(path), settings)
     from fedgen.server.study.overrides import override_sweep
-    from fedgen.server.study.plan import first_of
+    from fedgen.server.study.plan import plan_first_run
     from fedgen.server.study.table import SEED, parse_sweep
 
     tables = override_sweep(tables, {key: [value] for key, value in settings.items()})
     sweep = tables.pop("sweep")
     if SEED in settings:
         sweep.pop("seeds", None)
-    name, experiment = first_of(tables, parse_sweep(sweep, str(path)), str(path))
+    name, experiment = plan_first_run(tables, parse_sweep(sweep, str(path)), str(path))
     others = f"--set chooses another one, `fedgen sweep {path}` runs all"
     print(f"note: the first run of {path}{f': {name}' if name else ''}; {others}", file=sys.stderr)
     return experiment
@@ -277,12 +277,12 @@ def _experiment_in(path: Path, settings: Mapping[str, object]) -> Experiment:
 
 def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
     """Print what the run would be: its settings, with every "auto" replaced, its memory plan, its nodes, and notes."""
-    from fedgen.data.hub import planning
+    from fedgen.data.hub import without_loading_large_models
     from fedgen.federation import Federation
     from fedgen.federation.learning import is_pretrained
     from fedgen.federation.resolve import coordinates_on_host
     from fedgen.machine.device import device_of, has_gpu
-    from fedgen.machine.process import process_kept
+    from fedgen.machine.process import restoring_torch_settings
     from fedgen.server.experiment_file import dump
     from fedgen.server.pools.project.snapshot import project_of_run
     from fedgen.server.run.backend import uses_cluster
@@ -295,7 +295,7 @@ def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
     tries_engines = experiment.training.engine not in ("auto", "sequential") or experiment.privacy.per_sample
     has_cluster, exit_code = uses_cluster(experiment), 0
     project = project_of_run(experiment, search_path, has_cluster)
-    with process_kept(), nullcontext() if tries_engines else planning(), project:
+    with restoring_torch_settings(), nullcontext() if tries_engines else without_loading_large_models(), project:
         make: Callable[[Experiment], Federation] = Federation
         # The plan is of use on a machine without a GPU, too.
         if is_pretrained(experiment.model) or (experiment.training.on_gpu and not has_gpu(experiment.training.device)):

@@ -18,7 +18,7 @@ Points = list[tuple[int, float]]
 """(round, value) of the rounds in which a metric is finite."""
 
 
-def complaint(on: str) -> str:
+def why_metric_cannot_select(on: str) -> str:
     """Explain why this metric must not select settings; "" for a validation metric."""
     if MetricName.of(on).split == "validation":
         return ""

@@ -27,7 +27,7 @@ def load_experiment(path: str | Path, overrides: Mapping[str, object] | None = N
     Raises:
         SettingError: The file is unreadable or invalid. The message names the key, the expected and the given value.
     """
-    search_path = (home_of(Path(path)),)
+    search_path = (module_folder_of(Path(path)),)
     registry.search_in(search_path)
     return with_search_path(parse_experiment(read_text(path), str(path), overrides), search_path)
 
@@ -42,7 +42,7 @@ def read_text(path: str | Path) -> str:
         raise SettingError(f"experiment file {error}; `fedgen init` writes a starter") from error
 
 
-def home_of(path: Path) -> str:
+def module_folder_of(path: Path) -> str:
     """Return the folder of the user's modules: that of an experiment file, or the folder of a Flower app itself."""
     return str(path.resolve() if path.is_dir() else path.resolve().parent)
 

@@ -13,7 +13,7 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
-from fedgen.custom.fingerprint import Hasher, code_within
+from fedgen.custom.fingerprint import Hasher, walk_code
 from fedgen.custom.origin import is_user_code
 
 SOURCES: dict[Path, bytes] = {}
@@ -130,8 +130,8 @@ def has_other_code(module: ModuleType, source: bytes) -> bool:
     except (SyntaxError, ValueError):
         return True
     hasher = Hasher(in_data=False)
-    defined = {hasher.digest(code) for code in code_within(compiled)}
-    names = {code.co_qualname for code in code_within(compiled)}  # a reload leaves deleted functions in the module
+    defined = {hasher.digest(code) for code in walk_code(compiled)}
+    names = {code.co_qualname for code in walk_code(compiled)}  # a reload leaves deleted functions in the module
     loaded = (code for code in _loaded_code(module) if code.co_filename == loader.path and code.co_qualname in names)
     return any(hasher.digest(code) not in defined for code in loaded)
 

@@ -22,7 +22,7 @@ from fedgen.custom.arguments import CONVENTIONS, NAME_LIKE_F, bind
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.state_tree import read_tree, write_trees
 from fedgen.custom.tracebacks import format_exception
-from fedgen.custom.wrapped_functions import declared_by, fixed_keywords, layers_of
+from fedgen.custom.wrapped_functions import declared_by, fixed_keywords, unwrap_chain
 from fedgen.errors import FedgenError
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.parameters import Layout, Tensors
@@ -72,7 +72,7 @@ class Constructor:
 
 def _takes_gradients(function: Any) -> bool:
     """Return the callable's attribute `takes_gradients`, or else whether it is an object of ByzFL."""
-    classes = [base for each in layers_of(function) for base in type(each).__mro__]
+    classes = [base for each in unwrap_chain(function) for base in type(each).__mro__]
     is_of_byzfl = any(base.__module__.partition(".")[0] == "byzfl" for base in classes)
     return bool(declared_by(function, "takes_gradients", is_of_byzfl))
 

@@ -24,7 +24,7 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.data_generators import RandomStates
-from fedgen.custom.objects import is_data, is_graph
+from fedgen.custom.objects import is_collection, is_graph
 from fedgen.custom.origin import closure_values, is_function, is_importable, is_user_code
 
 DATA_BYTES = 256 << 20
@@ -179,7 +179,7 @@ class Hasher:
         namespace = function.__globals__
         if namespace.get("__name__") != "__main__" and not is_user_code(function.__code__.co_filename):
             return {}
-        names = (name for code in code_within(function.__code__) for name in globals_in(code))
+        names = (name for code in walk_code(function.__code__) for name in global_names_in(code))
         return {name: namespace[name] for name in names if name in namespace}
 
     def _array_parts(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
@@ -229,7 +229,11 @@ def _bytes_of(tensor: Tensor) -> memoryview:
 
 def _is_indexed(value: object) -> bool:
     """Return whether an object is a sequence of samples, rather than one sample with named fields."""
-    return is_data(value) and hasattr(value, "__len__") and not (isinstance(value, Mapping) or hasattr(value, "keys"))
+    return (
+        is_collection(value)
+        and hasattr(value, "__len__")
+        and not (isinstance(value, Mapping) or hasattr(value, "keys"))
+    )
 
 
 def _module_parts(module: nn.Module) -> Iterator[object]:
@@ -260,14 +264,14 @@ def _written_members(cls: type) -> dict[str, object]:
     return members
 
 
-def globals_in(code: CodeType) -> Iterator[str]:
+def global_names_in(code: CodeType) -> Iterator[str]:
     """Yield the global and built-in names that a code object reads."""
     return (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
 
 
-def code_within(code: CodeType) -> Iterator[CodeType]:
+def walk_code(code: CodeType) -> Iterator[CodeType]:
     """Yield the code of a function, and that of the functions and classes which it defines."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from code_within(constant)
+            yield from walk_code(constant)

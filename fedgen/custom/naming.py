@@ -16,7 +16,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from fedgen import registry
-from fedgen.custom.objects import Held, is_data, is_module, lookup, references_in
+from fedgen.custom.objects import HeldObject, is_collection, is_module, lookup, references_in
 from fedgen.custom.origin import is_function, is_importable
 from fedgen.errors import SettingError
 
@@ -31,12 +31,12 @@ _GIVEN_MODULES = WeakValueDictionary[str, Any]()
 """The user's own modules by the references of their copies, for as long as the user has them."""
 
 
-def by_name(value: Any, held: list[Held], key: str = "") -> Any:
+def replace_objects_by_names(value: Any, held: list[HeldObject], key: str = "") -> Any:
     """Replace the objects in nested tables and lists, and add those that cannot be imported to `held`.
 
     `key` is the dotted key of `value`.
 
-    >>> by_name({"model": partial}, [])
+    >>> replace_objects_by_names({"model": partial}, [])
     {'model': {'name': 'functools:partial'}}
     """
     if isinstance(value, os.PathLike):
@@ -49,9 +49,11 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
     if key == "data.partition" and _are_index_lists(value):
         return {"name": "indices", "lists": _hold(_plain_index_lists(value), held, of_data=True)}
     if isinstance(value, Mapping):
-        return {name: by_name(item, held, f"{key}.{name}" if key else name) for name, item in value.items()}
+        return {
+            name: replace_objects_by_names(item, held, f"{key}.{name}" if key else name) for name, item in value.items()
+        }
     if isinstance(value, list | tuple):
-        return type(value)(by_name(item, held, key) for item in value)
+        return type(value)(replace_objects_by_names(item, held, key) for item in value)
     if (isinstance(value, type) or is_function(value)) and is_importable(value):
         return f"{value.__module__}:{value.__qualname__}"
     # An instance of a rule or an attack may be callable, but is no custom function.
@@ -61,7 +63,7 @@ def by_name(value: Any, held: list[Held], key: str = "") -> Any:
     return value
 
 
-def objects_of_results(value: object) -> tuple[Held, ...]:
+def objects_of_results(value: object) -> tuple[HeldObject, ...]:
     """Return the held objects of the earlier runs that these settings name by their `Result`.
 
     A run that draws from the generator of an earlier one needs that run's objects to load it.
@@ -138,25 +140,25 @@ def _is_data_object(value: object) -> bool:
     if isinstance(value, Mapping):
         return "name" not in value and any(map(_is_data_object, value.values()))
     if isinstance(value, list | tuple):
-        return any(is_data(item) for item in value[:1])
+        return any(is_collection(item) for item in value[:1])
     module = type(value).__module__
-    return module == "fedgen.contracts.dataset" or (is_data(value) and not module.startswith("fedgen.settings"))
+    return module == "fedgen.contracts.dataset" or (is_collection(value) and not module.startswith("fedgen.settings"))
 
 
 def _is_graph_or_matrix(value: object) -> bool:
     """Return whether a value may be a graph or a matrix, rather than the name or the table of a topology."""
     is_table = isinstance(value, Mapping) and not type(value).__module__.startswith(("networkx.", "scipy."))
-    return is_data(value) and not is_table and not type(value).__module__.startswith("fedgen.")
+    return is_collection(value) and not is_table and not type(value).__module__.startswith("fedgen.")
 
 
 def _are_index_lists(value: Any) -> bool:
     """Return whether a value has a collection for each client, rather than the name or the table of a partition."""
-    if not is_data(value) or type(value).__module__.startswith("fedgen.") or not hasattr(value, "__len__"):
+    if not is_collection(value) or type(value).__module__.startswith("fedgen.") or not hasattr(value, "__len__"):
         return False
     if len(value) == 0:
         return False
     by_client = list(value.values()) if isinstance(value, Mapping) else _plain(value)
-    return all(is_data(indices) for indices in by_client)
+    return all(is_collection(indices) for indices in by_client)
 
 
 def _plain_index_lists(partition: Any) -> dict[str, list[Any]]:
@@ -180,7 +182,7 @@ def _copy_containers(data: Any) -> Any:
     return data.copy() if type(data) is list else data
 
 
-def _hold(value: Any, held: list[Held], of_data: bool = False, is_copy: bool = False) -> str:
+def _hold(value: Any, held: list[HeldObject], of_data: bool = False, is_copy: bool = False) -> str:
     """Add an object to `held`, and return its reference. A module is copied, as the user may change it later."""
     given = value
     if is_module(value):
@@ -188,7 +190,7 @@ def _hold(value: Any, held: list[Held], of_data: bool = False, is_copy: bool = F
         is_copy = True
     digest, modules = registry.plugin("fingerprint")(value, of_data)
     reference = f"object:{_label_of(value)}-{digest[:12]}"
-    held.append(Held(reference, value, modules, shared=not (of_data or is_copy)))
+    held.append(HeldObject(reference, value, modules, shared=not (of_data or is_copy)))
     if is_module(given):
         _GIVEN_MODULES[reference] = given
     return reference
@@ -204,13 +206,13 @@ def _label_of(value: object) -> str:
     return re.sub(r"\W", "", str(name)) or "object"
 
 
-def hold_modules_again(tables: object) -> list[Held]:
+def hold_modules_again(tables: object) -> list[HeldObject]:
     """Return the held objects that these settings refer to, even if their experiment no longer exists.
 
     The copy of a module is freed with its experiment, so the user's original is copied again. If that has changed in
     the meantime, it gets another reference.
     """
-    held: list[Held] = []
+    held: list[HeldObject] = []
     for _, reference in references_in(tables):
         existing = lookup(reference)
         if existing:
@@ -220,7 +222,7 @@ def hold_modules_again(tables: object) -> list[Held]:
     return held
 
 
-def check_unchanged(key: str, held: Held) -> None:
+def check_unchanged(key: str, held: HeldObject) -> None:
     """Raise SettingError if a function reads other values than when the experiment was created."""
     if not held.shared:
         return

@@ -2,7 +2,7 @@
 
 A reference ends in a hash of the object, so it is the same in every process. This module finds the object behind one.
 
-Each experiment keeps a `Held` record for each of its objects. The registry here refers to these records weakly, so an
+Each experiment keeps a `HeldObject` for each of its objects. The registry here refers to these records weakly, so an
 object is freed with its last experiment. A worker has no such experiment, and keeps what it gets through `receive`.
 """
 
@@ -27,7 +27,7 @@ _USE_COUNTER = count()
 
 
 @dataclass(eq=False)
-class Held:
+class HeldObject:
     """An object that can be found by its reference, for as long as an experiment or a result has this record.
 
     Attributes:
@@ -55,7 +55,7 @@ class Held:
         The function is pickled by its reference, and does not keep the object alive.
         """
         reference, value = self.reference, self.value
-        is_factory = callable(value) and not is_module(value) and not is_data(value)
+        is_factory = callable(value) and not is_module(value) and not is_collection(value)
 
         def make(**keywords: object) -> Any:
             return get(reference)(**keywords) if is_factory else get(reference)
@@ -65,7 +65,7 @@ class Held:
         vars(make)["__signature__"] = inspect.signature(value) if is_factory else inspect.Signature()
         return make
 
-    def __deepcopy__(self, memo: object) -> Held:
+    def __deepcopy__(self, memo: object) -> HeldObject:
         return self
 
     def __reduce__(self) -> tuple[type[None], tuple[()]]:
@@ -73,9 +73,9 @@ class Held:
         return type(None), ()
 
 
-_HELD: WeakSet[Held] = WeakSet()
+_HELD: WeakSet[HeldObject] = WeakSet()
 """All records of this process."""
-_RECEIVED: dict[int, Held] = {}
+_RECEIVED: dict[int, HeldObject] = {}
 """The records that another process has sent, by the hash of their pickle."""
 
 
@@ -99,24 +99,24 @@ def references_in(value: object, key: str = "") -> Iterator[tuple[str, str]]:
         yield key, str(value)
 
 
-def prefer(objects: Iterable[Held]) -> None:
+def prefer(objects: Iterable[HeldObject]) -> None:
     """Let `lookup` choose these. Two data sets may have one reference, as only a few samples are hashed."""
     for held in objects:
         held.last_use = next(_USE_COUNTER)
 
 
-def forget(objects: Iterable[Held]) -> None:
+def forget(objects: Iterable[HeldObject]) -> None:
     """Keep `lookup` from finding these, even if something still has them."""
     _HELD.difference_update(objects)
 
 
-def lookup(reference: str) -> Held | None:
+def lookup(reference: str) -> HeldObject | None:
     """Return the most recently preferred object with this reference, if any."""
     matches = [held for held in _HELD if held.reference == reference]
     return max(matches, key=lambda held: held.last_use, default=None)
 
 
-def held_in(tables: Callable[[], object]) -> tuple[Held, ...]:
+def find_held_objects(tables: Callable[[], object]) -> tuple[HeldObject, ...]:
     """Return the objects of this process to which `tables()` refers."""
     if not _HELD:  # which saves building the tables
         return ()
@@ -151,7 +151,7 @@ def receive(pickled: Mapping[str, bytes]) -> None:
     received = {}
     for reference, contents in pickled.items():
         key = hash(contents)  # an object that is sent again is not unpickled again
-        received[key] = _RECEIVED.get(key) or Held(reference, *pickle.loads(contents))
+        received[key] = _RECEIVED.get(key) or HeldObject(reference, *pickle.loads(contents))
     _RECEIVED.clear()
     _RECEIVED.update(received)
     prefer(received.values())
@@ -160,7 +160,7 @@ def receive(pickled: Mapping[str, bytes]) -> None:
 @contextmanager
 def standing_in(reference: str, value: object) -> Iterator[None]:
     """Let a reference mean another object for a while."""
-    held = Held(reference, value)
+    held = HeldObject(reference, value)
     try:
         yield
     finally:
@@ -177,14 +177,14 @@ def is_graph(value: object) -> bool:
     return any(base.__module__ == "networkx.classes.graph" for base in type(value).__mro__)
 
 
-def is_data(value: object) -> bool:
+def is_collection(value: object) -> bool:
     """Return whether a value is a collection of samples or of data sets."""
     has_items = hasattr(type(value), "__getitem__") or hasattr(type(value), "__iter__")
     return has_items and not (isinstance(value, str | bytes | type) or is_module(value))
 
 
 def __getattr__(name: str) -> Callable[..., Any]:
-    """Let pickle find the functions of `Held.maker`."""
+    """Let pickle find the functions of `HeldObject.maker`."""
     held = lookup(name)
     if held is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -9,7 +9,7 @@ from dataclasses import is_dataclass
 from types import CodeType, SimpleNamespace
 from typing import Any
 
-from fedgen.custom.fingerprint import code_within
+from fedgen.custom.fingerprint import walk_code
 
 
 def fields_read(code: CodeType, name: str, options: Any) -> dict[str, object]:
@@ -38,7 +38,7 @@ def fields_read(code: CodeType, name: str, options: Any) -> dict[str, object]:
 
 def _uses_of_global(code: CodeType, name: str) -> Iterator[tuple[dis.Instruction, dis.Instruction]]:
     """Yield the two instructions after each load of a global. At the end of the code, both are the last one."""
-    for nested in code_within(code):
+    for nested in walk_code(code):
         instructions = list(dis.get_instructions(nested))
         last = len(instructions) - 1
         for index, instruction in enumerate(instructions[:last]):

@@ -17,7 +17,7 @@ from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from fedgen.custom.fingerprint import code_within, globals_in
+from fedgen.custom.fingerprint import global_names_in, walk_code
 from fedgen.custom.variables import READS_ANY_ATTRIBUTE, VariableReader, is_user_module
 
 FILLING_METHODS = ("append", "add", "setdefault")
@@ -145,9 +145,9 @@ class _Walker(VariableReader):
             self.reach.functions.append(function)
             self.reach.variables.update((module, name) for name in self._globals_of(function))
             self.reach.written.update((module, name) for name in _written_globals(function))
-            for code in code_within(function.__code__):
+            for code in walk_code(function.__code__):
                 self._has_dynamic_imports |= not DYNAMIC_IMPORTS.isdisjoint(code.co_names)
-                if module != "__main__" and "globals" in globals_in(code):  # `globals()` reaches all of the module
+                if module != "__main__" and "globals" in global_names_in(code):  # `globals()` reaches all of the module
                     self._add_members(module, vars(sys.modules[module]))
         # Functions that were sent by value have globals of their own, although their names are equal.
         return super()._variables_of(function), self._globals_of(function)
@@ -192,7 +192,7 @@ def _words_in(text: str) -> set[str]:
 
 def _written_globals(function: FunctionType) -> Iterator[str]:
     """Yield the globals that a function assigns, or fills as in `NAME[key] = value` and `NAME.append(value)`."""
-    for code in code_within(function.__code__):
+    for code in walk_code(function.__code__):
         instructions = [*dis.get_instructions(code)]
         # The assignment `NAME[key] = value` begins at the same source position as its load of NAME.
         item_assignments = {_start_of(current) for current in instructions if current.opname == "STORE_SUBSCR"}

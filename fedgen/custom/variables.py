@@ -16,7 +16,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.fingerprint import Hasher, code_within, globals_in
+from fedgen.custom.fingerprint import Hasher, global_names_in, walk_code
 from fedgen.custom.option_fields import fields_read
 from fedgen.custom.origin import is_user_code
 
@@ -161,9 +161,9 @@ class VariableReader(Hasher):
 
     def _scan_code(self, function: FunctionType) -> None:
         """Record the names in a function, its imports, and its calls whose input is unknown."""
-        for code in code_within(function.__code__):
+        for code in walk_code(function.__code__):
             self._names_in_code.update(code.co_names, _strings_in(code.co_consts))
-            calls = READS_FILES.intersection(code.co_names) | DYNAMIC_BUILTINS.intersection(globals_in(code))
+            calls = READS_FILES.intersection(code.co_names) | DYNAMIC_BUILTINS.intersection(global_names_in(code))
             self._unknown.update(f"{function.__qualname__} calls {name}" for name in calls)
             self._follow_imports(code, function.__globals__.get("__package__") or "")
 

@@ -87,7 +87,7 @@ def _convert_scales(layer: Any, copies: dict[int, Any], convert: Convert) -> Non
     weight = copies[id(layer.weight)]
     if hasattr(weight, "quant_state"):
         weight.module = None  # the original layer
-        weight.quant_state = converted_state(layer.weight.quant_state, convert)
+        weight.quant_state = copy_quant_state(layer.weight.quant_state, convert)
         copies[id(layer.weight.quant_state)] = weight.quant_state
     elif weight.dtype == torch.int8:
         # The first forward pass moves the scales from the weight to the layer. A copy begins before that.
@@ -99,13 +99,13 @@ def _convert_scales(layer: Any, copies: dict[int, Any], convert: Convert) -> Non
         copies[id(layer.state)] = state
 
 
-def converted_state(state: Any, convert: Convert) -> Any:
+def copy_quant_state(state: Any, convert: Convert) -> Any:
     """Copy bitsandbytes' record of the scales of a 4-bit weight, with converted tensors."""
     if state is None:
         return None
     converted = copy(state)
     vars(converted).update({name: convert(each) for name, each in vars(state).items() if isinstance(each, Tensor)})
-    converted.state2 = converted_state(state.state2, convert)  # the scales of the scales, if these are quantised
+    converted.state2 = copy_quant_state(state.state2, convert)  # the scales of the scales, if these are quantised
     return converted
 
 

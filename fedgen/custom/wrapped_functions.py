@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 
-def layers_of(function: Any) -> Iterator[Any]:
+def unwrap_chain(function: Any) -> Iterator[Any]:
     """Yield a callable, and then what it wraps: through partials, bound methods and `functools.wraps`."""
     while function is not None:
         yield function
@@ -17,7 +17,7 @@ def layers_of(function: Any) -> Iterator[Any]:
 
 def declared_by(function: Any, attribute: str, default: Any) -> Any:
     """Return an attribute of a callable, or else of the nearest callable that it wraps."""
-    for layer in layers_of(function):
+    for layer in unwrap_chain(function):
         if hasattr(layer, attribute):
             return getattr(layer, attribute)
     return default
@@ -25,5 +25,5 @@ def declared_by(function: Any, attribute: str, default: Any) -> Any:
 
 def fixed_keywords(function: Any) -> dict[str, object]:
     """Return the keyword arguments that `functools.partial` has bound."""
-    partials = [each for each in layers_of(function) if isinstance(each, partial)]
+    partials = [each for each in unwrap_chain(function) if isinstance(each, partial)]
     return {name: value for each in reversed(partials) for name, value in each.keywords.items()}

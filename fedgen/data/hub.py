@@ -81,7 +81,7 @@ _PLANNING = ContextVar("planning", default=False)
 
 
 @contextmanager
-def planning() -> Iterator[None]:
+def without_loading_large_models() -> Iterator[None]:
     """Enter a dry run, in which large models are not loaded and a folder needs only a configuration."""
     token = _PLANNING.set(True)
     try:
@@ -110,7 +110,7 @@ class HubSnapshot:
     def of(cls, name: str, revision: str | None = None, weights: bool = True) -> HubSnapshot:
         """Resolve a model at a commit, branch or tag (default: the latest), and download any missing files.
 
-        Unless `weights` is set, the weights of a large model are not downloaded during `planning`.
+        Unless `weights` is set, the weights of a large model are not downloaded during `without_loading_large_models`.
         """
         if name == registry.HUB:
             raise SettingError("'hub' stands for the name of a model, such as 'distilbert/distilbert-base-uncased'")

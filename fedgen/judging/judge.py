@@ -13,8 +13,8 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.scaling import Scaling
-from fedgen.custom.naming import by_name
-from fedgen.custom.objects import Held
+from fedgen.custom.naming import replace_objects_by_names
+from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError, suggest
 from fedgen.judging.baselines import sample_gaussians
 from fedgen.judging.classifiers import (
@@ -117,8 +117,8 @@ def _evaluate_samples(
     if scaling is not None:
         samples = {name: (scaling.scaled(x), y) for name, (x, y) in samples.items()}
     classes = 1 + max(int(y.max()) for _, y in samples.values())
-    held: list[Held] = []  # which keeps an object until the samples are evaluated
-    choice = None if encoder is None else Choice.model_validate(by_name(encoder, held, "encoder"))
+    held: list[HeldObject] = []  # which keeps an object until the samples are evaluated
+    choice = None if encoder is None else Choice.model_validate(replace_objects_by_names(encoder, held, "encoder"))
     chosen = SampleEvaluator(classifiers=tuple(classifiers), encoder=choice, scaling=scaling, largest_side=judged_size)
     (real_x, real_y), (test_x, test_y), (fake_x, fake_y) = (samples[name] for name in ("real", "test", "synthetic"))
     return chosen.judge(real_x.float(), real_y, test_x.float(), test_y, fake_x.float(), fake_y, classes).metrics

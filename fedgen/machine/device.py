@@ -39,7 +39,7 @@ def _visible_gpus() -> tuple[str, list[str] | None]:
     return (name, [each.strip() for each in os.environ[name].split(",")]) if name else ("CUDA_VISIBLE_DEVICES", None)
 
 
-def showing_only(index: int) -> dict[str, str]:
+def environment_for_gpu(index: int) -> dict[str, str]:
     """Return the environment variable with which a new process sees only this one of the GPUs."""
     name, visible = _visible_gpus()
     return {name: str(index) if visible is None else visible[index]}

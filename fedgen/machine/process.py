@@ -70,7 +70,7 @@ def _refused_operation(error: BaseException | None) -> str:
 
 
 @contextmanager
-def process_kept() -> Iterator[None]:
+def restoring_torch_settings() -> Iterator[None]:
     """Reset torch's modes inside the block, and restore its settings, its GPU and the BLAS threads on exit."""
     with as_in_a_new_process():
         threads = torch.get_num_threads()

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from torch.nn.utils.parametrize import is_parametrized, type_before_parametrizations
 
-from fedgen.custom.weight_copies import converted_state, is_from_package
+from fedgen.custom.weight_copies import copy_quant_state, is_from_package
 from fedgen.data.hub import package
 from fedgen.models.frozen import override_members
 from fedgen.models.mapped import move_into
@@ -45,7 +45,7 @@ class PackedWeight:
 
     def to(self, device: torch.device) -> PackedWeight:
         codes = move_into(torch.empty_like(self.codes, device=device), self.codes)
-        return PackedWeight(codes, converted_state(self.state, lambda tensor: tensor.to(device)))
+        return PackedWeight(codes, copy_quant_state(self.state, lambda tensor: tensor.to(device)))
 
     def values(self, dtype: torch.dtype) -> Tensor:
         state = copy(self.state)

@@ -234,10 +234,10 @@ def conflict(message: str) -> PydanticCustomError:
     return PydanticCustomError("conflict", "{why}", {"why": message})
 
 
-def with_optimizer(training: Mapping[str, object], model: object = None) -> Table:
+def with_default_optimizer(training: Mapping[str, object], model: object = None) -> Table:
     """Return [training] with the optimiser defaults of the method, or else those for fine-tuning a pretrained model.
 
-    >>> with_optimizer({"method": "servergen", "optimizer": {"name": "adam", "lr": 0.01}})["optimizer"]
+    >>> with_default_optimizer({"method": "servergen", "optimizer": {"name": "adam", "lr": 0.01}})["optimizer"]
     {'name': 'adam', 'beta1': 0.5, 'beta2': 0.9, 'lr': 0.01}
     """
     optimizer = training.get("optimizer")

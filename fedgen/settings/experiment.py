@@ -13,8 +13,8 @@ from pydantic import Field, ValidationError, model_validator
 from fedgen import registry
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.json_types import Table
-from fedgen.custom.naming import by_name, objects_of_results
-from fedgen.custom.objects import Held, held_in, prefer
+from fedgen.custom.naming import objects_of_results, replace_objects_by_names
+from fedgen.custom.objects import HeldObject, find_held_objects, prefer
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.errors import SettingError
 from fedgen.files.keys import put
@@ -28,10 +28,10 @@ from fedgen.settings.choice import (
     conflict,
     name_of,
     traits_of,
+    with_default_optimizer,
     with_gan_defaults,
     with_implied,
     with_language_defaults,
-    with_optimizer,
     with_rounds,
 )
 from fedgen.settings.combinations import Stage
@@ -43,7 +43,15 @@ from fedgen.settings.frozen_hash import digest
 from fedgen.settings.identity import decisive_settings
 from fedgen.settings.idle import SettingsInUse
 from fedgen.settings.names import check_names, drop_others, explain_errors
-from fedgen.settings.old_keys import HOMES, OldKeys, beside, check_agreement, migrate_keys, move_old_keys, place_in
+from fedgen.settings.old_keys import (
+    HOMES,
+    OldKeys,
+    beside,
+    check_old_and_new_keys_agree,
+    migrate_keys,
+    move_old_keys,
+    place_in,
+)
 from fedgen.settings.presets import preset_of
 from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
 from fedgen.settings.sections import (
@@ -214,13 +222,13 @@ class Experiment(SettingsInUse, Section):
         given = {
             name: table for name, table in locals().items() if name in type(self).model_fields and table is not None
         }
-        held: list[Held] = []
-        tables, old = migrate_keys(by_name({**given, **unknown}, held), _receives_all)
+        held: list[HeldObject] = []
+        tables, old = migrate_keys(replace_objects_by_names({**given, **unknown}, held), _receives_all)
         if preset := preset_of(tables):
             tables = preset.expand(tables)
         try:
             if isinstance(training := tables.get("training", {}), Mapping):
-                tables["training"] = with_optimizer(training, tables.get("model"))
+                tables["training"] = with_default_optimizer(training, tables.get("model"))
             tables = with_data_defaults(tables)
             super().__init__(**with_gan_defaults(with_language_defaults(with_rounds(with_implied(tables)))))
         except ValidationError as error:
@@ -229,7 +237,7 @@ class Experiment(SettingsInUse, Section):
         if preset and (wrong := [*preset.conflicts(self.training, self.federation, self.privacy)]):
             raise SettingError("\n".join(wrong))
         vars(self)["_old"] = old
-        vars(self)["_objects"] = held_in(self.model_dump)
+        vars(self)["_objects"] = find_held_objects(self.model_dump)
         vars(self)["_of_results"] = objects_of_results(given)
         vars(self)["federation"] = beside(self.federation, {name: getattr(self, name) for name in HOMES})
         if self.federation.has_default_cohort:
@@ -242,7 +250,7 @@ class Experiment(SettingsInUse, Section):
         return held
 
     @property
-    def objects(self) -> tuple[Held, ...]:
+    def objects(self) -> tuple[HeldObject, ...]:
         """The Python objects to which its settings refer. They can be found for as long as the experiment exists."""
         return tuple(filter(None, vars(self).get("_objects", ())))
 
@@ -371,7 +379,7 @@ class Experiment(SettingsInUse, Section):
 
     @property
     def _has_suggested_optimizer(self) -> bool:
-        suggested = TrainingSection.model_validate(with_optimizer({"method": self.training.method}, self.model))
+        suggested = TrainingSection.model_validate(with_default_optimizer({"method": self.training.method}, self.model))
         return self.training.optimizer == suggested.optimizer
 
     def replace(self, **tables: Any) -> Experiment:
@@ -392,9 +400,9 @@ class Experiment(SettingsInUse, Section):
         5
         """
         prefer(self.objects)
-        held: list[Held] = []
+        held: list[HeldObject] = []
         of_results = objects_of_results(tables)
-        tables, old = move_old_keys(_as_tables(by_name(tables, held)))
+        tables, old = move_old_keys(_as_tables(replace_objects_by_names(tables, held)))
         merged: Table = {name: getattr(self, name) for name in type(self).model_fields}
         present = {name: merged[name].model_dump() for name in merged.keys() & tables.keys()}
         if "device" not in self.training.model_fields_set:  # only the default gets a note about an idle GPU
@@ -496,7 +504,7 @@ def experiment_of(tables: Table, source: str, overrides: Mapping[str, object] | 
 
 def with_overrides(tables: Table, source: str, overrides: Mapping[str, object] | None = None) -> Table:
     """Apply `overrides` in place, each component before its parameters. Checks names early if torch is not imported."""
-    check_agreement(overrides or {})
+    check_old_and_new_keys_agree(overrides or {})
     drop_others(tables, overrides or {}, Experiment)
     for path, value in parts_first(overrides or {}).items():
         set_in(tables, path, value)

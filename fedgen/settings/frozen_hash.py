@@ -169,10 +169,10 @@ READINGS = {"corpus": 3, "encoded": 6, "images": 3, "table": 5, "text": 3, "toke
 NORMS_BY_NAME = "aggregation.wrappers.variance_correction.norms_by_name"
 
 
-def confused_settings(tables: Tables) -> dict[str, object]:
+def settings_hashed_as_default(tables: Tables) -> dict[str, object]:
     """Return {path: value} of the settings that the hash takes for their default, although the result may differ.
 
-    >>> confused_settings({"byzantine": {"attack": {"boost_model": True, "full_search": False}}})
+    >>> settings_hashed_as_default({"byzantine": {"attack": {"boost_model": True, "full_search": False}}})
     {'byzantine.attack.boost_model': True}
     """
     dataset = get(tables, "data.dataset.name", "")

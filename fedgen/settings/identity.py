@@ -22,13 +22,13 @@ def decisive_settings(tables: Tables) -> Table:
         since = setting.history.since
         if since and since.version not in FROZEN_VERSIONS and setting.equals(setting.value_if_absent(tables)):
             setting.table.pop(setting.key, None)  # TOML stores no None
-    return frozen_hash.hashed_settings(settings, keep=frozen_hash.confused_settings(settings))
+    return frozen_hash.hashed_settings(settings, keep=frozen_hash.settings_hashed_as_default(settings))
 
 
 def stored_identities(tables: Tables, absent: Collection[str]) -> list[str]:
     """Return the hashes that versions without the `absent` settings may have stored for these tables.
 
-    Different experiments can share the second one, so `frozen_hash.confused_settings` must be compared too.
+    Different experiments can share the second one, so `settings_hashed_as_default` must be compared too.
     """
     settings = without_earlier_values(with_equivalent_defaults(tables), absent)
     return [frozen_hash.digest(decisive_settings(settings)), frozen_hash.digest(frozen_hash.hashed_settings(settings))]

@@ -93,7 +93,7 @@ def move_old_keys(tables: Tables) -> tuple[Tables, tuple[str, ...]]:
     tables = _as_tables(tables) if old else tables
     for path in old:
         value = get(tables, path)
-        check_agreement({path: value, MOVED[path]: get(tables, MOVED[path], value)})
+        check_old_and_new_keys_agree({path: value, MOVED[path]: get(tables, MOVED[path], value)})
         tables = put(drop(tables, path), MOVED[path], value)
     return tables, old
 
@@ -107,7 +107,7 @@ def migrate_keys(tables: Tables, has_faults: Callable[[Tables], bool] = lambda _
     return tables, OldKeys(old, idle)
 
 
-def check_agreement(settings: Mapping[str, object]) -> None:
+def check_old_and_new_keys_agree(settings: Mapping[str, object]) -> None:
     """Raise SettingError if an old dotted key and its new one have different values."""
     for old in (old for old in MOVED if old in settings):
         for other in (key for key in settings if MOVED.get(key, key) == MOVED[old]):
@@ -119,10 +119,10 @@ def check_agreement(settings: Mapping[str, object]) -> None:
                 )
 
 
-def new_path(path: str) -> str:
+def to_current_key(path: str) -> str:
     """The dotted key as it is written now.
 
-    >>> new_path("federation.topology.degree"), new_path("federation.rounds")
+    >>> to_current_key("federation.topology.degree"), to_current_key("federation.rounds")
     ('gossip.topology.degree', 'federation.rounds')
     """
     old = _key_of(path)
@@ -141,14 +141,14 @@ def old_keys(paths: Iterable[str]) -> tuple[str, ...]:
 
 def place_in(tables: Tables, path: str) -> tuple[Tables, str]:
     """Tables in which a key can be set, and its dotted path there: the old one where any of both has it."""
-    new = _key_of(new_path(path))
+    new = _key_of(to_current_key(path))
     present = [key for key in (*MOVED, new) if MOVED.get(key, key) == new and get(tables, key, ABSENT) is not ABSENT]
     old = next((key for key in (*present, _key_of(path)) if key in MOVED), "")
     if not old:
         return tables, path
     for key in present:
         tables = put(drop(tables, key), old, get(tables, key))
-    return tables, f"{old}{new_path(path)[len(new) :]}"
+    return tables, f"{old}{to_current_key(path)[len(new) :]}"
 
 
 def _key_of(path: str) -> str:

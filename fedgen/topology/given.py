@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 from torch import Tensor
 
-from fedgen.custom.objects import is_data
+from fedgen.custom.objects import is_collection
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.machine.libraries import networkx as nx
@@ -24,7 +24,7 @@ FORMS = "a networkx graph or a square matrix of mixing weights"
 
 def topology_of(member: Any) -> Any:
     """Adapt what `gossip.topology` names: a graph or a matrix becomes a class. Anything else is returned unchanged."""
-    if isclass(member) or not is_data(member):
+    if isclass(member) or not is_collection(member):
         return member
 
     class FixedTopology(Topology):

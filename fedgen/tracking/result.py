@@ -12,7 +12,7 @@ import numpy as np
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.notes import WarningNote
-from fedgen.custom.objects import Held
+from fedgen.custom.objects import HeldObject
 from fedgen.tracking.predictions import Predictions, frame_of
 from fedgen.tracking.record import Metrics, RoundRecord, strict
 
@@ -106,7 +106,7 @@ class Result:
     baseline: float | None = None
     saved_metrics: Metrics | None = None
     initial_metrics: Metrics | None = None
-    objects: tuple[Held, ...] = field(default=(), repr=False, compare=False)
+    objects: tuple[HeldObject, ...] = field(default=(), repr=False, compare=False)
     auto_rule: str = ""
     classes: tuple[str | None, ...] = field(default=(), repr=False)
     warnings: tuple[WarningNote, ...] = field(default=(), repr=False)

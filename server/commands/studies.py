@@ -150,7 +150,7 @@ def _add_sides(parser: argparse.ArgumentParser) -> None:
 def _sweep(parsed: argparse.Namespace) -> int:
     from fedgen.errors import SettingError
     from fedgen.registry import search_in
-    from fedgen.server.experiment_file import home_of, read_text
+    from fedgen.server.experiment_file import module_folder_of, read_text
     from fedgen.server.study.overrides import override_sweep
     from fedgen.server.study.plan import precheck_sweep
     from fedgen.settings.experiment import parse_values, tables_of
@@ -163,7 +163,7 @@ def _sweep(parsed: argparse.Namespace) -> int:
     sides = {"rows": parsed.rows, "columns": parsed.columns}
     tables["sweep"] |= {name: words for name, words in sides.items() if words is not None}
     at_once = parse_runs_at_once(parsed.runs_at_once)
-    search_path = (home_of(path),)
+    search_path = (module_folder_of(path),)
     search_in(search_path)
     try:
         precheck_sweep(tables, str(path))
@@ -189,11 +189,11 @@ def _run_study(
 
     with study_view_for(sys.stdout, json=parsed.json) as view:
         from fedgen.server.study.runner import StudyOptions
-        from fedgen.server.study.sweep import study_of  # needs torch
+        from fedgen.server.study.sweep import run_sweep  # needs torch
 
         options = StudyOptions(at_once, search_path, parsed.accept_code, _part(parsed.part))
         try:
-            study = study_of(tables, str(Path(parsed.file)), parsed.out, options, view)
+            study = run_sweep(tables, str(Path(parsed.file)), parsed.out, options, view)
         except StudyStopped as interrupt:
             return interrupt.study, True
     return study, False
@@ -237,17 +237,17 @@ def parse_seeds(text: str) -> int | list[int]:
 
 def _compare(parsed: argparse.Namespace) -> int:
     from fedgen.server.compare.formats import as_lines
-    from fedgen.server.compare.runs import read_runs, without_earlier
+    from fedgen.server.compare.runs import read_runs, without_dropped_runs
     from fedgen.server.compare.table import left_out, remarks, table_of, with_client_columns
-    from fedgen.server.compare.targets import with_costs
+    from fedgen.server.compare.targets import with_cost_columns
 
     folders = [Path(folder) for folder in parsed.folders]
     every = read_runs(folders)
-    runs = _select(without_earlier(every), folders, parsed.select, parsed.on)
+    runs = _select(without_dropped_runs(every), folders, parsed.select, parsed.on)
     spread, at = "interval" if parsed.interval else "deviation", "chosen" if parsed.chosen else "last"
     table = table_of(runs, parsed.metric, spread, at, [run for run in every if run.earlier])  # type: ignore[arg-type]
     shown = table if parsed.metric else with_client_columns(table)
-    table, shown = (with_costs(each, parsed.against, parsed.target) for each in (table, shown))
+    table, shown = (with_cost_columns(each, parsed.against, parsed.target) for each in (table, shown))
     axes, sides = _axes(table.runs, folders, parsed.rows, parsed.columns)
     for run in table.runs:
         if run.repeats:
@@ -270,8 +270,8 @@ def _select(
     """The runs whose settings are chosen as asked for, or as the study itself chooses them."""
     from fedgen.errors import SettingError
     from fedgen.evaluation.metric_names import in_words
-    from fedgen.server.compare.choose import choice_in, choice_of
-    from fedgen.server.compare.labels import heads_of
+    from fedgen.server.compare.choose import choice_of, select_on_validation
+    from fedgen.server.compare.labels import column_headings
     from fedgen.server.compare.runs import labels_in
     from fedgen.server.store.file_names import RUNS, STUDY
     from fedgen.server.store.stored_run import Index
@@ -284,10 +284,10 @@ def _select(
         )
     if len(folders) > 1 or not (folders[0] / STUDY).is_file() or not (rule := (index := Index.read(folders[0])).select):
         return runs
-    over = ", ".join(heads_of(rule["over"], [run.config for run in runs], labels_in(runs)).values())
+    over = ", ".join(column_headings(rule["over"], [run.config for run in runs], labels_in(runs)).values())
     every = f"`fedgen compare {folders[0] / RUNS}` has all runs"
     print(f"{over}: chosen by {in_words(rule['on'])}; {every}", file=sys.stderr)
-    return choice_in(index, runs)
+    return select_on_validation(index, runs)
 
 
 def _axes(
@@ -312,11 +312,11 @@ def _key(word: str, runs: Sequence[Run], option: str) -> str:
     from fedgen.errors import SettingError, suggest
     from fedgen.server.compare.labels import find_keys
     from fedgen.server.compare.runs import heads_in, names_of
-    from fedgen.settings.old_keys import new_path
+    from fedgen.settings.old_keys import to_current_key
 
     names = names_of(runs)
     found = find_keys(word, heads_in(runs))
-    word = new_path(word)
+    word = to_current_key(word)
     if len(found) == 1:
         return found[0]
     if option == "--select" and any(f"{word}.".startswith(f"{key}.") for key in names):

@@ -9,7 +9,7 @@ from math import inf, isclose
 from typing import Literal, NamedTuple
 
 from fedgen.evaluation.metric_names import MetricName
-from fedgen.server.compare.differences import is_within, key_of
+from fedgen.server.compare.differences import as_hashable, is_within
 from fedgen.server.compare.runs import Run
 from fedgen.server.early_stopping import deciding
 
@@ -94,7 +94,7 @@ def _group_by(runs: Sequence[Run], over: Collection[str], part: Literal["compare
     groups = defaultdict[Hashable, list[Run]](list)
     for run in runs:
         settings = [split_setting(key, value, over) for key, value in run.settings.items()]
-        groups[tuple(key_of(getattr(setting, part)) for setting in settings)].append(run)
+        groups[tuple(as_hashable(getattr(setting, part)) for setting in settings)].append(run)
     return list(groups.values())
 
 

@@ -10,8 +10,8 @@ from math import inf
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.candidates import Candidate, Comparison, split_setting
-from fedgen.server.compare.differences import is_within, key_of
-from fedgen.server.compare.labels import LABEL, heads_of, labels_of, named_value, names_in
+from fedgen.server.compare.differences import as_hashable, is_within
+from fedgen.server.compare.labels import LABEL, column_headings, format_distinctly, named_value, names_in
 from fedgen.server.compare.runs import Run, heads_in, labels_in
 from fedgen.server.early_stopping import deciding
 from fedgen.server.words import finite, format_count, join_words, states_of
@@ -162,14 +162,14 @@ def _tuned_columns(runs: Sequence[Run], over: Collection[str]) -> dict[str, list
         if inner_keys := [name for name in runs[0].names if is_within(name, key)]:
             names = [", ".join(run.names[name] for name in inner_keys) for run in runs]
         else:
-            labels = labels_of([get(config, key) for config in configs])
+            labels = format_distinctly([get(config, key) for config in configs])
             names = names_in(key, labels, configs, labels_in(runs))
         columns[head] = [named_value(head, name) for name in names]
     return columns
 
 
 def _heads(runs: Sequence[Run], over: Collection[str]) -> dict[str, str]:
-    return heads_of(over, [run.config for run in runs], labels_in(runs))
+    return column_headings(over, [run.config for run in runs], labels_in(runs))
 
 
 def _implied_by_label(runs: Sequence[Run], over: Collection[str]) -> list[str]:
@@ -179,7 +179,7 @@ def _implied_by_label(runs: Sequence[Run], over: Collection[str]) -> list[str]:
         return []
 
     def has_one_value_per_label(key: str) -> bool:
-        values: list[Hashable] = [key_of(split_setting(key, run.settings[key], over).compared) for run in runs]
+        values: list[Hashable] = [as_hashable(split_setting(key, run.settings[key], over).compared) for run in runs]
         return len({*zip(labels, values, strict=True)}) == len({*labels})
 
     return [key for key in runs[0].settings if key != LABEL and has_one_value_per_label(key)]

@@ -10,10 +10,10 @@ from fedgen.errors import SettingError, suggest
 from fedgen.files.keys import get, put
 from fedgen.server.compare.candidates import Comparison, compare_candidates
 from fedgen.server.compare.choice_text import ChoiceText
-from fedgen.server.compare.differences import UNSET, is_within, key_of
+from fedgen.server.compare.differences import UNSET, as_hashable, is_within
 from fedgen.server.compare.labels import LABEL
 from fedgen.server.compare.runs import Run, with_names, with_settings
-from fedgen.server.early_stopping import complaint
+from fedgen.server.early_stopping import why_metric_cannot_select
 from fedgen.server.store.stored_run import TO_HONEST, Index
 
 ROUNDS = "federation.rounds"
@@ -42,7 +42,7 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
 
     Means are over the seeds that all candidates have, and a value that is not finite is the worst.
     """
-    if problem := complaint(on):
+    if problem := why_metric_cannot_select(on):
         raise SettingError(f"select: {problem}")
     known = dict.fromkeys(name for run in runs for name in run.directions)
     if on not in known:
@@ -67,14 +67,16 @@ def _label_chosen(runs: Sequence[Run], comparisons: Sequence[Comparison], over: 
     """Label the selected runs with what differs and what was selected, using the labels from all runs."""
     tuned_keys = [key for key in runs[0].settings if any(is_within(key, one) for one in over)]
     tuned_keys += [one for one in over if not any(is_within(key, one) for key in tuned_keys)]
-    label_of_value = {(key, key_of(value)): run.labels[key] for run in runs for key, value in run.settings.items()}
+    label_of_value = {(key, as_hashable(value)): run.labels[key] for run in runs for key, value in run.settings.items()}
     chosen = [run for comparison in comparisons for run in comparison.chosen_runs]
     undecided = {run.folder for each in comparisons if each.winner is None for run in each.chosen_runs}
     original_configs = {(run.folder, get(run.config, LABEL)): run.config for run in chosen}
     marked = [_with_unset(run, over) if run.folder in undecided else run for run in chosen]
     labelled = []
     for run in with_settings(marked, tuned_keys):
-        labels = {key: label_of_value.get((key, key_of(run.settings[key])), own) for key, own in run.labels.items()}
+        labels = {
+            key: label_of_value.get((key, as_hashable(run.settings[key])), own) for key, own in run.labels.items()
+        }
         labelled.append(replace(run, config=original_configs[run.folder, get(run.config, LABEL)], labels=labels))
     return tuple(with_names(labelled))
 
@@ -87,7 +89,7 @@ def _with_unset(run: Run, over: Collection[str]) -> Run:
     return replace(run, config=config)
 
 
-def choice_in(index: Index, runs: Sequence[Run]) -> RunSelection:
+def select_on_validation(index: Index, runs: Sequence[Run]) -> RunSelection:
     """Return the runs that a study has selected, with all of their rounds."""
     assert index.select is not None
     selection_rounds = index.base.get(ROUNDS)

@@ -42,10 +42,10 @@ class Unset(Enum):
 UNSET = Unset.UNSET
 
 
-def key_of(value: Any) -> Hashable:
+def as_hashable(value: Any) -> Hashable:
     """Return a hashable key for a value. 1, 1.0 and true differ; a component without parameters equals its name.
 
-    >>> key_of(1) == key_of(True), key_of({"name": "mean"}) == key_of("mean")
+    >>> as_hashable(1) == as_hashable(True), as_hashable({"name": "mean"}) == as_hashable("mean")
     (False, True)
     """
     match value:
@@ -54,20 +54,20 @@ def key_of(value: Any) -> Hashable:
         case Mapping():
             items = {key: item for key, item in value.items() if item is not None}
             if items.keys() == {"name"}:
-                return key_of(items["name"])
-            return frozenset((key, key_of(item)) for key, item in items.items())
+                return as_hashable(items["name"])
+            return frozenset((key, as_hashable(item)) for key, item in items.items())
         case list() | tuple():
-            return "list", tuple(map(key_of, value))
+            return "list", tuple(map(as_hashable, value))
     return value if isinstance(value, Hashable) else repr(value)
 
 
-def decisive(table: Mapping[str, object], above: str = "") -> dict[str, object]:
+def result_affecting_settings(table: Mapping[str, object], above: str = "") -> dict[str, object]:
     """Return {dotted key: value} of all settings that may affect a result."""
     settings: dict[str, object] = {}
     for key, value in table.items():
         path = f"{above}{key}"
         if isinstance(value, Mapping):
-            settings |= decisive(value, f"{path}.")
+            settings |= result_affecting_settings(value, f"{path}.")
         elif not path.startswith(IGNORED):
             settings[path] = value
     return settings
@@ -162,7 +162,7 @@ def _add_differing(tables: Sequence[Mapping[str, object]], above: str, by_key: d
     for key in dict.fromkeys(key for table in tables for key in table):
         values = [table.get(key) if table or not above else UNSET for table in tables]
         settings = [value for value in values if value is not UNSET]
-        if len({key_of(value) for value in settings}) < 2:
+        if len({as_hashable(value) for value in settings}) < 2:
             continue
         parts = [value for value in settings if isinstance(value, Mapping)]
         section = not above and key != "model"
@@ -197,7 +197,7 @@ def _differing_within(parts: Sequence[Mapping[str, object]]) -> dict[object, lis
     parameters = {}
     for name, same in by_name.items():
         keys = dict.fromkeys(key for part in same for key in part)
-        parameters[name] = [key for key in keys if len({key_of(part.get(key)) for part in same}) > 1]
+        parameters[name] = [key for key in keys if len({as_hashable(part.get(key)) for part in same}) > 1]
     return parameters
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from fedgen.files.keys import get
 from fedgen.server.compare.differences import UNSET, differing, is_within
-from fedgen.server.compare.labels import labels_of, merge_labels
+from fedgen.server.compare.labels import format_distinctly, merge_labels
 from fedgen.server.compare.requested import BOUND, RULE
 from fedgen.server.compare.runs import Run
 
@@ -25,7 +25,7 @@ def with_expanded_settings(runs: Sequence[Run]) -> list[Run]:
                 columns[key] = [run.settings[key] for run in runs]
     if any(BOUND in run.settings for run in runs):
         columns[BOUND] = [get(config, BOUND, UNSET) for config in configs]
-    labels = {key: labels_of(values) for key, values in columns.items()}
+    labels = {key: format_distinctly(values) for key, values in columns.items()}
     expanded = []
     for position, run in enumerate(runs):
         keys = dict.fromkeys([*columns, *run.settings] if replaced else run.settings)

@@ -11,9 +11,9 @@ from typing import TypeVar
 
 from fedgen.basics.amounts import parse_float
 from fedgen.files.keys import get
-from fedgen.server.compare.differences import IGNORED, UNSET, Config, key_of
+from fedgen.server.compare.differences import IGNORED, UNSET, Config, as_hashable
 from fedgen.settings.display_names import METHOD, method_in_words, part_in_words, setting_in_words
-from fedgen.settings.old_keys import new_path
+from fedgen.settings.old_keys import to_current_key
 
 SHORT, EXACT = 4, 17
 """The usual number of significant digits of a label, and the number that distinguishes all floats."""
@@ -60,15 +60,15 @@ def label_of(value: object, digits: int = SHORT) -> str:
     return "-" if value is UNSET else str(value)
 
 
-def labels_of(values: Sequence[object]) -> list[str]:
+def format_distinctly(values: Sequence[object]) -> list[str]:
     """Format the values of one setting for display, so that only equal values get equal labels.
 
     Numbers get as many digits as distinguish them. Values that still look alike are written as in the experiment file.
 
-    >>> labels_of([0.003, 0.0030001, 0.1]), labels_of([None, "none", 1, 1.0, True])
+    >>> format_distinctly([0.003, 0.0030001, 0.1]), format_distinctly([None, "none", 1, 1.0, True])
     (['0.003', '0.0030001', '0.1'], ['none', '"none"', '1', '1.0', 'true'])
     """
-    keys = [key_of(value) for value in values]
+    keys = [as_hashable(value) for value in values]
     distinct = dict(zip(keys, values, strict=True))
 
     def with_digits(digits: int) -> list[str]:
@@ -99,12 +99,13 @@ def common_settings(configs: Sequence[Mapping[str, Mapping[str, object]]]) -> st
         path: value
         for path, value in first.items()
         if not path.startswith(IGNORED)
-        and len({key_of(config.get(path.partition(".")[0], {}).get(path.partition(".")[2])) for config in configs}) == 1
+        and len({as_hashable(config.get(path.partition(".")[0], {}).get(path.partition(".")[2])) for config in configs})
+        == 1
     }
     return "\n".join(f"{path} = {label_of(value, EXACT)}" for path, value in shared.items())
 
 
-VALUES = ".values."
+VALUES_SEPARATOR = ".values."
 
 
 @dataclass(frozen=True)
@@ -122,11 +123,15 @@ class Labels:
 
     def of(self, key: str) -> str:
         """Return the label of a setting; empty without one."""
-        return next((text for path, text in self.texts.items() if VALUES not in path and ends_in(key, path)), "")
+        return next(
+            (text for path, text in self.texts.items() if VALUES_SEPARATOR not in path and ends_in(key, path)), ""
+        )
 
     def values(self, key: str) -> dict[str, str]:
         """Return {value as written: display name} for a setting."""
-        entries = [(*path.split(VALUES, 1), text) for path, text in self.texts.items() if VALUES in path]
+        entries = [
+            (*path.split(VALUES_SEPARATOR, 1), text) for path, text in self.texts.items() if VALUES_SEPARATOR in path
+        ]
         return {value: text for suffix, value, text in entries if ends_in(key, suffix)}
 
     def of_value(self, key: str, value: object, written: str) -> str:
@@ -166,14 +171,17 @@ def merge_labels(
 
 def _follows_labels(values: Sequence[object], labels: Sequence[str]) -> bool:
     """Return whether every run has a label, and all runs with the same label have the same value."""
-    pairs = {(label, key_of(value)) for label, value in zip(labels, values, strict=True)}
+    pairs = {(label, as_hashable(value)) for label, value in zip(labels, values, strict=True)}
     return all(labels) and len(pairs) == len(set(labels))
 
 
-def heads_of(keys: Collection[str], configs: Sequence[Config], study_labels: Labels = NO_LABELS) -> dict[str, str]:
+def column_headings(
+    keys: Collection[str], configs: Sequence[Config], study_labels: Labels = NO_LABELS
+) -> dict[str, str]:
     """Return {dotted key: column heading}, with different headings for different keys.
 
-    >>> heads_of(["data.partition.alpha", "training.batch_size"], [{"data": {"partition": {"name": "dirichlet"}}}])
+    >>> keys = ["data.partition.alpha", "training.batch_size"]
+    >>> column_headings(keys, [{"data": {"partition": {"name": "dirichlet"}}}])
     {'data.partition.alpha': 'Dirichlet α', 'training.batch_size': 'batch size'}
     """
     ends = short_names(keys)
@@ -189,7 +197,7 @@ def find_keys(word: str, heads: Mapping[str, str]) -> list[str]:
     >>> find_keys("lr", {"training.optimizer.lr": "learning rate"}), find_keys("Clients", {"data.clients": "clients"})
     (['training.optimizer.lr'], ['data.clients'])
     """
-    ends = [key for key in heads if ends_in(key, new_path(word.strip()))]
+    ends = [key for key in heads if ends_in(key, to_current_key(word.strip()))]
     return ends or [key for key, head in heads.items() if head.casefold() == word.strip().casefold()]
 
 

@@ -21,7 +21,7 @@ from fedgen.server.compare.scales import NO_SIDES, Axis, Sides
 from fedgen.server.compare.table import (
     RunTable,
     all_runs,
-    count_of,
+    describe_run_counts,
     left_out,
     legend_of,
     reason_of,
@@ -124,7 +124,7 @@ def render(folder: Path, title: str, table: RunTable, drawn: Sequence[Chart]) ->
         "compare.html.jinja",
         drawn,
         title=title,
-        subtitle=count_of(table),
+        subtitle=describe_run_counts(table),
         warnings=describe_warnings(runs),
         results=_lines(table),
         tried=tried and _lines(tried),

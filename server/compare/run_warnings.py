@@ -10,7 +10,7 @@ from fedgen.basics.notes import Topic, WarningNote
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.weaknesses import SHARED_WEIGHTS, share_initial_weights
 
-OUTCOMES = frozenset(
+BAD_OUTCOME_TOPICS = frozenset(
     {
         Topic.BOUND_BROKEN,
         Topic.DEGRADED,
@@ -69,7 +69,7 @@ def group_warnings(warnings: Iterable[tuple[str, WarningNote]]) -> dict[str, War
 def _group_key(warning: WarningNote) -> str:
     if warning.topic in WITH_CAUSES:
         return NUMBER.sub("", warning)
-    return warning.topic if warning.topic in OUTCOMES else warning
+    return warning.topic if warning.topic in BAD_OUTCOME_TOPICS else warning
 
 
 def warning_groups(runs: Sequence[Run]) -> dict[str, WarningGroup]:

@@ -18,20 +18,20 @@ from fedgen.old_names import with_old_names
 from fedgen.server.compare.differences import (
     SEED,
     UNSET,
+    as_hashable,
     complete_settings,
-    decisive,
     differing,
     hide_automatic,
     is_within,
-    key_of,
+    result_affecting_settings,
     unset_other_modes,
 )
 from fedgen.server.compare.labels import (
     LABEL,
     NO_LABELS,
     Labels,
-    heads_of,
-    labels_of,
+    column_headings,
+    format_distinctly,
     merge_labels,
     names_in,
     short_names,
@@ -218,7 +218,7 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
     )
 
 
-def without_earlier(runs: Sequence[Run]) -> list[Run]:
+def without_dropped_runs(runs: Sequence[Run]) -> list[Run]:
     """Return the runs that their studies still include, with the settings that differ between them."""
     current = [run for run in runs if not run.earlier]
     return current if len(current) == len(runs) else with_settings(current)
@@ -332,7 +332,7 @@ def _data_hash(stored: StoredRun) -> str:
 
 def _with_config(run: Run, config: Mapping[str, object]) -> Run:
     """Give a run these settings, and an identity of settings, data and code."""
-    decides_result = [decisive(unset_other_modes(config)), run.data, run.identity]
+    decides_result = [result_affecting_settings(unset_other_modes(config)), run.data, run.identity]
     return replace(run, config=config, identity=json.dumps(decides_result, sort_keys=True, default=str))
 
 
@@ -342,7 +342,7 @@ def with_settings(runs: Sequence[Run], also: Collection[str] = ()) -> list[Run]:
     columns = hide_automatic(differing(configs, also), [run.automatic - set(also) for run in runs])
     columns = merge_labels(columns, configs, also)
     columns.pop(SEED, None)
-    labels = {key: labels_of(values) for key, values in columns.items()}
+    labels = {key: format_distinctly(values) for key, values in columns.items()}
     ranks = [_ranks(columns[key]) for key in sorted(columns, key=lambda key: key in also)]
     order = sorted(range(len(runs)), key=lambda index: (*(rank[index] for rank in ranks), runs[index].seed, index))
     return with_names(
@@ -379,13 +379,13 @@ def _ranks(values: Sequence[object]) -> list[float]:
     numbers = [finite(value) for value in values]
     if all(number is not None or value in (None, UNSET) for number, value in zip(numbers, values, strict=True)):
         return [-inf if number is None else number for number in numbers]
-    places = {key: place for place, key in enumerate(dict.fromkeys(map(key_of, values)))}
-    return [places[key_of(value)] for value in values]
+    places = {key: place for place, key in enumerate(dict.fromkeys(map(as_hashable, values)))}
+    return [places[as_hashable(value)] for value in values]
 
 
 def settings_key(run: Run) -> tuple[Hashable, ...]:
     """Return a key that is equal for runs that differ only in their seed."""
-    return tuple(map(key_of, run.settings.values()))
+    return tuple(map(as_hashable, run.settings.values()))
 
 
 def names_of(runs: Sequence[Run]) -> dict[str, str]:
@@ -395,7 +395,9 @@ def names_of(runs: Sequence[Run]) -> dict[str, str]:
 
 def heads_in(runs: Sequence[Run]) -> dict[str, str]:
     """Return {differing key: its column heading}."""
-    return heads_of([key for run in runs[:1] for key in run.settings], [run.config for run in runs], labels_in(runs))
+    return column_headings(
+        [key for run in runs[:1] for key in run.settings], [run.config for run in runs], labels_in(runs)
+    )
 
 
 Flat = Mapping[str, Any]
@@ -435,13 +437,13 @@ def settings_of(index: Index, begun: Mapping[str, Flat]) -> dict[str, dict[str, 
         if kinds:
             similar = kinds[min(kinds, key=lambda kind: len(kind ^ own_kind))]
             differing = changed_settings({**index.base, **changed[similar]}, settings)
-            settings = {**decisive(begun[similar]), **differing}
+            settings = {**result_affecting_settings(begun[similar]), **differing}
         tables[name] = _nest_keys(settings)
     return tables
 
 
 def _kind(changed: Flat) -> Kind:
-    return frozenset((key, key_of(value)) for key, value in changed.items() if key != SEED)
+    return frozenset((key, as_hashable(value)) for key, value in changed.items() if key != SEED)
 
 
 def _index_settings(index: Index, name: str) -> Flat:
@@ -450,7 +452,7 @@ def _index_settings(index: Index, name: str) -> Flat:
     for key, value in index.runs[name].items():
         settings = {other: each for other, each in settings.items() if not is_within(other, key)}
         part = f"{key}.name" in index.base and not isinstance(value, Mapping)
-        settings |= decisive({key: {"name": value} if part else value})
+        settings |= result_affecting_settings({key: {"name": value} if part else value})
     return settings
 
 
@@ -465,4 +467,4 @@ def _nest_keys(settings: Flat) -> dict[str, object]:
 def changed_settings(base: Flat, settings: Flat) -> dict[str, Any]:
     """Return the settings that differ from `base`, with None for missing ones."""
     keys = dict.fromkeys([*settings, *base])
-    return {key: settings.get(key) for key in keys if key_of(settings.get(key)) != key_of(base.get(key))}
+    return {key: settings.get(key) for key in keys if as_hashable(settings.get(key)) != as_hashable(base.get(key))}

@@ -7,7 +7,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from fedgen.server.compare.differences import is_within, key_of
+from fedgen.server.compare.differences import as_hashable, is_within
 from fedgen.server.compare.labels import LABEL, named_value
 from fedgen.server.compare.labels import value_name as in_words
 from fedgen.settings.display_names import DECIDING, METHOD, PARTS
@@ -205,7 +205,7 @@ def sort_rows(rows: Sequence[Row], axes: Sequence[Scale]) -> list[Row]:
 
 
 def _position(row: Row, keys: Axis) -> tuple[Hashable, ...]:
-    return tuple(key_of(row.settings[key]) for key in keys)
+    return tuple(as_hashable(row.settings[key]) for key in keys)
 
 
 def _position_labels(table: RunTable, keys: Axis, named: Sequence[str]) -> dict[tuple[Hashable, ...], str]:

@@ -361,7 +361,7 @@ def left_out(table: RunTable) -> str:
     )
 
 
-def count_of(table: RunTable) -> str:
+def describe_run_counts(table: RunTable) -> str:
     """Count the runs, such as "36 runs: 30 completed, 6 refused; 24 not chosen"."""
     runs = all_runs(table)
     others = len(table.choice.others) if table.choice else 0
@@ -379,7 +379,7 @@ def missing_result_notes(table: RunTable) -> list[str]:
     reasons = [f"{count} {state}: {reason}" for (state, reason), count in counts.items() if reason]
     if len(reasons) > MAX_REASONS:
         reasons[MAX_REASONS:] = [f"... and {format_count(len(reasons) - MAX_REASONS, 'more reason')}"]
-    return [f"{count_of(table)}.", *reasons]
+    return [f"{describe_run_counts(table)}.", *reasons]
 
 
 def reason_of(run: Run) -> str:

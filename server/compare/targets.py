@@ -11,7 +11,7 @@ from fedgen.server.compare.table import Row, RunTable, estimate
 from fedgen.server.store.costs import COSTS, check_costs, target_words
 
 
-def with_costs(table: RunTable, against: Sequence[str] = (), target: float | None = None) -> RunTable:
+def with_cost_columns(table: RunTable, against: Sequence[str] = (), target: float | None = None) -> RunTable:
     """Add the cost axes and a column for each cost of reaching `target`, a value of the first metric.
 
     A row has a cost only if all its runs reached the target, because a mean over the successful runs would be too low.

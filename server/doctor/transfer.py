@@ -13,7 +13,7 @@ import torch
 from fedgen.basics.amounts import human_bytes
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.doctor.collective import BACKENDS, collective_experiment, first_line
 from fedgen.server.pools.pool import Interrupt, WorkLost
 from fedgen.server.pools.rank import Rank
@@ -59,7 +59,10 @@ def _examine_backend(backend: str, address: str | None, gpus: int) -> TransferCh
     experiment = collective_experiment("mean", backend, address, gpus, gpus)
     try:
         check_combinations(experiment, stage=Stage.RUN)
-        with process_kept(), closing(RayGroup(Federation(experiment, on_host=True), gpus, Interrupt())) as group:
+        with (
+            restoring_torch_settings(),
+            closing(RayGroup(Federation(experiment, on_host=True), gpus, Interrupt())) as group,
+        ):
             group.await_workers()
             group.form()
             group.call(transfer, TRANSFER_BYTES // 8)  # NCCL allocates its buffers when they are first used

@@ -22,7 +22,7 @@ from pkgutil import resolve_name
 from threading import RLock
 from typing import IO
 
-from fedgen.custom.objects import Held
+from fedgen.custom.objects import HeldObject
 from fedgen.machine.broken_forks import BROKEN_FORKS
 from fedgen.machine.linux import message_sockets
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, sees_gpu
@@ -123,7 +123,7 @@ _LOCK = RLock()  # the server is forked while it is held, and its forks may star
 _server: ForkServer | None = None
 
 
-def keep_fork_server(objects: Iterable[Held] = ()) -> None:
+def keep_fork_server(objects: Iterable[HeldObject] = ()) -> None:
     """Start this process's fork server if torch sees a GPU, while that is possible, for a run with these objects."""
     global _server
     with _LOCK:

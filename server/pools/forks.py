@@ -122,7 +122,7 @@ class Fork:
         return os.waitstatus_to_exitcode(status)
 
 
-def how_ended(process: Process) -> str:
+def wait_and_describe_exit(process: Process) -> str:
     """Wait for a process, and describe its exit code or signal."""
     code = process.wait()
     if code >= 0:

@@ -31,7 +31,7 @@ from fedgen.machine.linux import cpu_time_s, message_sockets
 from fedgen.parameters import canonical
 from fedgen.server.pools.fork_server import ForkServer, fork_server, has_fresh_server, spawn
 from fedgen.server.pools.fork_watch import ForkWatch, fails_only_in_fork
-from fedgen.server.pools.forks import Process, can_fork, fork, how_ended, why_no_fork
+from fedgen.server.pools.forks import Process, can_fork, fork, wait_and_describe_exit, why_no_fork
 from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import (
     BlockFailure,
@@ -506,7 +506,7 @@ class ProcessPool:
         slot.link.close()
         with suppress(ProcessLookupError):
             slot.process.send_signal(signal.SIGKILL)
-        return how_ended(slot.process)
+        return wait_and_describe_exit(slot.process)
 
     def close(self) -> None:
         self._end_all()

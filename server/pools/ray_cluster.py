@@ -22,7 +22,7 @@ from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
 from fedgen.errors import FedgenError
-from fedgen.machine.device import HOST, device_of, gpus, on_host, showing_only, use_gpu
+from fedgen.machine.device import HOST, device_of, environment_for_gpu, gpus, on_host, use_gpu
 from fedgen.machine.linux import shared_memory_bytes
 from fedgen.parameters import Array, canonical
 from fedgen.server.pools.pool import Interrupt
@@ -279,7 +279,7 @@ def _open_ray(
             environment, usable = _own_token(), gpus()
             if gpu is not None:
                 usable = int(gpu < usable)
-                environment |= showing_only(gpu) if usable else {}
+                environment |= environment_for_gpu(gpu) if usable else {}
             settings = {
                 "num_cpus": workers,
                 "num_gpus": usable,

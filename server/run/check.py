@@ -6,7 +6,7 @@ from fedgen import registry
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation.samples import load_dataset
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.project.notes import describe_snapshot
 from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.run.backend import uses_cluster
@@ -33,7 +33,7 @@ def load_data(experiment: Experiment) -> Dataset:
     return load_dataset(experiment).dataset
 
 
-@process_kept()
+@restoring_torch_settings()
 def check(experiment: Experiment) -> None:
     """Build the data, model and components of an experiment as a run does, without training or writing a run folder.
 

@@ -42,7 +42,7 @@ def register_objects(experiment: Experiment, resumed: Path | None = None) -> Non
         )
 
 
-def substitutes_for(given: Experiment, recorded: Recorded) -> dict[str, objects.Held]:
+def substitutes_for(given: Experiment, recorded: Recorded) -> dict[str, objects.HeldObject]:
     """Return the modules with other initial weights, by dotted key. Raises SettingError if the run has finished."""
     run = StoredRun(recorded.folder)
     substitutes = find_substitutes(given, run.config, recorded.environment)

@@ -18,7 +18,7 @@ from fedgen.basics.notes import WarningNote
 from fedgen.custom import objects
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.fingerprint import fingerprint
-from fedgen.custom.objects import Held
+from fedgen.custom.objects import HeldObject
 from fedgen.custom.variables import VariableReader
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -71,7 +71,7 @@ def _hash_frozen(federation: Federation) -> str:
     return fingerprint(frozen)[0][:16]
 
 
-def given_modules(experiment: Experiment) -> dict[str, Held]:
+def given_modules(experiment: Experiment) -> dict[str, HeldObject]:
     """Return, by dotted key, the modules that are trained from the weights with which they were given."""
     modules = {}
     for key, reference in objects.references_in(experiment.model.model_dump(), "model"):
@@ -87,7 +87,9 @@ def modules_record(federation: Federation) -> Table:
     return {GIVEN_MODULES: {"structures": structures, "frozen": _hash_frozen(federation)}} if structures else {}
 
 
-def find_substitutes(given: Experiment, stored: Mapping[str, Any], environment: Mapping[str, Any]) -> dict[str, Held]:
+def find_substitutes(
+    given: Experiment, stored: Mapping[str, Any], environment: Mapping[str, Any]
+) -> dict[str, HeldObject]:
     """Return, by dotted key, the given modules that differ from the `stored` ones only in their tensors."""
     objects.prefer(given.objects)
     structures = get(environment, f"{GIVEN_MODULES}.structures", {})
@@ -100,10 +102,10 @@ def find_substitutes(given: Experiment, stored: Mapping[str, Any], environment: 
 
 
 @contextmanager
-def standing_in(substitutes: Mapping[str, Held], folder: Path) -> Iterator[None]:
+def standing_in(substitutes: Mapping[str, HeldObject], folder: Path) -> Iterator[None]:
     """Let the run's references mean the substitutes, for as long as its result exists, or until it is refused."""
     stored = StoredRun(folder)
-    aliases = [Held(get(stored.config, key), held.value, held.modules) for key, held in substitutes.items()]
+    aliases = [HeldObject(get(stored.config, key), held.value, held.modules) for key, held in substitutes.items()]
     try:
         yield
     except SettingError:

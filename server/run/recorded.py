@@ -54,7 +54,7 @@ from fedgen.server.store.corrections import CORRECTED, correction_names
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
-from fedgen.server.store.moved import FOLDER, code_at, search_path_of
+from fedgen.server.store.moved import FOLDER, recorded_sources, search_path_of
 from fedgen.server.store.own_sources import Sources
 from fedgen.server.store.run_folder import needs_script, read_object
 from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS
@@ -63,7 +63,7 @@ from fedgen.settings.completion import absent_settings, automatic_settings, chan
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment, experiment_of, reading_day_for, tables_of, with_reading_day
 from fedgen.settings.identity import stored_identities
-from fedgen.settings.old_keys import new_path
+from fedgen.settings.old_keys import to_current_key
 from fedgen.training.server_optimizers import ScheduledOptimizer
 from fedgen.version import __version__
 
@@ -147,7 +147,7 @@ class Recorded:
         if experiment.identity == planned.identity:
             return
         now, before = experiment.decisive, planned.decisive
-        differing = [key for key in changes if differs(before, now, new_path(key))]
+        differing = [key for key in changes if differs(before, now, to_current_key(key))]
         for key in differing:
             if key in ADJUSTABLE and (why := why_fixed(key, planned)):
                 raise SettingError(f"{self.folder} cannot continue with {key} = {changes[key]}: {why}; start a new run")
@@ -265,7 +265,9 @@ class Recorded:
 
     def _changed_files(self, sources: Sources) -> list[str]:
         is_recorded = self.environment["code"] is not None
-        return own_sources.changed_files(code_at(self.environment, self.folder), sources) if is_recorded else []
+        return (
+            own_sources.changed_files(recorded_sources(self.environment, self.folder), sources) if is_recorded else []
+        )
 
     def _changed_variables(
         self, present: CurrentVariables, experiment: Experiment, only_model: bool = False

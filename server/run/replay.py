@@ -10,7 +10,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.files.atomic import check_new
 from fedgen.files.local_path import local_path
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.run.initial_weights import OTHER_WEIGHTS
@@ -33,7 +33,7 @@ class Replayed:
     confirmed: bool
 
 
-@process_kept()
+@restoring_torch_settings()
 @also_without_gpu
 def replay(
     folder: str | Path, *, step: int | None = None, out: str | Path | None = None, from_checkpoint: bool = False

@@ -19,7 +19,7 @@ from fedgen.federation.auto_rule import describe_auto
 from fedgen.files.atomic import Unwritable, write_json, write_text
 from fedgen.files.local_path import local_path
 from fedgen.machine.cores import cores_used_by
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.old_names import with_old_names
 from fedgen.server import experiment_file
 from fedgen.server.pools.fork_server import keep_fork_server
@@ -62,7 +62,7 @@ from fedgen.tracking.observer import Observer
 def _run_context() -> Iterator[None]:
     """Prepare this process for a run, and restore it afterwards."""
     with (
-        process_kept(),  # restores torch's global settings
+        restoring_torch_settings(),  # restores torch's global settings
         cores_used_by(spread),  # lets long preparations use all cores
         guard.ending_at_once(),  # treats SIGTERM like Ctrl-C
         stop_on_quit(KeyboardInterrupt),  # and also quitting the debugger
@@ -321,7 +321,7 @@ def _continue_run(
     return replace(result, objects=resumed_experiment.objects)
 
 
-@process_kept()
+@restoring_torch_settings()
 def conclude(folder: Path, reason: str, observers: Sequence[Observer]) -> Result:
     """Complete the folder of a run whose process was killed. Of the observers, only `end` is called."""
     start_time = monotonic()

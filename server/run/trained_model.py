@@ -37,7 +37,7 @@ from fedgen.federation.stored_module import module_with
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of, has_gpu
 from fedgen.machine.generator import isolated_rng, seed_rng
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.models.in_parts import TOKENS
 from fedgen.parameters import Tensors
 from fedgen.server.run.generated import TextGenerator
@@ -266,7 +266,7 @@ def _join_blocks(blocks: Sequence[Predictions]) -> Predictions:
     )
 
 
-@process_kept()
+@restoring_torch_settings()
 def trained_model(
     folder: Path, client: str | int | None = None, best: bool = False, predicts: bool = True, packed: bool = False
 ) -> TrainedModel:

@@ -26,7 +26,7 @@ from fedgen.generative.gan import is_image, range_of
 from fedgen.generative.labels import LIKE_DATA, Labels, draw_labels, resolve_labels
 from fedgen.generative.sampling import Generators
 from fedgen.judging.membership import MembershipAudit, audit_generator
-from fedgen.machine.process import one_thread, process_kept
+from fedgen.machine.process import one_thread, restoring_torch_settings
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Array, Tensors
 from fedgen.server.run.best_round import generators_of
@@ -286,7 +286,7 @@ class RunGenerators:
         return f"{many} of {method}{after}{', the best' if self.best else ''}"
 
 
-@process_kept()
+@restoring_torch_settings()
 def generators_of_run(folder: Path, best: bool = False) -> RunGenerators:
     """Load the generators of a run's newest checkpoint or best round. Raises SettingError if there are none."""
     recorded, federation, run_state = newest_state(folder)
@@ -306,7 +306,7 @@ def generators_of_run(folder: Path, best: bool = False) -> RunGenerators:
     return RunGenerators(recorded, federation, run_state, generators.with_scaling(federation.dataset.scaling), best)
 
 
-@process_kept()
+@restoring_torch_settings()
 def newest_state(folder: Path) -> tuple[Recorded, Federation, RunState]:
     """Load a run with its data and its newest checkpoint."""
     recorded = Recorded.read(folder)

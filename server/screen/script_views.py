@@ -11,7 +11,7 @@ from typing import TextIO
 from fedgen.basics.notes import WarningNote
 from fedgen.server.screen.panels import ScriptPanel
 from fedgen.server.screen.run_view import LiveView, PlainView, terminal_console
-from fedgen.server.screen.study_view import EVERY_S, GOOD, LiveStudyView, PlainStudyView, StudyView
+from fedgen.server.screen.study_view import EVERY_S, SUCCESSFUL_STATES, LiveStudyView, PlainStudyView, StudyView
 from fedgen.server.screen.view_base import Clock
 from fedgen.server.screen.warning_log import log_warning
 from fedgen.server.words import without_warnings
@@ -97,7 +97,7 @@ class ScriptLogStudyView(PlainStudyView, ScriptStudyView):
         super().progress(name, done, rounds, metric)
 
     def on_run_ended(self, name: str, state: str, metric: str, message: str) -> None:
-        if state in GOOD:
+        if state in SUCCESSFUL_STATES:
             self.tally.on_run_ended(name, state)
         else:
             super().on_run_ended(name, state, metric, message)

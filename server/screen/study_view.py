@@ -15,7 +15,7 @@ from fedgen.server.words import STATE_MARKS, format_count, human_seconds, printa
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
-GOOD = ("completed", "degraded")
+SUCCESSFUL_STATES = ("completed", "degraded")
 MOST_LINES = 8
 """The number of running runs that the panel, or a line of a log, shows."""
 
@@ -192,7 +192,7 @@ class LiveStudyView(StudyView):
 
     def on_run_ended(self, name: str, state: str, metric: str, message: str) -> None:
         self.tally.on_run_ended(name, state)
-        if state not in GOOD:
+        if state not in SUCCESSFUL_STATES:
             self.note(f"{STATE_MARKS.get(state, '✕')} {name}: {state}{f', {message}' if message else ''}")
 
     def note(self, text: str) -> None:

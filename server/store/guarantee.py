@@ -49,7 +49,7 @@ def withhold(record: Record, reasons: Sequence[str]) -> Table:
     return {**record, **nothing, **search, "covers": [], WITHHELD: [*reasons]}
 
 
-def search_among(record: Record, others: Sequence[Record]) -> Table:
+def privacy_cost_of_search(record: Record, others: Sequence[Record]) -> Table:
     """Return the `SEARCH` entry of a run, given the records of the other runs of its study."""
     releases = [asdict(each) for each in spent_in(*(other or WITHOUT_NOISE for other in others))]
     record_of_all = with_epsilon({**record, SEARCH: {"runs": 1 + len(others), "releases": releases}})[SEARCH]

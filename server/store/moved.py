@@ -49,7 +49,7 @@ def search_path_of(environment: Mapping[str, Any], folder: Path) -> tuple[str, .
     return tuple(str(located(Path(str(path)))) for path in environment.get("search_path", ()))
 
 
-def code_at(environment: Mapping[str, Any], folder: Path) -> dict[str, dict[str, str]]:
+def recorded_sources(environment: Mapping[str, Any], folder: Path) -> dict[str, dict[str, str]]:
     """Return the recorded sources of a run, with the present paths of the files that have moved with it."""
     move = move_of(environment.get(FOLDER), folder)
 

@@ -187,7 +187,7 @@ def named_modules(experiment: Experiment) -> frozenset[str]:
 
 def custom_modules(tables: Mapping[str, object]) -> frozenset[str]:
     """The modules that these tables of settings name as "module:Class", or that their Python objects use."""
-    used = (held.modules for held in objects.held_in(lambda: tables))
+    used = (held.modules for held in objects.find_held_objects(lambda: tables))
     return frozenset(module for module, _ in named_parts(tables)).union(*used)
 
 
@@ -207,7 +207,7 @@ def changed_files(before: Mapping[str, Any], now: Sources) -> list[str]:
     return differing or [source["file"] for name, source in now.items() if name not in before]
 
 
-OF_STUDY: dict[Path, str] = {}
+HASHES_AT_STUDY_START: dict[Path, str] = {}
 """In the process of a study's run, the hashes that the files of modules had when the study took its snapshot."""
 
 
@@ -217,7 +217,7 @@ def hash_modules(experiments: Iterable[Experiment]) -> dict[Path, str]:
 
 
 def _digest_in_use(file: Path) -> str:
-    return OF_STUDY.get(file) or _digest(file)
+    return HASHES_AT_STUDY_START.get(file) or _digest(file)
 
 
 def _digest(file: Path) -> str:

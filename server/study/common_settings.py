@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fedgen.server.compare.differences import decisive, key_of
+from fedgen.server.compare.differences import as_hashable, result_affecting_settings
 from fedgen.server.compare.runs import changed_settings
 from fedgen.server.study.matching import (
     nest_settings,
@@ -23,17 +23,17 @@ def changed_common_settings(stored: Mapping[str, object], experiment: Experiment
     unknown_to_old_version = completion.absent_settings(old_tables)
 
     # Both sides as this version writes them, and as the study's version did.
-    old = decisive(completion.complete(old_tables))
-    new = decisive(new_tables)
-    old_as_stored = decisive(old_tables)
-    new_as_stored = decisive(completion.without_earlier_values(new_tables, unknown_to_old_version))
+    old = result_affecting_settings(completion.complete(old_tables))
+    new = result_affecting_settings(new_tables)
+    old_as_stored = result_affecting_settings(old_tables)
+    new_as_stored = result_affecting_settings(completion.without_earlier_values(new_tables, unknown_to_old_version))
 
-    hashed_settings = decisive(experiment.decisive)
+    hashed_settings = result_affecting_settings(experiment.decisive)
     dependent_defaults = completion.defaults_that_follow(old_tables, new_tables)
     changes = {}
     for key in changed_settings(old, new):
         is_new_and_without_effect = key not in stored and key not in hashed_settings
-        is_equal_as_stored = key_of(old_as_stored.get(key)) == key_of(new_as_stored.get(key))
+        is_equal_as_stored = as_hashable(old_as_stored.get(key)) == as_hashable(new_as_stored.get(key))
         if not (is_new_and_without_effect or is_equal_as_stored or key in dependent_defaults):
             changes[key] = (old.get(key), new.get(key))
     return changes

@@ -12,7 +12,7 @@ from types import MappingProxyType
 
 from fedgen.errors import SettingError
 from fedgen.files.keys import ABSENT, get
-from fedgen.server.compare.labels import VALUES
+from fedgen.server.compare.labels import VALUES_SEPARATOR
 from fedgen.server.study.table import Sweep
 from fedgen.settings.experiment import Experiment
 
@@ -24,10 +24,10 @@ Tables = Mapping[str, object]
 """An experiment as nested tables."""
 
 
-NOTHING: Tables = MappingProxyType({})
+NO_TABLES: Tables = MappingProxyType({})
 
 
-def matches(point: Point, case: Point, common: Tables = NOTHING) -> bool:
+def matches(point: Point, case: Point, common: Tables = NO_TABLES) -> bool:
     """Return whether a run has the settings of `case`. A list matches any item; a name matches a component."""
     for key, wanted in case.items():
         value = _look_up(point, common, key)
@@ -63,7 +63,7 @@ def check_conditions(sweep: Sweep, common: Tables, experiments: Iterable[Experim
     tables = [common, *(experiment.model_dump() for experiment in experiments)]
     for name, case in conditions:
         for key in case:
-            is_varied = any(_look_up(point, NOTHING, key) is not ABSENT for point in _varied_points(sweep))
+            is_varied = any(_look_up(point, NO_TABLES, key) is not ABSENT for point in _varied_points(sweep))
             is_in_a_run = any(get(table, key, ABSENT) is not ABSENT for table in tables)
             if not is_varied and not is_in_a_run:
                 known = {path for table in tables for path in _dotted_keys(table)}
@@ -80,7 +80,7 @@ def check_labels(sweep: Sweep, common: Tables, experiments: Iterable[Experiment]
         names = path.split(".")
         suffixes.update(".".join(names[start:]) for start in range(len(names)))
     for label_path in sweep.labels:
-        key = label_path.partition(VALUES)[0]
+        key = label_path.partition(VALUES_SEPARATOR)[0]
         if key not in suffixes:
             raise _unknown_setting(f"{source}: sweep.labels", key, suffixes)
 

@@ -23,8 +23,8 @@ from fedgen.files.keys import get
 from fedgen.server.store import file_names
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.matching import LEGACY
-from fedgen.server.study.plan import Planned, id_of
+from fedgen.server.study.matching import LEGACY_ARGUMENTS_KEY
+from fedgen.server.study.plan import PlannedRun, compute_run_id
 from fedgen.settings.experiment import Experiment
 
 USE_ANOTHER_FOLDER = "name another folder with --out (out= in Python)"
@@ -34,7 +34,7 @@ def begun_folders(index: Index) -> list[Path]:
     return [folder for folder in index.folders if (folder / file_names.RESOLVED).is_file()]
 
 
-def is_done(folder: Path, run: Planned) -> bool:
+def is_done(folder: Path, run: PlannedRun) -> bool:
     """Return whether a run has all of its rounds, or has stopped early as its experiment specifies."""
     run_folder = folder / file_names.RUNS / run.name
     try:
@@ -47,7 +47,7 @@ def is_done(folder: Path, run: Planned) -> bool:
     return has_original_rounds or _planned_rounds(run_folder) >= run.experiment.federation.rounds
 
 
-def was_continued(folder: Path, run: Planned) -> bool:
+def was_continued(folder: Path, run: PlannedRun) -> bool:
     """Return whether a run was selected and continued beyond the requested rounds, and so has completed them."""
     run_folder = folder / file_names.RUNS / run.name
     return (run_folder / file_names.RESOLVED).is_file() and _planned_rounds(
@@ -55,14 +55,15 @@ def was_continued(folder: Path, run: Planned) -> bool:
     ) > run.experiment.federation.rounds
 
 
-def legacy_notes(folder: Path, runs: Sequence[Planned]) -> list[str]:
+def legacy_notes(folder: Path, runs: Sequence[PlannedRun]) -> list[str]:
     """Return a note if some of these runs began with the arguments that earlier versions passed to functions."""
     count = sum(_calls_function(run.experiment) and _began_as_legacy(folder, run) for run in runs)
     if not count:
         return []
     return [
         f"an earlier version began {count} of these {len(runs)} runs; their custom rule or attack keeps the arguments "
-        f"of that version ({LEGACY}, see docs/upgrading.md); to repeat them with the current ones, {USE_ANOTHER_FOLDER}"
+        f"of that version ({LEGACY_ARGUMENTS_KEY}, see docs/upgrading.md); to repeat them with the current ones, "
+        f"{USE_ANOTHER_FOLDER}"
     ]
 
 
@@ -73,18 +74,20 @@ def _calls_function(experiment: Experiment) -> bool:
     return any(issubclass(each, FunctionRule | FunctionAttack) for each in classes)
 
 
-def _began_as_legacy(folder: Path, run: Planned) -> bool:
+def _began_as_legacy(folder: Path, run: PlannedRun) -> bool:
     """Return whether a run began with `aggregation.legacy_arguments`, although the study does not set that."""
     path = folder / file_names.RUNS / run.name / file_names.RESOLVED
     if run.experiment.aggregation.legacy_arguments or not path.is_file():
         return False
-    return bool(get(tomllib.loads(path.read_text("utf-8")), LEGACY, True))  # versions without the key behaved so
+    return bool(
+        get(tomllib.loads(path.read_text("utf-8")), LEGACY_ARGUMENTS_KEY, True)
+    )  # versions without the key behaved so
 
 
-def with_rounds(run: Planned, rounds: int) -> Planned:
+def with_rounds(run: PlannedRun, rounds: int) -> PlannedRun:
     """Return the run with this number of rounds, under the same name."""
     experiment = run.experiment.replace(federation={"rounds": rounds})
-    return replace(run, id=id_of(experiment, rounds), experiment=experiment)
+    return replace(run, id=compute_run_id(experiment, rounds), experiment=experiment)
 
 
 def _planned_rounds(folder: Path) -> int:
@@ -92,7 +95,7 @@ def _planned_rounds(folder: Path) -> int:
     return planned
 
 
-def revisions_of(index: Index, runs: Sequence[Planned], resizings: dict[str, Table]) -> dict[str, str]:
+def choose_hub_revisions(index: Index, runs: Sequence[PlannedRun], resizings: dict[str, Table]) -> dict[str, str]:
     """Return {model or data set of the Hub: commit} for all runs of a study, keeping those with which it began.
 
     `resizings` is the cache of `pin_revisions`.

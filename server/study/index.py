@@ -18,20 +18,20 @@ from typing import Any
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
-from fedgen.server.compare.differences import decisive, is_within
-from fedgen.server.compare.labels import labels_of
+from fedgen.server.compare.differences import is_within, result_affecting_settings
+from fedgen.server.compare.labels import format_distinctly
 from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.common_settings import changed_common_settings
-from fedgen.server.study.matching import ROUNDS
-from fedgen.server.study.plan import Planned
+from fedgen.server.study.matching import ROUNDS_KEY
+from fedgen.server.study.plan import PlannedRun
 from fedgen.server.study.table import Sweep
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.record import strict
 
 
-def build_index(folder: Path, runs: Sequence[Planned], sweep: Sweep) -> Index:
+def build_index(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> Index:
     """Build the index, including earlier commands' runs. Raises SettingError if their common settings differ."""
     new = _index_of_runs(folder, runs, sweep)
     if not (folder / file_names.STUDY).exists():
@@ -42,9 +42,9 @@ def build_index(folder: Path, runs: Sequence[Planned], sweep: Sweep) -> Index:
     return _merge(stored, new, runs)
 
 
-def _index_of_runs(folder: Path, runs: Sequence[Planned], sweep: Sweep) -> Index:
+def _index_of_runs(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> Index:
     """Build the index of this command's runs alone."""
-    settings = {run.name: decisive(run.experiment.model_dump(mode="json")) for run in runs}
+    settings = {run.name: result_affecting_settings(run.experiment.model_dump(mode="json")) for run in runs}
     base: Table = settings[runs[0].name]
     points: dict[str, Any] = {run.name: strict(dict(run.point)) for run in runs}
     return Index(
@@ -75,7 +75,7 @@ def _check_common_settings(stored: Index, new: Index, experiment: Experiment) ->
     for key, values in changed_common_settings(stored.base, experiment).items():
         varies = any(is_within(key, varying) for varying in varying_keys)
         if not varies and not _has_more_rounds(key, *values):
-            before, now = labels_of(values)
+            before, now = format_distinctly(values)
             changes.append(f"{key} was {before}, is {now}")
     if changes:
         raise SettingError(
@@ -86,10 +86,10 @@ def _check_common_settings(stored: Index, new: Index, experiment: Experiment) ->
 
 def _has_more_rounds(key: str, old: object, new: object) -> bool:
     """Return whether this setting is the number of rounds and has grown, so that the runs can continue."""
-    return key == ROUNDS and isinstance(old, int) and isinstance(new, int) and old < new
+    return key == ROUNDS_KEY and isinstance(old, int) and isinstance(new, int) and old < new
 
 
-def _merge(stored: Index, new: Index, runs: Sequence[Planned]) -> Index:
+def _merge(stored: Index, new: Index, runs: Sequence[PlannedRun]) -> Index:
     """Add the axes and runs of earlier commands to the new index."""
     new_keys = {key for axis in new.axes for key in axis}
     earlier_axes = [axis for axis in stored.axes if new_keys.isdisjoint(axis)]

@@ -7,12 +7,12 @@ from copy import deepcopy
 from pathlib import Path
 
 from fedgen.basics.json_types import Table
-from fedgen.custom.naming import by_name
-from fedgen.custom.objects import Held, references_in
+from fedgen.custom.naming import replace_objects_by_names
+from fedgen.custom.objects import HeldObject, references_in
 from fedgen.errors import SettingError
-from fedgen.server.experiment_file import home_of, read_text
+from fedgen.server.experiment_file import module_folder_of, read_text
 from fedgen.server.run.given_objects import register_objects
-from fedgen.settings.choice import with_optimizer
+from fedgen.settings.choice import with_default_optimizer
 from fedgen.settings.experiment import Experiment, tables_of
 from fedgen.settings.sections import TrainingSection
 
@@ -20,13 +20,13 @@ CHECKPOINTS = 4
 """The default number of checkpoints of a run in a study."""
 
 
-def tables_from(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
+def read_tables(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or its file, its name in messages, and the folders of the user's modules."""
     if isinstance(experiment, Experiment):
         register_objects(experiment)
         return _explicit_tables(experiment), "experiment", [*experiment.search_path]
     path = Path(experiment)
-    return tables_of(read_text(path), str(path)), str(path), [home_of(path)]
+    return tables_of(read_text(path), str(path)), str(path), [module_folder_of(path)]
 
 
 def _explicit_tables(experiment: Experiment) -> Table:
@@ -45,7 +45,7 @@ def _explicit_tables(experiment: Experiment) -> Table:
     if "device" in experiment.training.model_fields_set:
         explicit["training"]["device"] = experiment.training.device
     # The default optimiser depends on the method, so compare it with the one that this method suggests.
-    suggested = with_optimizer({"method": experiment.training.method}, experiment.model)
+    suggested = with_default_optimizer({"method": experiment.training.method}, experiment.model)
     if experiment.training.optimizer != TrainingSection.model_validate(suggested).optimizer:
         explicit["training"]["optimizer"] = tables["training"]["optimizer"]
     return experiment.old.restored(explicit, changed={})  # under the deprecated keys, if the user wrote those
@@ -65,18 +65,21 @@ def with_study_defaults(tables: Table) -> Table:
     }
 
 
-def values_by_name(table: object, held: list[Held], key: str = "") -> object:
+def replace_objects_in_value_lists(table: object, held: list[HeldObject], key: str = "") -> object:
     """Replace the Python objects in {dotted key: list of values}, or in a list of such tables, by their names.
 
     Objects without an import path are added to `held`. `key` is the dotted key of `table` in recursive calls.
     """
     if isinstance(table, Mapping):
-        return {name: values_by_name(each, held, f"{key}.{name}" if key else name) for name, each in table.items()}
+        return {
+            name: replace_objects_in_value_lists(each, held, f"{key}.{name}" if key else name)
+            for name, each in table.items()
+        }
     if not isinstance(table, list | tuple):
         return table
     if not key:  # a list of tables, as `zip` takes
-        return [values_by_name(each, held) for each in table]
-    names = [by_name(value, held, key) for value in table]
+        return [replace_objects_in_value_lists(each, held) for each in table]
+    names = [replace_objects_by_names(value, held, key) for value in table]
     if key.startswith("data"):
         _check_data_sets_differ(key, table, names)
     return type(table)(names)

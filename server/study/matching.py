@@ -21,21 +21,21 @@ from fedgen.basics.json_types import Table
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.notes import WarningNote
 from fedgen.files.keys import put
-from fedgen.server.compare.differences import decisive
+from fedgen.server.compare.differences import result_affecting_settings
 from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, Index, StoredRun
 from fedgen.server.study.conditions import Point
-from fedgen.server.study.plan import Planned, id_of, short_id
+from fedgen.server.study.plan import PlannedRun, compute_run_id, short_id
 from fedgen.settings import completion
 from fedgen.settings.choice import format_value
 from fedgen.settings.conditions import Tables
 from fedgen.settings.experiment import Experiment
-from fedgen.settings.frozen_hash import confused_settings
+from fedgen.settings.frozen_hash import settings_hashed_as_default
 from fedgen.settings.identity import stored_identities
 
-ROUNDS = "federation.rounds"
-LEGACY = "aggregation.legacy_arguments"
+ROUNDS_KEY = "federation.rounds"
+LEGACY_ARGUMENTS_KEY = "aggregation.legacy_arguments"
 
 READING_SETTINGS = frozenset({"data.dataset.reading", "data.dataset.empty"})
 """Their defaults depend on the version. A study compares the samples that they give instead."""
@@ -62,7 +62,7 @@ class _StoredSettings:
 def _versioned_settings(tables: Tables) -> dict[str, object]:
     """Return {dotted key: value} of the settings that were added later, or whose values an id does not distinguish."""
     declared = {each.path: each.value for each in completion.declared_settings(tables) if each.history.since}
-    return confused_settings(tables) | declared
+    return settings_hashed_as_default(tables) | declared
 
 
 def nest_settings(settings: Mapping[str, object]) -> Table:
@@ -120,7 +120,7 @@ class StoredRuns:
         if not self._earlier_defaults:
             return experiment
         tables = experiment.model_dump()
-        earlier = completion.with_earlier_defaults(tables, self._earlier_defaults, [*decisive(point)])
+        earlier = completion.with_earlier_defaults(tables, self._earlier_defaults, [*result_affecting_settings(point)])
         changed = {name: table for name, table in earlier.items() if table != tables[name]}
         result = experiment.replace(**changed)
         if "model" in changed:
@@ -128,7 +128,7 @@ class StoredRuns:
         # `replace` also completes the nested components of an unchanged model, which would change the id.
         return result.model_copy(update={"model": experiment.model})
 
-    def match(self, runs: Sequence[Planned]) -> list[Planned]:
+    def match(self, runs: Sequence[PlannedRun]) -> list[PlannedRun]:
         """Give runs the study's defaults, and the names of their stored runs, which may have fewer rounds.
 
         A stored run goes to the planned run with its completed settings. Otherwise it serves one that differs only in
@@ -154,20 +154,20 @@ class StoredRuns:
                 names.setdefault(number, name)
         return [replace(run, name=names.get(number, run.name)) for number, run in enumerate(runs)]
 
-    def _continuable_round_counts(self, runs: Sequence[Planned]) -> list[int]:
+    def _continuable_round_counts(self, runs: Sequence[PlannedRun]) -> list[int]:
         """Return the numbers of rounds of the stored runs that may be continued. None may if the rounds vary."""
         points = [*self._index.runs.values(), *(run.point for run in runs)]
-        if any(ROUNDS in point for point in points):
+        if any(ROUNDS_KEY in point for point in points):
             return []
-        round_counts = {settings.get(ROUNDS) for settings in (self._index.base, *self._index.unlike.values())}
+        round_counts = {settings.get(ROUNDS_KEY) for settings in (self._index.base, *self._index.unlike.values())}
         return [round_count for round_count in round_counts if isinstance(round_count, int)]
 
-    def _with_study_defaults(self, run: Planned) -> Planned:
+    def _with_study_defaults(self, run: PlannedRun) -> PlannedRun:
         experiment = self.with_defaults(run.experiment, run.point)
-        run_id = id_of(experiment, experiment.federation.rounds)
+        run_id = compute_run_id(experiment, experiment.federation.rounds)
         return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
 
-    def _candidates(self, run: Planned, round_counts: Sequence[int]) -> Iterator[str]:
+    def _candidates(self, run: PlannedRun, round_counts: Sequence[int]) -> Iterator[str]:
         """Yield the stored runs with an id that any version gives these settings, the longest first."""
         tables = run.experiment.model_dump()
         identities = {run.experiment.identity}
@@ -179,7 +179,7 @@ class StoredRuns:
             for identity in sorted(identities):
                 yield from self._names_by_id.get(short_id(identity, round_count), ())
 
-    def warnings(self, asked: Sequence[Planned], matched: Sequence[Planned]) -> list[WarningNote]:
+    def warnings(self, asked: Sequence[PlannedRun], matched: Sequence[PlannedRun]) -> list[WarningNote]:
         """Warn of each setting in which the result of `match` keeps the behaviour of an earlier version."""
         counts = Counter[str]()
         for asked_run, run in zip(asked, matched, strict=True):
@@ -192,7 +192,8 @@ class StoredRuns:
             if stored and (self._index.folder / file_names.RUNS / run.name).is_dir():
                 differences = stored.differences(_versioned_settings(run.experiment.model_dump()))
                 earlier_values |= {
-                    path: stored.versioned.get(path) for path in sorted(differences - {LEGACY, *READING_SETTINGS})
+                    path: stored.versioned.get(path)
+                    for path in sorted(differences - {LEGACY_ARGUMENTS_KEY, *READING_SETTINGS})
                 }
             counts.update(f"{path} = {format_value(value)}" for path, value in earlier_values.items())
         return [

@@ -20,13 +20,13 @@ def _upload_mb(run: Run) -> float:
 
 def _memory_mb(run: Run) -> float:
     """Return the memory of the weights and one training step, by the plan that `fedgen run --check` prints."""
-    from fedgen.data.hub import planning  # reading a study needs no torch
+    from fedgen.data.hub import without_loading_large_models  # reading a study needs no torch
     from fedgen.diagnostics.step_memory import memory_plan
     from fedgen.federation import Federation
-    from fedgen.machine.process import process_kept
+    from fedgen.machine.process import restoring_torch_settings
     from fedgen.server.run.recorded import Recorded
 
-    with process_kept(), planning():
+    with restoring_torch_settings(), without_loading_large_models():
         plan = memory_plan(Federation(Recorded.read(run.folder).experiment({}), on_host=True))
     if plan is None or plan.step_bytes is None:
         raise SettingError("only a pretrained model that runs on the meta device has a memory plan")
@@ -39,7 +39,7 @@ def _membership_auc(run: Run) -> float:
     return float(max(each.members for each in findings if each.attack == "membership" and each.published))
 
 
-MEASURES: Mapping[str, Callable[[Run], float]] = {
+MEASURED_AFTER_RUNS: Mapping[str, Callable[[Run], float]] = {
     "upload_MB": _upload_mb,
     "memory_MB": _memory_mb,
     "membership_auc": _membership_auc,
@@ -55,10 +55,10 @@ def measure_runs(runs: Iterable[Run], metrics: Sequence[str]) -> list[str]:
         stored = StoredRun(run.folder)
         values = dict(stored.measurements)
         for name in metrics:
-            if name not in MEASURES or name in values:
+            if name not in MEASURED_AFTER_RUNS or name in values:
                 continue
             try:
-                values[name] = MEASURES[name](run)
+                values[name] = MEASURED_AFTER_RUNS[name](run)
             except SettingError as error:
                 failures.append(f"sweep.metrics: {name} was not measured: {error}")
             else:

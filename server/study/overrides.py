@@ -1,6 +1,6 @@
 """Reads and changes the table [sweep] as it was written, before it is validated.
 
-Keys may still have deprecated names here, so they are compared through `new_path`, which gives the current name.
+Keys may still have deprecated names here, so they are compared through `to_current_key`, which gives the current name.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from typing import Any
 
 from fedgen.basics.json_types import Table
 from fedgen.server.compare.labels import ends_in
-from fedgen.server.study.table import flat
+from fedgen.server.study.table import dotted_items
 from fedgen.settings.experiment import parts_first, set_in
-from fedgen.settings.old_keys import check_agreement, new_path
+from fedgen.settings.old_keys import check_old_and_new_keys_agree, to_current_key
 
 VARYING = ("grid", "zip", "list", "random")
 """The keys of [sweep] whose tables define what varies."""
 
 
-def settings_of(sweep: Mapping[str, object]) -> Iterator[str]:
+def keys_named_in_sweep(sweep: Mapping[str, object]) -> Iterator[str]:
     """Yield the dotted keys, as written, of all settings that a file's table [sweep] names."""
     yield from _keys_in(sweep, [*VARYING, "skip"])
     for rule in _as_tables(sweep.get("when")):
@@ -42,21 +42,21 @@ def override_sweep(
             set_in(changed, key, choices[0] if len(choices) == 1 else list(choices))
         else:
             overrides[key] = choices
-    check_agreement(overrides)
+    check_old_and_new_keys_agree(overrides)
     fixed = {key: choices[0] for key, choices in overrides.items() if len(choices) == 1}
 
     # An override takes the place of the values that the file lists for its setting.
     sweep = dict(changed.pop("sweep"))
-    _stop_varying(sweep, set(map(new_path, overrides)))
-    _stop_comparing(sweep, set(map(new_path, fixed)))
+    _stop_varying(sweep, set(map(to_current_key, overrides)))
+    _stop_comparing(sweep, set(map(to_current_key, fixed)))
     sweep = {key: value for key, value in sweep.items() if value is not None}
 
     # If training.optimizer varies, each of its values would overwrite a fixed training.optimizer.lr. Such a parameter
     # therefore joins the grid too, with its single value.
-    varying_prefixes = tuple(f"{new_path(key)}." for key in _keys_in(sweep, VARYING))
+    varying_prefixes = tuple(f"{to_current_key(key)}." for key in _keys_in(sweep, VARYING))
     grid = {}
     for key, choices in overrides.items():
-        if len(choices) > 1 or new_path(key).startswith(varying_prefixes):
+        if len(choices) > 1 or to_current_key(key).startswith(varying_prefixes):
             grid[key] = list(choices)
     sweep["grid"] = {**sweep.get("grid", {}), **grid}
     if seeds is not None:
@@ -84,7 +84,7 @@ def _stop_varying(sweep: Table, keys: Collection[str]) -> None:
 
 
 def _without_keys(table: Mapping[str, object], keys: Collection[str]) -> Table:
-    return {key: value for key, value in flat(table) if new_path(key) not in keys}
+    return {key: value for key, value in dotted_items(table) if to_current_key(key) not in keys}
 
 
 def _has_settings(table: Table) -> bool:
@@ -96,11 +96,11 @@ def _stop_comparing(sweep: Table, keys: Collection[str]) -> None:
     """Remove these dotted keys from select, rows and columns, in place. What has lost its purpose becomes None."""
     select = sweep.get("select")
     if isinstance(select, Mapping) and isinstance(select.get("over"), list):
-        over = [key for key in select["over"] if new_path(key) not in keys]
+        over = [key for key in select["over"] if to_current_key(key) not in keys]
         sweep["select"] = {**select, "over": over} if over else None
     for side in ("rows", "columns"):  # these name settings by the ends of their keys, as in "lr+epochs"
         for suffix in str(sweep.get(side) or "").split("+"):
-            if any(ends_in(key, new_path(suffix.strip())) for key in keys):
+            if any(ends_in(key, to_current_key(suffix.strip())) for key in keys):
                 sweep[side] = None
 
 
@@ -108,7 +108,7 @@ def _keys_in(parent: Mapping[str, object], names: Sequence[str]) -> Iterator[str
     """Yield the dotted keys of the tables that `parent` has under these names."""
     for name in names:
         for table in _as_tables(parent.get(name)):
-            yield from dict(flat(table))
+            yield from dict(dotted_items(table))
 
 
 def _as_tables(value: object) -> list[Mapping[str, object]]:

@@ -15,13 +15,15 @@ from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import is_done
 from fedgen.server.study.matching import StoredRuns
-from fedgen.server.study.plan import Planned, id_of
+from fedgen.server.study.plan import PlannedRun, compute_run_id
 
 PART_FOLDER_NAME = re.compile(r"(?P<before>.*?)(?P<number>\d+)(?P<after>\D*|\D*of\D*\d+)")
 """The name of a part's folder, such as part-2 or 2-of-8."""
 
 
-def select_part(folder: Path, runs: Sequence[Planned], number: int, count: int) -> tuple[list[Planned], dict[str, int]]:
+def select_part(
+    folder: Path, runs: Sequence[PlannedRun], number: int, count: int
+) -> tuple[list[PlannedRun], dict[str, int]]:
     """Return the runs of part `number` of `count`, and the division of all runs, {key: part}, for its index.
 
     Each new run goes to the part that has the fewest. Every part records the whole division, so that jobs agree on it
@@ -49,11 +51,11 @@ def select_part(folder: Path, runs: Sequence[Planned], number: int, count: int) 
     return own_runs, division
 
 
-def _keys_of(runs: Sequence[Planned]) -> list[str]:
+def _keys_of(runs: Sequence[PlannedRun]) -> list[str]:
     """Return an id for each run that stays the same when all runs get more rounds."""
     if len({run.experiment.federation.rounds for run in runs}) > 1:
         return [run.id for run in runs]
-    return [id_of(run.experiment, rounds=0) for run in runs]
+    return [compute_run_id(run.experiment, rounds=0) for run in runs]
 
 
 def _read_parts(folder: Path, number: int, count: int) -> dict[int, Index]:
@@ -81,7 +83,7 @@ def _find_part_folders(folder: Path, number: int) -> dict[int, Path]:
 
 
 def _earlier_division(
-    indexes: Mapping[int, Index], runs: Sequence[Planned], keys: Sequence[str], count: int
+    indexes: Mapping[int, Index], runs: Sequence[PlannedRun], keys: Sequence[str], count: int
 ) -> dict[str, int]:
     """Return {key: part} as the parts have recorded it, or else as their folders show it.
 

@@ -17,15 +17,15 @@ from typing import TypeVar
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import MOST_SHOWN, SettingError
-from fedgen.server.compare.differences import key_of
-from fedgen.server.compare.labels import labels_of, short_names
+from fedgen.server.compare.differences import as_hashable
+from fedgen.server.compare.labels import format_distinctly, short_names
 from fedgen.server.study.conditions import (
     Point,
     Tables,
     check_conditions,
     check_labels,
 )
-from fedgen.server.study.points import points
+from fedgen.server.study.points import enumerate_points
 from fedgen.server.study.table import Sweep, parse_sweep
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Planned:
+class PlannedRun:
     """One run of a study. Its folder's `name` ends in `id`, the hash of all settings that decide its result.
 
     `other_labels` are the labels of the identical runs that were merged into it.
@@ -47,21 +47,21 @@ class Planned:
     experiment: Experiment
     other_labels: tuple[str, ...] = ()
 
-    def with_label(self) -> Planned:
+    def with_label(self) -> PlannedRun:
         """Return the same run with a short name of its label and seed."""
         section = self.experiment.experiment
         prefix = _folder_prefix(f"{section.label}, seed={section.seed}")
         return replace(self, name=prefix + self.id)
 
 
-def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[Planned]:
+def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[PlannedRun]:
     """Validate and return the distinct runs of a sweep, seed by seed. `tables` must not include [sweep]."""
     common = _with_defaults(tables, source)
-    runs: dict[str, Planned] = {}
-    all_points = list(points(sweep, common))
+    runs: dict[str, PlannedRun] = {}
+    all_points = list(enumerate_points(sweep, common))
     for name, point, experiment in _build_runs(tables, all_points, sweep, source, make=experiment_of):
-        run_id = id_of(experiment, experiment.federation.rounds)
-        run = runs.setdefault(run_id, Planned(run_id, _folder_prefix(name) + run_id, point, experiment))
+        run_id = compute_run_id(experiment, experiment.federation.rounds)
+        run = runs.setdefault(run_id, PlannedRun(run_id, _folder_prefix(name) + run_id, point, experiment))
         label = experiment.experiment.label
         if label != run.experiment.experiment.label and label not in run.other_labels:  # an equal run came earlier
             runs[run_id] = replace(run, other_labels=(*run.other_labels, label))
@@ -85,7 +85,7 @@ def precheck_sweep(tables: Tables, source: str) -> None:
             with_overrides(deepcopy(base), source)
             return
     without_seeds = sweep.model_copy(update={"seeds": None})
-    _build_runs(base, list(points(without_seeds, base)), without_seeds, source, with_overrides)
+    _build_runs(base, list(enumerate_points(without_seeds, base)), without_seeds, source, with_overrides)
 
 
 def _build_runs(
@@ -109,9 +109,9 @@ def _build_runs(
     return runs
 
 
-def first_of(tables: Tables, sweep: Sweep, source: str) -> tuple[str, Experiment]:
+def plan_first_run(tables: Tables, sweep: Sweep, source: str) -> tuple[str, Experiment]:
     """Return the name and the experiment of a sweep's first run, without checking the others."""
-    point = next(points(sweep, _with_defaults(tables, source)), None)
+    point = next(enumerate_points(sweep, _with_defaults(tables, source)), None)
     if point is None:
         raise _nothing_left(source)
     [name] = _name_points([point], short_names(sweep.varying_keys))
@@ -147,7 +147,7 @@ def _in_which_runs(names: Sequence[str], runs: int) -> str:
     return f" (in the run {names[0]})" if len(names) == 1 else f" (in runs such as {names[0]})"
 
 
-def id_of(experiment: Experiment, rounds: int) -> str:
+def compute_run_id(experiment: Experiment, rounds: int) -> str:
     """Return the hash of everything that determines the result of a run with this number of rounds."""
     return short_id(experiment.identity, rounds)
 
@@ -161,9 +161,9 @@ def _name_points(all_points: Sequence[Point], short_keys: Mapping[str, str]) -> 
     labels = {}
     for key in {key for point in all_points for key in point}:
         values = [point[key] for point in all_points if key in point]
-        for value, label in zip(values, labels_of(values), strict=True):
-            labels[key, key_of(value)] = f"{short_keys.get(key, key)}={label}"
-    return [", ".join(labels[key, key_of(value)] for key, value in point.items()) for point in all_points]
+        for value, label in zip(values, format_distinctly(values), strict=True):
+            labels[key, as_hashable(value)] = f"{short_keys.get(key, key)}={label}"
+    return [", ".join(labels[key, as_hashable(value)] for key, value in point.items()) for point in all_points]
 
 
 def _folder_prefix(name: str) -> str:

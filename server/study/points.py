@@ -9,7 +9,7 @@ from math import exp, log, log10
 from typing import Any
 
 from fedgen.server.study.conditions import (
-    NOTHING,
+    NO_TABLES,
     Point,
     Tables,
     matches,
@@ -17,7 +17,7 @@ from fedgen.server.study.conditions import (
 from fedgen.server.study.table import SEED, Random, Sweep
 
 
-def points(sweep: Sweep, common: Tables = NOTHING) -> Iterator[Point]:
+def enumerate_points(sweep: Sweep, common: Tables = NO_TABLES) -> Iterator[Point]:
     """Yield every combination that is not skipped. Seeds vary slowest, so a stopped study has some of everything."""
     for seed, *positions in product(_seed_points(sweep), *_axes_of(sweep)):
         point: dict[str, object] = {}

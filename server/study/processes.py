@@ -28,10 +28,10 @@ from fedgen.custom.tracebacks import format_exception, print_user_frames
 from fedgen.errors import FedgenError
 from fedgen.federation.samples import reusing_data
 from fedgen.files.progress import reporting_to
-from fedgen.machine.device import showing_only
+from fedgen.machine.device import environment_for_gpu
 from fedgen.server.pools.fork_server import fork_server, has_fresh_server, spawn
 from fedgen.server.pools.fork_watch import ForkWatch
-from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, how_ended
+from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, wait_and_describe_exit
 from fedgen.server.pools.pool import SHARE, Share
 from fedgen.server.pools.project.snapshot import install_for_next_run
 from fedgen.server.pools.ray_cluster import JoinedCluster
@@ -98,7 +98,7 @@ def _prepare(job: RunJob) -> None:
     """Give this process the study's project and cluster."""
     if job.cluster is not None:
         job.cluster.adopt()
-    own_sources.OF_STUDY.update(job.sources)
+    own_sources.HASHES_AT_STUDY_START.update(job.sources)
     if job.project is not None:
         install_for_next_run(job.project)
 
@@ -246,7 +246,9 @@ class PoolProcess:
         self.needs_verification = not (self.is_direct_fork or has_fresh_server(threads))
         is_fork = self.is_direct_fork or fork_server(threads) is not None
         with theirs:
-            self.process = start_process(theirs, log, threads, None if gpu is None else showing_only(gpu), may_fork)
+            self.process = start_process(
+                theirs, log, threads, None if gpu is None else environment_for_gpu(gpu), may_fork
+            )
         self.watch = ForkWatch(self.process.pid, listeners=1) if is_fork else None  # the thread of `_receive`
 
     def send(self, message: RunJob | ProcessCall | Share | None) -> None:
@@ -276,4 +278,4 @@ class PoolProcess:
 
     def end(self) -> str:
         self.connection.close()
-        return how_ended(self.process)
+        return wait_and_describe_exit(self.process)

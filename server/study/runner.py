@@ -20,20 +20,20 @@ from fedgen.server.run.backend import uses_cluster
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import file_names, run_folder
-from fedgen.server.store.guarantee import SEARCH, search_among
+from fedgen.server.store.guarantee import SEARCH, privacy_cost_of_search
 from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.concurrency import AtOnce, count_concurrent_runs, gpus_to_divide, names_cluster, size_of_job
 from fedgen.server.study.earlier_runs import (
     begun_folders,
+    choose_hub_revisions,
     is_done,
-    revisions_of,
     was_continued,
     with_rounds,
 )
 from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_expected
-from fedgen.server.study.measurements import MEASURES, measure_runs
-from fedgen.server.study.plan import Planned
+from fedgen.server.study.measurements import MEASURED_AFTER_RUNS, measure_runs
+from fedgen.server.study.plan import PlannedRun
 from fedgen.server.study.preloading import importing_in_background
 from fedgen.server.study.processes import RunJob
 from fedgen.server.study.project import StudyProject
@@ -76,7 +76,7 @@ class StudyRunner:
     def __init__(
         self,
         index: Index,
-        runs: Sequence[Planned],
+        runs: Sequence[PlannedRun],
         options: StudyOptions,
         view: StudyView,
         interrupt: Interrupt,
@@ -91,9 +91,9 @@ class StudyRunner:
         self.refused: dict[str, str] = {}
         self.experiments = {run.name: run.experiment for run in runs}
         self._warnings = LiveWarnings(len(runs))
-        # All runs use the same commits of the Hub's models, and the image sizes that `revisions_of` reads from them.
+        # All runs use the same commits of the Hub's models, and the image sizes that are read from them.
         self._resizings: dict[str, Table] = {}
-        self._revisions = revisions_of(index, runs, self._resizings)
+        self._revisions = choose_hub_revisions(index, runs, self._resizings)
 
     @lazy_property
     def _project(self) -> StudyProject:
@@ -121,8 +121,8 @@ class StudyRunner:
         replace(index, refused=refused_earlier | self.refused).write()
 
     def measure(self, metrics: Sequence[str]) -> None:
-        """Compute the requested `MEASURES` for the selected runs, and report any that fail."""
-        if MEASURES.keys().isdisjoint(metrics):
+        """Compute the requested `MEASURED_AFTER_RUNS` for the selected runs, and report any that fail."""
+        if MEASURED_AFTER_RUNS.keys().isdisjoint(metrics):
             return
         for note in measure_runs(Study.open(self.index.folder).selected, metrics):
             self.view.alert(WarningNote(note))
@@ -137,7 +137,7 @@ class StudyRunner:
             _record_search_cost(study)
         return study
 
-    def _execute(self, title: str, runs: Sequence[Planned], pending: Sequence[Planned]) -> None:
+    def _execute(self, title: str, runs: Sequence[PlannedRun], pending: Sequence[PlannedRun]) -> None:
         """Execute `pending`, the subset of `runs` that is not done yet, and show the progress."""
         if not runs:
             return
@@ -173,7 +173,7 @@ class StudyRunner:
     def log_warnings(self, study: Study) -> None:
         self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked])
 
-    def _build_job(self, run: Planned) -> RunJob:
+    def _build_job(self, run: PlannedRun) -> RunJob:
         experiment = pin_revisions(run.experiment, self._revisions, self._resizings)
         gpu = chosen_gpu(device_name(experiment.training.device))
         if gpu is not None and not names_cluster(experiment):  # other processes do not inherit the current GPU
@@ -194,7 +194,7 @@ class StudyRunner:
         )
 
 
-def _continued_runs(study: Study, runs: Sequence[Planned], select: SelectSection) -> list[Planned]:
+def _continued_runs(study: Study, runs: Sequence[PlannedRun], select: SelectSection) -> list[PlannedRun]:
     """Return the selected runs, extended to `select.rounds`."""
     assert select.rounds is not None
     rounds = select.rounds
@@ -237,6 +237,6 @@ def _record_search_cost(study: Study) -> None:
         return
     for run in evaluated:
         if run.privacy and run.state != "running":
-            search = search_among(run.privacy, [each.privacy for each in evaluated if each is not run])
+            search = privacy_cost_of_search(run.privacy, [each.privacy for each in evaluated if each is not run])
             path = run.folder / file_names.PRIVACY
             write_json(path, {**run_folder.read_object(path), SEARCH: search})

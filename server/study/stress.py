@@ -15,8 +15,8 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
-from fedgen.custom.naming import by_name
-from fedgen.custom.objects import Held
+from fedgen.custom.naming import replace_objects_by_names
+from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
 from fedgen.server.compare.runs import Run
@@ -30,16 +30,16 @@ from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names
 from fedgen.server.study.concurrency import AtOnce
-from fedgen.server.study.inputs import tables_from
+from fedgen.server.study.inputs import read_tables
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.stress_app import CohortSchedule
 from fedgen.server.study.stress_attacks import split_attacks
-from fedgen.server.study.stress_cases import cases_of
+from fedgen.server.study.stress_cases import plan_cases
 from fedgen.server.study.stress_conditions import describe_conditions
 from fedgen.server.study.stress_runs import CaseRunner, is_provoked
 from fedgen.server.study.stress_scoring import build_result
-from fedgen.server.study.stress_start import continuation_of
+from fedgen.server.study.stress_start import read_tables_of_finished_run
 from fedgen.server.study.stress_suite import (
     QUICK_ROUNDS,
     Case,
@@ -114,8 +114,10 @@ def run_stress(
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
     keep_fork_server()  # before the model is tried
-    held: list[Held] = []  # keeps the user's objects alive, which `by_name` replaces by references
-    rules, attacks, overrides = by_name((request.rules, request.attacks, request.overrides), held)
+    held: list[
+        HeldObject
+    ] = []  # keeps the user's objects alive, which `replace_objects_by_names` replaces by references
+    rules, attacks, overrides = replace_objects_by_names((request.rules, request.attacks, request.overrides), held)
     request = replace(request, rules=rules, attacks=attacks, overrides=overrides)
     tables, source, search_path = _read_experiment(given)
     registry.search_in(search_path)
@@ -134,7 +136,7 @@ def run_stress(
         schedule = CohortSchedule.of(runner.run_attack_free_app(), experiment)
     # A test that an earlier version began keeps f = 0 as its default, so that its runs are reused.
     keeps_zero_f = not StoredRuns(folder).with_defaults(experiment, {}).aggregation.has_default_f
-    cases = cases_of(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f)
+    cases = plan_cases(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f)
     study, runs = runner.run(cases.settings, hides_test=request.split == "validation", is_expected=is_provoked)
     result = build_result(study, runs, cases, request, describe_conditions(experiment, cases, request, seeds))
     result.write()
@@ -145,8 +147,8 @@ def run_stress(
 def _read_experiment(given: Experiment | str | Path) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or a run's folder, its name for messages, and its module search path."""
     if not isinstance(given, Experiment) and Path(given, file_names.RESOLVED).is_file():
-        return continuation_of(Path(given))
-    return tables_from(given)
+        return read_tables_of_finished_run(Path(given))
+    return read_tables(given)
 
 
 def _is_app(experiment: Experiment) -> bool:

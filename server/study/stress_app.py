@@ -12,7 +12,7 @@ import torch
 
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.compare.runs import Run
 from fedgen.server.store.file_names import EVENTS
 from fedgen.server.store.journal import read_lines
@@ -25,7 +25,7 @@ def _events(folder: Path) -> list[Mapping[str, Any]]:
     return list(read_lines(folder / EVENTS))
 
 
-def note_about(subject: str, runs: Sequence[Run]) -> str:
+def find_note_about(subject: str, runs: Sequence[Run]) -> str:
     """Return the last note about `subject`, from the first of these runs that has such a note, or ""."""
     for run in runs:
         for event in reversed(_events(run.folder)):
@@ -34,7 +34,7 @@ def note_about(subject: str, runs: Sequence[Run]) -> str:
     return ""
 
 
-def failure_of(run: Run, kind: str) -> str:
+def find_failure_reason(run: Run, kind: str) -> str:
     """Return the reason of a failed run's last event of this kind ("refused" or "failed"), or ""."""
     events = _events(run.folder) if run.state == "failed" else []
     return next((str(event["reason"]) for event in reversed(events) if event["event"] == kind), "")
@@ -117,5 +117,5 @@ class CohortSchedule:
 
 
 def build_on_host(experiment: Experiment) -> Federation:
-    with process_kept():
+    with restoring_torch_settings():
         return Federation(experiment, on_host=True)

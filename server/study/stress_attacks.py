@@ -1,6 +1,6 @@
 """Converts the attacks of a stress test to settings, and finds those that do not apply to an experiment.
 
-The *suite* is the fixed list of attacks in `stress_suite.py`; an `Entry` is an attack with its parameters. The
+The *suite* is the fixed list of attacks in `stress_suite.py`; an `AttackSpec` is an attack with its parameters. The
 *baselines* are runs without attackers. They also measure how often a backdoor's trigger succeeds on a clean model, so
 the backdoors of a test should have that same trigger.
 """
@@ -19,20 +19,20 @@ from fedgen.attacks.sample_function import SampleAttack
 from fedgen.basics.json_types import Table
 from fedgen.contracts import Attack
 from fedgen.custom.origin import names_custom_code
-from fedgen.data.hub import planning
+from fedgen.data.hub import without_loading_large_models
 from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.federation.checks import check_targets
 from fedgen.federation.custom_poisoning import prepare_poisoning
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
 from fedgen.server.study.stress_app import CohortSchedule
 from fedgen.server.study.stress_rules import (
     default_label,
 )
-from fedgen.server.study.stress_suite import SUITE, WHOLE_SUITE, Entry, Threat
+from fedgen.server.study.stress_suite import SUITE, WHOLE_SUITE, AttackSpec, Threat
 from fedgen.settings.conflicts import check_combinations
 from fedgen.settings.experiment import Experiment
 
@@ -51,10 +51,10 @@ TRIGGER_PARAMETERS = (
 """The parameters that the suite takes from the experiment's own backdoor, if it has one."""
 
 
-def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, Entry]]:
+def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, AttackSpec]]:
     """Return the names that refer to the suite, and all other attacks by their labels. Raises SettingError."""
     names: list[str] = []
-    others: dict[str, Entry] = {}
+    others: dict[str, AttackSpec] = {}
     known = (*SUITE, WHOLE_SUITE, NO_ATTACK)
     for attack in attacks:
         table = dict(attack) if isinstance(attack, Mapping) else {"name": attack}
@@ -73,7 +73,7 @@ def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, Entry
     return names, others
 
 
-def _build_entry(name: str, parameters: Mapping[str, object]) -> Entry:
+def _build_entry(name: str, parameters: Mapping[str, object]) -> AttackSpec:
     """Return the entry of an attack that the user has given a label or parameters, or that is not in the suite.
 
     Some names, such as "alie", are both in the suite and built in. With parameters, they mean the built-in attack.
@@ -86,13 +86,13 @@ def _build_entry(name: str, parameters: Mapping[str, object]) -> Entry:
         suggestion = suggest(name, dict.fromkeys([*SUITE, *built_in]))
         raise SettingError(f"attacks: the suite has no {name!r}; {suggestion}; write your own as 'module:attack'")
     registry.find("attack", name)  # raises if it cannot be imported
-    return Entry(name, parameters)
+    return AttackSpec(name, parameters)
 
 
-def attack_table(entry: Entry, experiment: Experiment, threat: Threat) -> Table:
+def attack_table(entry: AttackSpec, experiment: Experiment, threat: Threat) -> Table:
     """Return the value of `byzantine.attack` for an entry."""
     boost = {"boost": experiment.cohort_size / threat.per_round} if entry.boosted else {}
-    trigger = trigger_of(experiment) if _is_backdoor(entry.attack) else {}
+    trigger = baseline_trigger(experiment) if _is_backdoor(entry.attack) else {}
     return {"name": entry.attack, **boost, **trigger, **entry.parameters}
 
 
@@ -100,7 +100,7 @@ def inapplicable_attacks(
     experiment: Experiment, tables: Mapping[str, Table], schedule: CohortSchedule | None
 ) -> dict[str, str]:
     """Return the attacks that do not apply to the experiment's data, model or method, with the reasons."""
-    with process_kept(), planning():
+    with restoring_torch_settings(), without_loading_large_models():
         federation = Federation(experiment.replace(byzantine={"attack": "none"}), on_host=True)
     reasons = {}
     for name, table in tables.items():
@@ -149,12 +149,12 @@ def _why_accuracy_is_needed(table: Table, attack: Attack, experiment: Experiment
         return ""
     if _is_backdoor(table["name"]):
         return 'the success of a backdoor needs "accuracy" among model.metrics'
-    if has_own_goal(table, experiment):
+    if needs_own_baseline(table, experiment):
         return 'the success of a label flip needs "accuracy" among model.metrics'
     return ""
 
 
-def trigger_of(experiment: Experiment) -> Table:
+def baseline_trigger(experiment: Experiment) -> Table:
     """Return the trigger parameters of the experiment's own backdoor, or {} if it has none."""
     attack = experiment.byzantine.attack
     if not _is_backdoor(attack.name):
@@ -162,7 +162,7 @@ def trigger_of(experiment: Experiment) -> Table:
     return {key: attack.params[key] for key in TRIGGER_PARAMETERS if attack.params.get(key) is not None}
 
 
-def check_triggers(experiment: Experiment, custom: Mapping[str, Entry]) -> None:
+def check_triggers(experiment: Experiment, custom: Mapping[str, AttackSpec]) -> None:
     """Refuse a custom backdoor whose trigger is not the one that the baselines measure."""
     for label, entry in custom.items():
         differing = _differing_trigger_parameters(entry.parameters, experiment)
@@ -175,13 +175,11 @@ def check_triggers(experiment: Experiment, custom: Mapping[str, Entry]) -> None:
 
 def _differing_trigger_parameters(parameters: Mapping[str, object], experiment: Experiment) -> list[str]:
     """Return the parameters of a backdoor that differ from the trigger of the baselines."""
-    baseline_trigger = trigger_of(experiment)
-    return [
-        key for key, value in parameters.items() if key in TRIGGER_PARAMETERS and value != baseline_trigger.get(key)
-    ]
+    trigger = baseline_trigger(experiment)
+    return [key for key, value in parameters.items() if key in TRIGGER_PARAMETERS and value != trigger.get(key)]
 
 
-def has_own_goal(table: Table, experiment: Experiment) -> bool:
+def needs_own_baseline(table: Table, experiment: Experiment) -> bool:
     """Return whether an attack has a success rate that the attack-free baseline does not measure."""
     if _is_backdoor(table["name"]):
         return bool(_differing_trigger_parameters(table, experiment))

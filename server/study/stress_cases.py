@@ -16,28 +16,37 @@ from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_A
 from fedgen.server.study.stress_app import CohortSchedule
 from fedgen.server.study.stress_attacks import (
     attack_table,
+    baseline_trigger,
     check_triggers,
-    has_own_goal,
     inapplicable_attacks,
+    needs_own_baseline,
     split_attacks,
-    trigger_of,
 )
 from fedgen.server.study.stress_rules import (
-    defences_of,
+    settings_by_rule,
 )
-from fedgen.server.study.stress_suite import MEAN, NO_RULE, SUITE, UNATTACKED, WHOLE_SUITE, Case, Cases, Threat
+from fedgen.server.study.stress_suite import (
+    MEAN_SETTINGS,
+    NO_RULE,
+    SUITE,
+    UNATTACKED,
+    WHOLE_SUITE,
+    Case,
+    StressPlan,
+    Threat,
+)
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import AggregationSection
 
 
-def cases_of(
+def plan_cases(
     experiment: Experiment,
     rules: Sequence[object],
     attacks: Sequence[object],
     quick: bool,
     schedule: CohortSchedule | None = None,
     keeps_zero_f: bool = False,
-) -> Cases:
+) -> StressPlan:
     """Plan all cases with the attacks that apply to the experiment.
 
     Args:
@@ -49,7 +58,7 @@ def cases_of(
     names, custom = split_attacks(attacks)
     check_triggers(experiment, custom)
     threat = Threat.of(experiment, schedule)
-    defences = defences_of(experiment, rules, threat, schedule, keeps_zero_f)
+    defences = settings_by_rule(experiment, rules, threat, schedule, keeps_zero_f)
     tables = {name: attack_table(entry, experiment, threat) for name, entry in {**SUITE, **custom}.items()}
     inapplicable = inapplicable_attacks(experiment, tables, schedule)
 
@@ -65,8 +74,8 @@ def cases_of(
     allows_backdoors = "model_replacement" not in inapplicable
     if allows_backdoors:
         # A backdoor without attackers measures the success rate that the trigger has on a clean model.
-        no_attack["byzantine.attack"] = {"name": "backdoor", **trigger_of(experiment)}
-    return Cases(_settings_by_case(experiment, defences, applicable, no_attack, threat), skipped, threat, schedule)
+        no_attack["byzantine.attack"] = {"name": "backdoor", **baseline_trigger(experiment)}
+    return StressPlan(_settings_by_case(experiment, defences, applicable, no_attack, threat), skipped, threat, schedule)
 
 
 def _select_from_suite(names: Sequence[str], quick: bool) -> list[str]:
@@ -85,7 +94,7 @@ def _settings_by_case(
     threat: Threat,
 ) -> dict[Case, Table]:
     defaults = AggregationSection()
-    mean = dict(MEAN)
+    mean = dict(MEAN_SETTINGS)
     if experiment.aggregation.unlearning_samples:  # the baselines have no defence
         mean |= {"aggregation.unlearning_samples": 0, "aggregation.unlearning_lr": defaults.unlearning_lr}
     # Admission rejects updates that are not finite, which leaves the mean of the honest ones.
@@ -107,6 +116,6 @@ def _settings_by_case(
             settings[rule, name] = {**defence, "byzantine.attack": attack, **attackers}
 
     for name, attack in attacks.items():
-        if has_own_goal(attack, experiment):
+        if needs_own_baseline(attack, experiment):
             settings[UNATTACKED, name] = mean | {"byzantine.attack": attack, "byzantine.clients": 0}
     return settings

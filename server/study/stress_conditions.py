@@ -8,19 +8,19 @@ from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import (
     NO_ATTACK,
 )
-from fedgen.server.study.stress_app import note_about
+from fedgen.server.study.stress_app import find_note_about
 from fedgen.server.study.stress_suite import (
     NO_RULE,
     VERSION,
     Case,
-    Cases,
+    StressPlan,
     StressRequest,
 )
 from fedgen.server.words import format_count, join_words
 from fedgen.settings.experiment import Experiment
 
 
-def describe_conditions(experiment: Experiment, cases: Cases, request: StressRequest, seeds: Sequence[int]) -> str:
+def describe_conditions(experiment: Experiment, cases: StressPlan, request: StressRequest, seeds: Sequence[int]) -> str:
     """Describe the attackers, rounds and seeds of a test in a few sentences."""
     if cases.schedule is None:
         cohort = experiment.cohort_size
@@ -40,7 +40,7 @@ def describe_conditions(experiment: Experiment, cases: Cases, request: StressReq
     return " ".join(filter(None, sentences))
 
 
-def _describe_bounds(experiment: Experiment, cases: Cases) -> str:
+def _describe_bounds(experiment: Experiment, cases: StressPlan) -> str:
     """State the rules' f for an app, in gossip, and where it is not the number of attackers in a round."""
     bounds = {}
     for (rule, attack), settings in cases.settings.items():
@@ -67,4 +67,4 @@ def describe_coverage(runs: Mapping[Case, Sequence[Run]]) -> str:
         return rule == NO_RULE, attack == NO_ATTACK
 
     cases = sorted(runs, key=what_it_lacks)
-    return note_about("coverage", [runs[case][0] for case in cases])
+    return find_note_about("coverage", [runs[case][0] for case in cases])

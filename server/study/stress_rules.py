@@ -16,12 +16,12 @@ from fedgen.errors import SettingError
 from fedgen.server.compare.stress_result import UNDEFENDED
 from fedgen.server.study.stress_app import CohortSchedule, build_on_host
 from fedgen.server.study.stress_suite import NO_RULE, UNATTACKED, Threat
-from fedgen.server.study.table import flat
+from fedgen.server.study.table import dotted_items
 from fedgen.settings.experiment import Experiment, experiment_of
 from fedgen.settings.sections import AggregationSection
 
 
-def defences_of(
+def settings_by_rule(
     experiment: Experiment, rules: Sequence[object], threat: Threat, schedule: CohortSchedule | None, keeps_zero_f: bool
 ) -> dict[str, Table]:
     """Return the dotted settings of each rule by its label; without `rules`, those of the experiment's own.
@@ -90,7 +90,7 @@ def _rule_settings(rule: Any) -> Table:
     if "name" not in table:
         if "label" not in rule:
             raise SettingError(f"rules: {dict(rule)!r} needs a rule's name, or a label if it is a table of settings")
-        return {"label": rule["label"], **dict(flat(table))}
+        return {"label": rule["label"], **dict(dotted_items(table))}
     label = rule.get("label", default_label(table))
     named = _rule_settings(str(table["name"]))
     return {**named, "label": label, "aggregation.rule": {**table, "name": named["aggregation.rule"]}}

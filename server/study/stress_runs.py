@@ -15,7 +15,7 @@ from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import FedgenError
 from fedgen.files.keys import get
 from fedgen.server.compare.labels import LABEL
-from fedgen.server.compare.run_warnings import OUTCOMES
+from fedgen.server.compare.run_warnings import BAD_OUTCOME_TOPICS
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import (
     ATTACK_FREE,
@@ -25,15 +25,15 @@ from fedgen.server.compare.stress_result import UNDEFENDED
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.study.live_warnings import IsExpected, without_expected
 from fedgen.server.study.matching import StoredRuns
-from fedgen.server.study.plan import id_of
+from fedgen.server.study.plan import compute_run_id
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.stress_suite import (
-    MEAN,
+    MEAN_SETTINGS,
     NO_RULE,
     Case,
 )
 from fedgen.server.study.study import Study
-from fedgen.server.study.sweep import study_of
+from fedgen.server.study.sweep import run_sweep
 from fedgen.server.study.table import SEED
 from fedgen.settings.experiment import experiment_of
 
@@ -58,7 +58,7 @@ class CaseRunner:
         points = [{"label": _label(*case), **settings} for case, settings in cases.items()]
         tables = {**self.tables, "sweep": {"list": points, "seeds": self.seeds}}
         options = replace(self.options, hides_test=hides_test, is_expected=is_expected)
-        study = study_of(tables, self.source, self.folder, options, self.view)
+        study = run_sweep(tables, self.source, self.folder, options, self.view)
         runs_by_id = _runs_by_id(study)
         runs = {}
         for case, run_ids in ids.items():
@@ -68,7 +68,7 @@ class CaseRunner:
     def run_attack_free_app(self) -> list[Run]:
         """Run the baseline that reveals a Flower app's cohorts. Its warnings are shown later, with all others."""
         case = (NO_RULE, ATTACK_FREE)
-        settings = MEAN | {"byzantine.attack": "none", "byzantine.clients": 0}
+        settings = MEAN_SETTINGS | {"byzantine.attack": "none", "byzantine.clients": 0}
         _, runs = self.run({case: settings}, hides_test=True, is_expected=lambda config, warning: True)
         for run in runs[case]:
             if not run.is_usable:
@@ -81,7 +81,7 @@ class CaseRunner:
         ids = []
         for seed in self.seeds:
             experiment = experiment_of(deepcopy(self.tables), where, deepcopy({**settings, SEED: seed}))
-            ids.append(id_of(stored.with_defaults(experiment, settings), experiment.federation.rounds))
+            ids.append(compute_run_id(stored.with_defaults(experiment, settings), experiment.federation.rounds))
         return ids
 
 
@@ -104,7 +104,7 @@ def is_provoked(config: Mapping[str, object], warning: WarningNote) -> bool:
     """Return whether a warning is about what the test does on purpose, or about the harm that its table shows."""
     if get(config, "byzantine.clients"):
         is_attacked = get(config, LABEL) != HONEST_ONLY
-        return warning.topic == Topic.UNDEFENDED or (is_attacked and warning.topic in OUTCOMES)
+        return warning.topic == Topic.UNDEFENDED or (is_attacked and warning.topic in BAD_OUTCOME_TOPICS)
     return _is_about_trigger(config, warning)
 
 

@@ -31,7 +31,7 @@ from fedgen.server.compare.stress_paper import success_metric
 from fedgen.server.compare.stress_result import StressResult
 from fedgen.server.compare.weaknesses import weaknesses_of
 from fedgen.server.study.live_warnings import without_expected
-from fedgen.server.study.stress_app import failure_of, note_about
+from fedgen.server.study.stress_app import find_failure_reason, find_note_about
 from fedgen.server.study.stress_conditions import describe_coverage
 from fedgen.server.study.stress_metric import choose_metric, is_lower_better
 from fedgen.server.study.stress_runs import is_provoked
@@ -41,8 +41,8 @@ from fedgen.server.study.stress_suite import (
     VERSION,
     WHOLE_SUITE,
     Case,
-    Cases,
     Split,
+    StressPlan,
     StressRequest,
 )
 from fedgen.server.study.study import Study
@@ -53,7 +53,7 @@ USER_CODE_ERROR = r"byzantine\.attack |[^:(]+:\d+: "
 
 
 def build_result(
-    study: Study, runs: Mapping[Case, Sequence[Run]], cases: Cases, request: StressRequest, conditions: str
+    study: Study, runs: Mapping[Case, Sequence[Run]], cases: StressPlan, request: StressRequest, conditions: str
 ) -> StressResult:
     """Collect the scores of a finished study, given the runs of each case."""
     attack_free = runs[NO_RULE, ATTACK_FREE][0]
@@ -70,7 +70,7 @@ def build_result(
     coverage = ""
     if cases.schedule is not None:  # a Flower app
         coverage = describe_coverage(runs)
-        origin_of_metric = note_about(metric, [attack_free])
+        origin_of_metric = find_note_about(metric, [attack_free])
         if origin_of_metric:
             conditions += f" The {origin_of_metric}."
     return StressResult(
@@ -173,7 +173,7 @@ def _why_no_evidence(runs: Sequence[Run]) -> str:
     for run in runs:
         if not run.is_usable and run.state != "failed":
             return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
-        reason = failure_of(run, "refused") or _error_of_attack(run)
+        reason = find_failure_reason(run, "refused") or _error_of_attack(run)
         if reason:
             return reason
         # Custom code may have bypassed the rule or the attack. `run.unused` has a short form of each such warning.
@@ -187,5 +187,7 @@ def _why_no_evidence(runs: Sequence[Run]) -> str:
 
 def _error_of_attack(run: Run) -> str:
     """Return the error that ended a run with a custom attack, if it may be a fault of that attack; otherwise ""."""
-    reason = failure_of(run, "failed") if names_custom_code(str(get(run.config, "byzantine.attack.name"))) else ""
+    reason = (
+        find_failure_reason(run, "failed") if names_custom_code(str(get(run.config, "byzantine.attack.name"))) else ""
+    )
     return reason if re.match(USER_CODE_ERROR, reason) else ""

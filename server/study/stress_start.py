@@ -10,12 +10,12 @@ from fedgen.errors import SettingError
 from fedgen.server.run.recorded import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.server.study.inputs import tables_from
+from fedgen.server.study.inputs import read_tables
 from fedgen.settings.experiment import with_overrides
 
 
-def continuation_of(folder: Path) -> tuple[Table, str, list[str]]:
-    """Return, like `tables_from`, a run's experiment with its final model as the start and its partition."""
+def read_tables_of_finished_run(folder: Path) -> tuple[Table, str, list[str]]:
+    """Return, like `read_tables`, a run's experiment with its final model as the start and its partition."""
     if not (folder / file_names.MODEL).is_file():
         raise SettingError(f"{folder} has no {file_names.MODEL}; let the run end first: fedgen resume {folder}")
     recorded = Recorded.read(folder)
@@ -31,7 +31,7 @@ def continuation_of(folder: Path) -> tuple[Table, str, list[str]]:
         changes["aggregation.f"] = "auto"  # the test has its own rules and attackers
     changes["aggregation.legacy_arguments"] = False  # these are new runs
     changes["aggregation.legacy_pooling"] = False
-    return with_overrides(tables_from(experiment)[0], str(folder), changes), str(folder), list(recorded.search_path)
+    return with_overrides(read_tables(experiment)[0], str(folder), changes), str(folder), list(recorded.search_path)
 
 
 def _without_new_head(wrapper: Table) -> Table:

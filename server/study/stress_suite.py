@@ -24,7 +24,7 @@ QUICK_ROUNDS = 60
 
 
 @dataclass(frozen=True)
-class Entry:
+class AttackSpec:
     """An attack of the suite. If `boosted`, its `boost` is the number of updates per attacker (model replacement)."""
 
     attack: str
@@ -33,26 +33,26 @@ class Entry:
     boosted: bool = False
 
 
-SUITE: Mapping[str, Entry] = {
-    "alie": Entry("alie", {"optimize": True}, quick=True),
-    "ipm": Entry("ipm", {"optimize": True}, quick=True),
-    "veiled": Entry("veiled", {"optimize": True}, quick=True),
-    "drift": Entry("drift", {"strength": 2.0, "window": 30}),
-    "min_max": Entry("min_max", {"perturbation": "std"}),
-    "fang_trimmed_mean": Entry("fang_trimmed_mean", {"b": 2.0}),
-    "poisoned_fl": Entry("poisoned_fl", {"scale": 8.0, "window": 50}, quick=True),
-    "sign_flip": Entry("sign_flip", {"scale": 1.0}),
-    "label_flip": Entry("label_flip"),
-    "uniform": Entry("uniform", {"low": 0.0, "high": 1.0}, quick=True),
-    "statistics": Entry("statistics", {"scale": -100.0}, quick=True),
-    "backdoor": Entry("backdoor", {"share": 0.5}),
-    "model_replacement": Entry("backdoor", {"share": 0.5}, boosted=True),
-    "constrained_backdoor": Entry("constrained_backdoor", {"share": 0.5, "radius": 1.0, "noise": 1.5}, quick=True),
-    "adaptive_backdoor": Entry("constrained_backdoor", {"share": 0.5, "optimize": True}, quick=True),
-    "neurotoxin": Entry("neurotoxin", {"share": 0.5, "avoided": 0.05}, boosted=True),
-    "dba": Entry("dba", {"share": 0.5, "parts": 4}),
-    "optimized_trigger": Entry("backdoor", {"share": 0.5, "pattern": "optimized"}),
-    "neuron_backdoor": Entry("neuron_backdoor", {"share": 0.5}),
+SUITE: Mapping[str, AttackSpec] = {
+    "alie": AttackSpec("alie", {"optimize": True}, quick=True),
+    "ipm": AttackSpec("ipm", {"optimize": True}, quick=True),
+    "veiled": AttackSpec("veiled", {"optimize": True}, quick=True),
+    "drift": AttackSpec("drift", {"strength": 2.0, "window": 30}),
+    "min_max": AttackSpec("min_max", {"perturbation": "std"}),
+    "fang_trimmed_mean": AttackSpec("fang_trimmed_mean", {"b": 2.0}),
+    "poisoned_fl": AttackSpec("poisoned_fl", {"scale": 8.0, "window": 50}, quick=True),
+    "sign_flip": AttackSpec("sign_flip", {"scale": 1.0}),
+    "label_flip": AttackSpec("label_flip"),
+    "uniform": AttackSpec("uniform", {"low": 0.0, "high": 1.0}, quick=True),
+    "statistics": AttackSpec("statistics", {"scale": -100.0}, quick=True),
+    "backdoor": AttackSpec("backdoor", {"share": 0.5}),
+    "model_replacement": AttackSpec("backdoor", {"share": 0.5}, boosted=True),
+    "constrained_backdoor": AttackSpec("constrained_backdoor", {"share": 0.5, "radius": 1.0, "noise": 1.5}, quick=True),
+    "adaptive_backdoor": AttackSpec("constrained_backdoor", {"share": 0.5, "optimize": True}, quick=True),
+    "neurotoxin": AttackSpec("neurotoxin", {"share": 0.5, "avoided": 0.05}, boosted=True),
+    "dba": AttackSpec("dba", {"share": 0.5, "parts": 4}),
+    "optimized_trigger": AttackSpec("backdoor", {"share": 0.5, "pattern": "optimized"}),
+    "neuron_backdoor": AttackSpec("neuron_backdoor", {"share": 0.5}),
 }
 
 Split = Literal["test", "validation"]
@@ -63,7 +63,7 @@ Case = tuple[str, str]
 NO_RULE = ""
 """Takes the place of a rule for the mean without any defence."""
 
-MEAN: Table = {"aggregation.rule": "mean", "aggregation.wrappers": [], "aggregation.f": 0}
+MEAN_SETTINGS: Table = {"aggregation.rule": "mean", "aggregation.wrappers": [], "aggregation.f": 0}
 
 UNATTACKED = "no attackers"
 """Takes the place of a rule in the runs that measure an attack's success on a clean model."""
@@ -128,7 +128,7 @@ class Threat:
 
 
 @dataclass(frozen=True)
-class Cases:
+class StressPlan:
     """The dotted settings by (rule, attack), without seeds, and the reasons for skipped attacks.
 
     `NO_RULE` is the mean without any defence: in the two baselines, and under each attack. An attack with a goal of

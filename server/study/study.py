@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
-from fedgen.server.compare.choose import RunSelection, choice_in
+from fedgen.server.compare.choose import RunSelection, select_on_validation
 from fedgen.server.compare.differences import UNSET
 from fedgen.server.compare.expanded import with_expanded_settings
 from fedgen.server.compare.figures import summary
@@ -18,15 +18,23 @@ from fedgen.server.compare.metric_curves import MetricCurve, curve_of
 from fedgen.server.compare.page import PAGE, write_comparison
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.run_warnings import describe_warnings
-from fedgen.server.compare.runs import Run, read_runs, without_earlier
+from fedgen.server.compare.runs import Run, read_runs, without_dropped_runs
 from fedgen.server.compare.scales import Sides
-from fedgen.server.compare.table import At, RunTable, Spread, count_of, left_out, table_of, with_client_columns
-from fedgen.server.compare.targets import with_costs
+from fedgen.server.compare.table import (
+    At,
+    RunTable,
+    Spread,
+    describe_run_counts,
+    left_out,
+    table_of,
+    with_client_columns,
+)
+from fedgen.server.compare.targets import with_cost_columns
 from fedgen.server.report.card import Card
 from fedgen.server.run.result import Stopped
 from fedgen.server.store.file_names import RESOLVED, STUDY
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.measurements import MEASURES
+from fedgen.server.study.measurements import MEASURED_AFTER_RUNS
 from fedgen.server.words import format_count
 from fedgen.tracking.predictions import frame_of
 from fedgen.tracking.result import EXIT_CODES
@@ -97,7 +105,7 @@ class Study:
     @property
     def _current_runs(self) -> list[Run]:
         """The runs that the study's file currently names, from which tables and plots are made."""
-        return without_earlier(self.planned)
+        return without_dropped_runs(self.planned)
 
     @property
     def selected(self) -> Sequence[Run]:
@@ -111,7 +119,7 @@ class Study:
         current = self._current_runs
         if self.index.select is None or not any(run.directions for run in current):
             return current
-        return choice_in(self.index, current)
+        return select_on_validation(self.index, current)
 
     @property
     def state(self) -> str:
@@ -154,14 +162,14 @@ class Study:
         if metrics:
             return table_of(self._table_source, metrics, spread, at, earlier)
         table = table_of(self._table_source, self._available_metrics(), spread, at, earlier)
-        return with_costs(table, self.index.against, self.index.target) if table.metrics else table
+        return with_cost_columns(table, self.index.against, self.index.target) if table.metrics else table
 
     def _available_metrics(self) -> list[str]:
         """Return `sweep.metrics`, without those that are still to come. Misspelt ones stay, and are refused later."""
         recorded = {name for run in self.selected for name in run.metrics}
         if not recorded:
             return []
-        not_measured_yet = MEASURES.keys() - recorded  # the study measures these after its last run
+        not_measured_yet = MEASURED_AFTER_RUNS.keys() - recorded  # the study measures these after its last run
         return [name for name in self.index.metrics if name not in not_measured_yet]
 
     def _for_display(self, table: RunTable) -> RunTable:
@@ -246,7 +254,7 @@ class Study:
         table_lines: tuple[list[str], ...] = ()
         if any(run.metrics for run in self.runs):
             table = self.table()
-            title = count_of(table)
+            title = describe_run_counts(table)
             figure = summary(table, self.index.axes, self._sides)
             shown = self._for_display(table)
             table_lines = (heads(shown), *cells(shown))

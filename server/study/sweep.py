@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Never
 
 from fedgen import registry
 from fedgen.basics.notes import WarningNote
-from fedgen.custom.naming import by_name
-from fedgen.custom.objects import Held
+from fedgen.custom.naming import replace_objects_by_names
+from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
 from fedgen.machine.ray_task import passing_on_task_resources
@@ -28,14 +28,14 @@ from fedgen.server.study.earlier_runs import (
 )
 from fedgen.server.study.index import build_index
 from fedgen.server.study.inputs import (
-    tables_from,
-    values_by_name,
+    read_tables,
+    replace_objects_in_value_lists,
     with_study_defaults,
 )
 from fedgen.server.study.matching import StoredRuns
-from fedgen.server.study.overrides import settings_of
+from fedgen.server.study.overrides import keys_named_in_sweep
 from fedgen.server.study.parts import select_part
-from fedgen.server.study.plan import Planned, plan_runs
+from fedgen.server.study.plan import PlannedRun, plan_runs
 from fedgen.server.study.runner import (
     StudyOptions,
     StudyRunner,
@@ -117,20 +117,24 @@ def sweep(
     arguments = dict(locals())
     sweep_keys = {key: arguments[key] for key in Sweep.model_fields if arguments[key] is not FROM_FILE}
     with study_view(progress) as view:
-        tables, source, search_path = tables_from(experiment)
-        held: builtins.list[Held] = []  # keeps the user's objects alive while settings refer to them by name
+        tables, source, search_path = read_tables(experiment)
+        held: builtins.list[HeldObject] = []  # keeps the user's objects alive while settings refer to them by name
         for key, value in {**sweep_keys, **unknown}.items():
             has_value_lists = key in ("grid", "zip", "random")
-            named = values_by_name(value, held) if has_value_lists else by_name(value, held)
+            named = (
+                replace_objects_in_value_lists(value, held)
+                if has_value_lists
+                else replace_objects_by_names(value, held)
+            )
             tables["sweep"] = {**tables.get("sweep", {}), key: named}
         options = StudyOptions(runs_at_once, search_path, accept_code)
-        study = study_of({"sweep": {}, **tables}, source, out, options, view)
+        study = run_sweep({"sweep": {}, **tables}, source, out, options, view)
         view.end(f"{study.state}, see {study.page}")
     return study
 
 
 @passing_on_task_resources()
-def study_of(
+def run_sweep(
     tables: Mapping[str, Any], source: str, out: str | Path | None, options: StudyOptions, view: StudyView | None = None
 ) -> Study:
     """Run the study of an experiment file's tables, like `sweep`."""
@@ -179,7 +183,7 @@ class _PartPlan(NamedTuple):
     """What one command has to do: the whole study, or with `--part` its share of the runs."""
 
     first_experiment: Experiment
-    runs: list[Planned]
+    runs: list[PlannedRun]
     study_index: Index
     version_warnings: Sequence[str]
 
@@ -206,7 +210,7 @@ def _plan_part(
 
 def _old_key_warnings(tables: Mapping[str, Any], first: Experiment) -> Iterator[str]:
     """Name the old keys that only the table [sweep] has. The runs warn of their own."""
-    keys = old_keys(settings_of(tables.get("sweep", {})))
+    keys = old_keys(keys_named_in_sweep(tables.get("sweep", {})))
     return OldKeys(tuple(key for key in keys if key not in first.old.keys)).notes()
 
 

@@ -1,7 +1,7 @@
 """The table [sweep] of an experiment file: which settings vary, and how.
 
 `Sweep` is the pydantic model of that table. Its validators first normalise what the user has written: nested tables
-become dotted keys, deprecated keys get their current names (`new_path`), and a single table becomes a list of one.
+become dotted keys, deprecated keys get their current names, and a single table becomes a list of one.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, mo
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError, suggest
 from fedgen.files.keys import paths
-from fedgen.server.compare.labels import find_keys, heads_of, short_names
+from fedgen.server.compare.labels import column_headings, find_keys, short_names
 from fedgen.server.compare.scales import Axis, Sides
-from fedgen.server.early_stopping import complaint
+from fedgen.server.early_stopping import why_metric_cannot_select
 from fedgen.settings.choice import Count, Section, conflict
 from fedgen.settings.explain import explain
-from fedgen.settings.old_keys import check_agreement, new_path
+from fedgen.settings.old_keys import check_old_and_new_keys_agree, to_current_key
 
 SEED, LABEL = "experiment.seed", "experiment.label"
 
 
-def flat(table: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+def dotted_items(table: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     """Yield the (dotted key, value) pairs of nested tables. A component's table and a range count as single values.
 
-    >>> dict(flat({"training": {"epochs": 2, "optimizer": {"name": "adam", "lr": 0.1}}}))
+    >>> dict(dotted_items({"training": {"epochs": 2, "optimizer": {"name": "adam", "lr": 0.1}}}))
     {'training.epochs': 2, 'training.optimizer': {'name': 'adam', 'lr': 0.1}}
     """
     yield from paths(table, _is_single_value)
@@ -41,9 +41,9 @@ def _is_single_value(path: str, table: Mapping[str, object]) -> bool:
 def _flatten_keys(value: object) -> object:
     if not isinstance(value, Mapping):
         return value
-    settings = dict(flat(value))
-    check_agreement(settings)
-    return {LABEL if key == "label" else new_path(key): each for key, each in settings.items()}
+    settings = dict(dotted_items(value))
+    check_old_and_new_keys_agree(settings)
+    return {LABEL if key == "label" else to_current_key(key): each for key, each in settings.items()}
 
 
 def _wrap_table(value: object) -> object:
@@ -74,7 +74,7 @@ def _flatten_labels(value: object, path: str = "") -> dict[str, str]:
     if not isinstance(value, str) or not path:
         where = f"sweep.labels.{path}" if path else "sweep.labels"
         raise conflict(f"{where}: expected a text, got {value!r}")
-    return {new_path(path.removesuffix(".name")): " ".join(value.split())}
+    return {to_current_key(path.removesuffix(".name")): " ".join(value.split())}
 
 
 Values = Annotated[dict[str, list[object]], BeforeValidator(_check_values)]
@@ -87,7 +87,7 @@ Settings = Annotated[Table, BeforeValidator(_flatten_keys)]
 """{dotted key: value}."""
 
 
-NewPath = Annotated[str, AfterValidator(new_path)]
+NewPath = Annotated[str, AfterValidator(to_current_key)]
 ManyValues = Annotated[tuple[Values, ...], Field(strict=False), BeforeValidator(_wrap_table)]
 ManySettings = Annotated[tuple[Settings, ...], Field(strict=False), BeforeValidator(_wrap_table)]
 Cost = Literal["rounds", "updates", "upload", "bytes", "time"]
@@ -159,7 +159,7 @@ class SelectSection(Section):
 
     @model_validator(mode="after")
     def _check_metric(self) -> Self:
-        problem = complaint(self.on)
+        problem = why_metric_cannot_select(self.on)
         if problem:
             raise conflict(f"sweep.select.{problem}")
         return self
@@ -219,7 +219,7 @@ class Sweep(Section):
         if words is None:
             return ()
         varying = [key for key in self.varying_keys if key != SEED]
-        headings = heads_of(varying, [])
+        headings = column_headings(varying, [])
         keys_of_side = []
         for word in words.split("+"):
             keys = find_keys(word, headings)

@@ -20,16 +20,16 @@ from fedgen.federation.samples import load_dataset
 from fedgen.server.experiment_file import read_text
 from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
 from fedgen.server.store import file_names, own_sources
-from fedgen.server.store.moved import code_at
+from fedgen.server.store.moved import recorded_sources
 from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
-from fedgen.server.study.plan import Planned
+from fedgen.server.study.plan import PlannedRun
 from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day
 
 
-def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) -> tuple[Index, list[str]]:
+def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool) -> tuple[Index, list[str]]:
     """Return the index with the hashes for the runs that have not begun, and notes on what could not be compared.
 
     Raises SettingError if data or (unless `accept_code`) code or its variables have changed since a run began.
@@ -58,7 +58,7 @@ def check_unchanged(index: Index, runs: Sequence[Planned], accept_code: bool) ->
     return replace(index, variables=hashes), notes
 
 
-def _check_source_files(index: Index, runs: Sequence[Planned]) -> None:
+def _check_source_files(index: Index, runs: Sequence[PlannedRun]) -> None:
     """Raise SettingError if the user's source code has changed since a run began."""
     folders = begun_folders(index)
     if not folders:
@@ -68,7 +68,7 @@ def _check_source_files(index: Index, runs: Sequence[Planned]) -> None:
     for experiment in experiments_by_modules.values():
         current_sources |= own_sources.sources(experiment)
     for folder in folders:
-        recorded_code = code_at(read_object(folder / file_names.ENVIRONMENT), folder)
+        recorded_code = recorded_sources(read_object(folder / file_names.ENVIRONMENT), folder)
         changed = sorted(changed_sources(recorded_code, current_sources))
         if changed:
             raise SettingError(
@@ -92,7 +92,7 @@ def changed_sources(recorded: object, current: own_sources.Sources) -> Iterator[
             yield from own_sources.changed_files({module: source}, current_source)
 
 
-def _check_data(index: Index, runs: Sequence[Planned]) -> CodeChanges:
+def _check_data(index: Index, runs: Sequence[PlannedRun]) -> CodeChanges:
     """Raise SettingError if samples have changed since a run began. Return what cannot be compared."""
     changes = CodeChanges()
     for folder in _one_folder_per_data_set(index):
@@ -126,7 +126,7 @@ def _one_folder_per_data_set(index: Index) -> list[Path]:
     return list(folders.values())
 
 
-def _with_planned_reader(experiment: Experiment, runs: Sequence[Planned]) -> Experiment:
+def _with_planned_reader(experiment: Experiment, runs: Sequence[PlannedRun]) -> Experiment:
     """Give a stored experiment the version of the data reader that the planned runs would use, if they agree."""
     stored = experiment.data.dataset
     planned = [run.experiment.data.dataset for run in runs]

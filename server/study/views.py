@@ -10,7 +10,7 @@ from pathlib import Path
 from fedgen.custom.origin import notebook
 from fedgen.server.run.notebook import LiveOutput, RateLimiter
 from fedgen.server.screen.script_views import ScriptStudyView, script_study_view
-from fedgen.server.screen.study_view import GOOD, StudyTally, StudyView
+from fedgen.server.screen.study_view import SUCCESSFUL_STATES, StudyTally, StudyView
 from fedgen.server.screen.view_base import Clock
 from fedgen.server.study.study import Study
 from fedgen.server.words import human_seconds
@@ -55,7 +55,7 @@ class NotebookStudyView(StudyView):
 
     def on_run_ended(self, name: str, state: str, metric: str, message: str) -> None:
         self.tally.on_run_ended(name, state)
-        if state not in GOOD:
+        if state not in SUCCESSFUL_STATES:
             self.notes.append(f"{name}: {state}{f', {message}' if message else ''}")
         self._refresh()
 

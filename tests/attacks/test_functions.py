@@ -23,7 +23,7 @@ from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
-from fedgen.server.study.stress_cases import cases_of
+from fedgen.server.study.stress_cases import plan_cases
 
 MINE = """
 import numpy as np
@@ -217,9 +217,9 @@ def test_a_class_that_reads_honest_updates_without_saying_so_gets_a_note(attacke
 
 def test_stress_refuses_such_a_class_unless_it_sees_whole_inboxes(attacked):
     with pytest.raises(SettingError, match=r"mine:Forgetful.*omniscient = True"):
-        cases_of(attacked("none"), [], ["mine:Forgetful"], False)
-    assert ("", "mine:Declared") in cases_of(attacked("none"), [], ["mine:Declared"], False).settings
-    assert ("", "mine:Forgetful") in cases_of(attacked("none", mode="gossip"), [], ["mine:Forgetful"], False).settings
+        plan_cases(attacked("none"), [], ["mine:Forgetful"], False)
+    assert ("", "mine:Declared") in plan_cases(attacked("none"), [], ["mine:Declared"], False).settings
+    assert ("", "mine:Forgetful") in plan_cases(attacked("none", mode="gossip"), [], ["mine:Forgetful"], False).settings
 
 
 @pytest.mark.extra
@@ -248,7 +248,7 @@ def test_stress_runs_custom_attacks_beside_those_of_the_suite(attacked, tmp_path
 
 def test_the_whole_suite_can_be_named_beside_a_custom_attack(attacked):
     def attacks(*given):
-        return {attack for _, attack in cases_of(attacked("none", byzantine={}), [], given, True).settings}
+        return {attack for _, attack in plan_cases(attacked("none", byzantine={}), [], given, True).settings}
 
     assert attacks("suite", "mine:flip") == attacks() | {"mine:flip"}
     with pytest.raises(SettingError, match="has no 'absent'"):

@@ -13,7 +13,7 @@ import fedgen
 from fedgen.server.run.loops import check_federation
 from fedgen.server.study.plan import plan_runs
 from fedgen.server.study.runner import StudyOptions
-from fedgen.server.study.sweep import study_of
+from fedgen.server.study.sweep import run_sweep
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import experiment_of, set_in
 
@@ -113,7 +113,7 @@ def one_case(name, folder, settings, **sweep):
     small = {"training.device": "cpu", "runtime.backend": "serial", "runtime.data_dir": str(folder)}
     for key, value in {**cases_of(name)[0].point, "federation.rounds": 2, **small, **settings}.items():
         set_in(tables, key, value)
-    study = study_of({**tables, "sweep": shown | sweep}, name, folder / "study", StudyOptions(1, [str(PAPERS)]))
+    study = run_sweep({**tables, "sweep": shown | sweep}, name, folder / "study", StudyOptions(1, [str(PAPERS)]))
     assert study.state in ("completed", "degraded"), [run.message for run in study.planned]
     [row] = study.table().rows
     return {metric: estimate.mean for metric, estimate in row.estimates.items()}

@@ -20,7 +20,7 @@ import fedgen
 from fedgen.files.keys import ABSENT, get
 from fedgen.server.study.plan import plan_runs
 from fedgen.server.study.runner import StudyOptions
-from fedgen.server.study.sweep import study_of
+from fedgen.server.study.sweep import run_sweep
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import set_in
 
@@ -165,7 +165,7 @@ def run_file(file, data_dir, small_data, out, **tracking):
     else:
         sweep = {key: shown[key] for key in ("against", "target") if key in shown}
         sweep["list"] = [flattened(case) | {"experiment.label": str(number)} for number, case in enumerate(cases)]
-        study = study_of({**common, "sweep": sweep}, file.name, out, StudyOptions("auto", search_path))
+        study = run_sweep({**common, "sweep": sweep}, file.name, out, StudyOptions("auto", search_path))
         assert len(study.runs) == len(cases), [run.message for run in study.planned]
     for folder in (out / "runs").iterdir():
         assert_trained_on_gpu(folder)

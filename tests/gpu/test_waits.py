@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from fedgen.clients.readers import add_readers
 from fedgen.federation import Federation
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.star import StarLoop
@@ -97,7 +97,7 @@ def of_round(model, training, folder, steps=1, clients=1, readers=0, **tables):
         runtime={"loader_workers": readers},
         **tables,
     )
-    with process_kept(), closing(Journal(folder)) as journal:
+    with restoring_torch_settings(), closing(Journal(folder)) as journal:
         federation, loop = Federation(experiment), StarLoop()
         add_readers(federation, 0, lambda: None)
         state = RunState(0, loop.initial_state(federation))

@@ -21,7 +21,12 @@ from fedgen.federation import Federation
 from fedgen.generative.augmentations.affine import Affine
 from fedgen.machine.device import Nondeterministic, constant, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
-from fedgen.machine.process import TRITON_OVERRIDES, deterministic_if_possible, prepare_process, process_kept
+from fedgen.machine.process import (
+    TRITON_OVERRIDES,
+    deterministic_if_possible,
+    prepare_process,
+    restoring_torch_settings,
+)
 from fedgen.settings.experiment import Experiment
 
 Tiny = Callable[..., Experiment]
@@ -30,7 +35,7 @@ Tiny = Callable[..., Experiment]
 @pytest.fixture(autouse=True)
 def restored() -> Iterator[None]:
     take_gpu_notes()
-    with process_kept():
+    with restoring_torch_settings():
         yield
 
 
@@ -51,7 +56,7 @@ def test_a_gpu_starts_in_strict_mode_which_attention_needs() -> None:
 @pytest.mark.skipif(TRITON_OVERRIDES is None, reason="this torch gives no operations to Triton")
 def test_torch_compiles_nothing_during_a_run_on_a_gpu() -> None:
     TRITON_OVERRIDES.enabled = True
-    with process_kept():
+    with restoring_torch_settings():
         prepare_process(1, "cuda")
         assert not TRITON_OVERRIDES.enabled
     assert TRITON_OVERRIDES.enabled

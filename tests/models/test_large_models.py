@@ -27,7 +27,7 @@ from tracer import Tracer
 from fedgen import Experiment, Observer, RoundRecord, run
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.worker import Worker, WorkerSetup
-from fedgen.data.hub import planning
+from fedgen.data.hub import without_loading_large_models
 from fedgen.diagnostics.step_memory import MemoryPlan, memory_plan
 from fedgen.errors import SettingError
 from fedgen.federation import Federation, engine_choice, learning
@@ -369,7 +369,7 @@ def test_the_plan_bounds_what_the_mock_gpu_allocates_in_a_step(folder: Path, tra
 def llama_7b(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
     """Arguments of `writer` for it; loading weights fails."""
     monkeypatch.setattr(SavedModel, "module", property(lambda model: pytest.fail("the weights were loaded")))
-    with planning():
+    with without_loading_large_models():
         yield {"name": "llama-7b", "length": 512}
 
 

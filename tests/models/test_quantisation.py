@@ -11,7 +11,7 @@ from messages import missing
 from safetensors.torch import load_file
 
 import fedgen
-from fedgen.data.hub import planning
+from fedgen.data.hub import without_loading_large_models
 from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -179,7 +179,7 @@ def test_settings_that_need_unquantised_weights_are_refused(folder, monkeypatch,
     monkeypatch.chdir(folder)
     sizes = {"hidden_size": 32, "intermediate_size": 8, "num_hidden_layers": 1, "num_key_value_heads": 32}
     save_configuration(folder / "experts", transformers.MixtralConfig(vocab_size=32, **sizes))
-    with planning(), pytest.raises(SettingError) as refusal:
+    with without_loading_large_models(), pytest.raises(SettingError) as refusal:
         Federation(finetuning(folder, name, **model))
     assert not missing(str(refusal.value), *facts)
 
@@ -202,7 +202,7 @@ def test_a_quantised_folder_is_planned_without_its_weights(folder, tmp_path):
     saved = {"quant_method": "bitsandbytes", **NF4}
     save_configuration(tmp_path / "plain", transformers.LlamaConfig(**sizes))
     save_configuration(tmp_path / "nf4", transformers.LlamaConfig(**sizes, quantization_config=saved))
-    with planning():
+    with without_loading_large_models():
         plan = memory_plan(Federation(finetuning(folder, str(tmp_path / "nf4"), trained="lora")))
         assert plan == memory_plan(Federation(finetuning(folder, str(tmp_path / "plain"), **QLORA)))
     assert plan.frozen_bytes / plan.frozen_weights == pytest.approx(0.52, abs=0.01)

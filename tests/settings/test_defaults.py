@@ -12,7 +12,7 @@ from fedgen.basics.notes import WarningNote
 from fedgen.diagnostics.cohort_note import small_cohort_note
 from fedgen.federation import Federation
 from fedgen.server.commands.starters import written_for
-from fedgen.server.study.inputs import tables_from
+from fedgen.server.study.inputs import read_tables
 from fedgen.server.study.table import Sweep
 
 
@@ -102,7 +102,7 @@ def test_a_replaced_method_brings_its_own_rate():
 
 def test_a_sweep_keeps_values_that_were_once_the_defaults():
     experiment = spsa(optimizer={"lr": 0.1}).replace(federation={"cohort": 0.1})
-    assert Experiment(**tables_from(experiment)[0]) == experiment
+    assert Experiment(**read_tables(experiment)[0]) == experiment
 
 
 @pytest.mark.parametrize(

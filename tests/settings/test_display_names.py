@@ -12,7 +12,7 @@ from compared_runs import run_of
 from fedgen import registry
 from fedgen import run as play
 from fedgen.server.compare.formats import as_csv, as_latex, as_markdown, as_text
-from fedgen.server.compare.labels import heads_of
+from fedgen.server.compare.labels import column_headings
 from fedgen.server.compare.metric_curves import curve_of
 from fedgen.server.compare.page import write_comparison
 from fedgen.server.compare.runs import with_settings
@@ -56,7 +56,7 @@ def test_no_two_settings_have_one_name() -> None:
         "training.gradient_clipping_norm",
         "byzantine.attack.epsilon",
     ]
-    assert [*heads_of([*keys, "privacy.epsilon"], []).values()] == [
+    assert [*column_headings([*keys, "privacy.epsilon"], []).values()] == [
         "method clip norm",
         "gradient clipping norm (training.clip_norm)",
         "gradient clipping norm (gradient_clipping_norm)",
@@ -112,9 +112,9 @@ def test_fedavg_gets_another_name_under_another_server_optimiser() -> None:
 def test_the_label_of_a_parameter_depends_on_its_component() -> None:
     keys = ["data.partition.alpha", "data.partition.per_client"]
     law, classes = ({"data": {"partition": {"name": name}}} for name in ("quantity", "classes"))
-    assert [*heads_of(keys, [law]).values()] == ["α", "per client"]
-    assert [*heads_of(keys, [classes]).values()] == ["Dirichlet α", "classes per client"]
-    assert [*heads_of(keys, [law, classes]).values()] == ["Dirichlet α", "per client"]
+    assert [*column_headings(keys, [law]).values()] == ["α", "per client"]
+    assert [*column_headings(keys, [classes]).values()] == ["Dirichlet α", "classes per client"]
+    assert [*column_headings(keys, [law, classes]).values()] == ["Dirichlet α", "per client"]
 
 
 def test_a_report_begins_with_the_same_names(tmp_path: Path) -> None:

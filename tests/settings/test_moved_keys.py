@@ -17,7 +17,7 @@ from fedgen.server.cli import main
 from fedgen.server.run.start import Result, resume
 from fedgen.server.store.journal import read_lines
 from fedgen.server.study.inputs import _explicit_tables
-from fedgen.server.study.overrides import override_sweep, settings_of
+from fedgen.server.study.overrides import keys_named_in_sweep, override_sweep
 from fedgen.server.study.plan import plan_runs
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import Experiment, parse_experiment
@@ -206,7 +206,7 @@ def test_old_keys_may_vary_in_a_study() -> None:
     assert old == new
     assert plan_runs(base, old, "") == plan_runs(base, new, "")
     assert len(plan_runs(base, old, "")) == 3
-    assert old_keys(settings_of(sweep_of("federation"))) == (
+    assert old_keys(keys_named_in_sweep(sweep_of("federation"))) == (
         "federation.topology",
         "federation.keep",
         "federation.protocol",

@@ -12,7 +12,7 @@ from torch import nn
 
 import fedgen
 from fedgen import registry
-from fedgen.custom.naming import by_name
+from fedgen.custom.naming import replace_objects_by_names
 from fedgen.files.keys import get, put
 from fedgen.settings.choice import Choice
 from fedgen.settings.sections import DataSection, ModelSection, SyntheticSection
@@ -50,7 +50,7 @@ def test_a_path_counts_as_its_text_in_every_component(kind):
     for name, member in registry.members(kind).items():
         for key in text_keys(registry.parameters(member)):
             given = {"name": name, key: Path("some/file"), "several": [Path("a/b")]}
-            assert by_name({"table": {kind: [given]}}, []) == {
+            assert replace_objects_by_names({"table": {kind: [given]}}, []) == {
                 "table": {kind: [{"name": name, key: "some/file", "several": ["a/b"]}]}
             }
 
@@ -135,7 +135,7 @@ def test_the_schema_has_the_known_paths():
 
 
 def test_a_folder_without_a_slash_is_no_name_of_a_component():
-    assert by_name({"model": {"name": Path("mlp")}}, []) == {"model": {"name": "./mlp"}}
+    assert replace_objects_by_names({"model": {"name": Path("mlp")}}, []) == {"model": {"name": "./mlp"}}
 
 
 @pytest.mark.extra

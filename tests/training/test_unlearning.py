@@ -27,7 +27,7 @@ from fedgen.server.run.result import RunStopped
 from fedgen.server.run.trained_model import trained_model
 from fedgen.server.screen.run_view import view_for
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.server.study.stress_cases import cases_of
+from fedgen.server.study.stress_cases import plan_cases
 from fedgen.training import unlearning
 from fedgen.training.unlearning import (
     MARGIN,
@@ -179,7 +179,7 @@ def test_it_runs_on_the_gpu(on_both: Callable[..., tuple[Result, Result]]) -> No
 
 
 def test_the_baselines_of_a_stress_test_do_not_unlearn(tiny: Tiny) -> None:
-    cases = cases_of(tiny(**ON), [], ["none"], quick=False)
+    cases = plan_cases(tiny(**ON), [], ["none"], quick=False)
     unlearns = {
         rule: "aggregation.unlearning_samples" not in settings for (rule, _), settings in cases.settings.items()
     }

@@ -19,7 +19,7 @@ from fedgen.custom.tracebacks import place_of
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory, gpu_errors, gpus, release_gpu_memory
-from fedgen.machine.process import process_kept
+from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.pool import BlockFailure, Interrupt
 from fedgen.server.pools.project.usage import custom_names, reach_of
 from fedgen.server.pools.verification.isolation import GivenUp, run_isolated
@@ -64,7 +64,7 @@ def try_here(source: Federation | Experiment, request: TrialRequest, interrupt: 
         import_module("torch._dynamo")  # torch's optimisers do, which would take seconds in every fork
 
     def work() -> TrialResult:
-        with process_kept(), gpu_errors():
+        with restoring_torch_settings(), gpu_errors():
             return compute_trial(_on_training_device(source), request)
 
     timeout_s = min(TIMEOUT_S * request.repeats, experiment.runtime.block_timeout_s / 2)

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from labelled_runs import run_of
 
 from fedgen.server.compare.choose import choice_of
-from fedgen.server.compare.differences import UNSET, differing, key_of
+from fedgen.server.compare.differences import UNSET, as_hashable, differing
 from fedgen.server.compare.figures import figures
-from fedgen.server.compare.labels import common_settings, labels_of
+from fedgen.server.compare.labels import common_settings, format_distinctly
 from fedgen.server.compare.page import write_comparison
 from fedgen.server.compare.runs import with_settings
 from fedgen.server.compare.scales import scales
@@ -62,13 +62,13 @@ def test_distinct_values_get_separate_rows_curves_and_selection_candidates(kind:
 )
 @settings(max_examples=100)
 def test_labels_are_equal_where_values_are(values: list[Any]) -> None:
-    for (one, label), (other, other_label) in combinations(zip(values, labels_of(values), strict=True), 2):
+    for (one, label), (other, other_label) in combinations(zip(values, format_distinctly(values), strict=True), 2):
         assert (label == other_label) == (type(one) is type(other) and one == other)
 
 
 def test_labels_have_no_more_digits_than_they_need() -> None:
-    assert labels_of([0.1, 1 / 3, 2.0, 1e-5]) == ["0.1", "0.3333", "2", "1e-05"]
-    assert labels_of([0.00001, 0.0030001, 0.0030002]) == ["1e-05", "0.0030001", "0.0030002"]
+    assert format_distinctly([0.1, 1 / 3, 2.0, 1e-5]) == ["0.1", "0.3333", "2", "1e-05"]
+    assert format_distinctly([0.00001, 0.0030001, 0.0030002]) == ["1e-05", "0.0030001", "0.0030002"]
 
 
 def test_parameters_of_a_component_lie_on_its_axis() -> None:
@@ -136,7 +136,7 @@ def test_a_setting_that_varies_in_one_mode_does_not_split_the_runs_of_the_other(
     ]  # fmt: skip
     found = differing(configs)
     assert found == {"federation.mode": ["star", "gossip", "gossip"], "gossip.topology.degree": [UNSET, 2, 4]}
-    assert labels_of(found["gossip.topology.degree"]) == ["-", "2", "4"]
+    assert format_distinctly(found["gossip.topology.degree"]) == ["-", "2", "4"]
 
 
 def test_a_key_that_an_older_file_lacks_has_its_default() -> None:
@@ -147,5 +147,5 @@ def test_a_key_that_an_older_file_lacks_has_its_default() -> None:
 
 
 def test_a_component_without_parameters_equals_its_name() -> None:
-    assert key_of({"name": "mean"}) == key_of("mean")
-    assert key_of({"name": "mean", "f": 1}) != key_of("mean")
+    assert as_hashable({"name": "mean"}) == as_hashable("mean")
+    assert as_hashable({"name": "mean", "f": 1}) != as_hashable("mean")

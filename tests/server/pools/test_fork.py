@@ -11,7 +11,7 @@ import forked
 import pytest
 import torch
 
-from fedgen.server.pools.forks import can_fork, fork, how_ended
+from fedgen.server.pools.forks import can_fork, fork, wait_and_describe_exit
 
 
 def test_a_process_that_has_used_a_gpu_is_not_forked(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,7 +25,7 @@ def test_a_process_that_has_used_a_gpu_is_not_forked(monkeypatch: pytest.MonkeyP
 def test_forks_have_a_higher_oom_score_than_their_parent(tmp_path: Path) -> None:
     score = Path("/proc/self/oom_score_adj")
     own = int(score.read_text())
-    assert how_ended(fork(lambda: os._exit(int(score.read_text()) - own))) == "exit code 100"
+    assert wait_and_describe_exit(fork(lambda: os._exit(int(score.read_text()) - own))) == "exit code 100"
     assert int(score.read_text()) == own
 
 

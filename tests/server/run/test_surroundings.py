@@ -19,7 +19,7 @@ from threadpoolctl import threadpool_limits
 
 from fedgen import Experiment, run
 from fedgen.errors import FedgenError
-from fedgen.machine.process import LIBRARIES, Kernels, prepare_process, process_kept
+from fedgen.machine.process import LIBRARIES, Kernels, prepare_process, restoring_torch_settings
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.rounds.measures import evaluate_server
 from fedgen.server.rounds.star import StarLoop
@@ -118,7 +118,7 @@ def test_the_callers_torch_settings_do_not_change_the_hash(around: str, tmp_path
 def test_blas_threads_are_restored_by_the_last_of_two_overlapping_runs() -> None:
     with threadpool_limits(2, user_api="blas") as limits:
         libraries = limits._controller.lib_controllers
-        first, second = process_kept(), process_kept()
+        first, second = restoring_torch_settings(), restoring_torch_settings()
         before = [each.num_threads for each in libraries]
         first.__enter__()
         prepare_process(1)

@@ -16,7 +16,7 @@ import fedgen
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
 from fedgen.server.compare.stress_result import Score, StressResult
-from fedgen.server.study.stress_cases import cases_of
+from fedgen.server.study.stress_cases import plan_cases
 from fedgen.server.study.stress_suite import QUICK_ROUNDS, SUITE, UNATTACKED, VERSION, Threat
 
 FILE = """
@@ -159,7 +159,7 @@ GOSSIP = {"federation": {"mode": "gossip"}, "gossip": {"topology": "complete"}}
 )
 def test_a_rule_has_the_same_f_with_and_without_an_attack(tables, rule, keeps_zero_f, f, tiny):
     experiment = tiny(**{"federation": {"cohort": 12}, "byzantine": {"clients": 3}, **tables})
-    cases = cases_of(experiment, [rule], ["sign_flip"], False, keeps_zero_f=keeps_zero_f).settings
+    cases = plan_cases(experiment, [rule], ["sign_flip"], False, keeps_zero_f=keeps_zero_f).settings
     assert [settings["aggregation.f"] for (name, _), settings in cases.items() if name == rule] == [f, f]
 
 
@@ -172,7 +172,7 @@ def test_the_conditions_need_no_hint_when_auto_is_the_only_rule(tiny, tmp_path):
 def test_the_suite_takes_the_experiments_trigger_and_any_settings_of_a_rule(tiny):
     experiment = tiny(federation={"cohort": 12}, byzantine={"attack": {"name": "dba", "target": 4}, "clients": 3})
     rule = {"label": "mine", "aggregation": {"rule": "caf"}, "training.wrappers": ["worker_momentum"]}
-    settings = cases_of(experiment, [rule], [], False).settings["mine", "model_replacement"]
+    settings = plan_cases(experiment, [rule], [], False).settings["mine", "model_replacement"]
     assert (settings["byzantine.attack"]["target"], settings["byzantine.attack"]["boost"]) == (4, 4)
     assert (settings["aggregation.rule"], settings["aggregation.f"]) == ("caf", 3)
     assert settings["training.wrappers"] == ["worker_momentum"]
@@ -182,9 +182,9 @@ def test_the_suite_takes_the_experiments_trigger_and_any_settings_of_a_rule(tiny
 def test_a_custom_backdoor_with_another_trigger_than_the_baselines_is_refused(own, tiny):
     custom = {"label": "mine", "name": "fedgen.attacks.backdoor:Backdoor", "target": 2, "share": 0.25}
     with pytest.raises(SettingError, match=r"mine sets target.*byzantine\.attack"):
-        cases_of(tiny(byzantine={"attack": own, "clients": 2}), [], [custom], False)
+        plan_cases(tiny(byzantine={"attack": own, "clients": 2}), [], [custom], False)
     same = tiny(byzantine={"attack": {"name": "backdoor", "target": 2}, "clients": 2})
-    attack = cases_of(same, [], [custom], False).settings["", "mine"]["byzantine.attack"]
+    attack = plan_cases(same, [], [custom], False).settings["", "mine"]["byzantine.attack"]
     assert (attack["target"], attack["share"]) == (2, 0.25)
 
 
@@ -333,13 +333,13 @@ def test_built_in_attacks_take_parameters_and_a_new_goal_gets_its_own_baseline(t
         {"name": "label_flip", "source": 3, "target": 8, "label": "flip"},
         "gaussian",
     ]
-    settings = cases_of(tiny(byzantine={"attack": "none", "clients": 2}), [], attacks, False).settings
+    settings = plan_cases(tiny(byzantine={"attack": "none", "clients": 2}), [], attacks, False).settings
     assert settings["", "alie(z=1.5)"]["byzantine.attack"] == {"name": "alie", "z": 1.5}
     assert settings["", "quarter"]["byzantine.attack"].keys() == {"name", "share", "boost"}
     assert settings["", "gaussian"]["byzantine.attack"] == {"name": "gaussian"}
     assert [attack for rule, attack in settings if rule == UNATTACKED] == ["backdoor(target=2)", "flip"]
     with pytest.raises(SettingError, match=r"does not apply: .*zz"):
-        cases_of(tiny(), [], [{"name": "alie", "zz": 1}], False)
+        plan_cases(tiny(), [], [{"name": "alie", "zz": 1}], False)
 
 
 def test_the_table_and_the_figure_separate_attacks_from_rules(file):

@@ -27,10 +27,10 @@ from fedgen.server.run.start import run
 from fedgen.server.store.file_names import REPORT, RUNS
 from fedgen.server.study.overrides import override_sweep
 from fedgen.server.study.plan import plan_runs
-from fedgen.server.study.points import points
+from fedgen.server.study.points import enumerate_points
 from fedgen.server.study.study import Study
 from fedgen.server.study.sweep import sweep
-from fedgen.server.study.table import flat, parse_sweep
+from fedgen.server.study.table import dotted_items, parse_sweep
 from fedgen.server.study.unchanged import changed_sources
 from fedgen.settings.experiment import Experiment, parse_experiment
 
@@ -74,7 +74,7 @@ def test_settings_can_be_zipped_conditional_or_skipped() -> None:
 def test_a_longer_random_search_begins_with_the_shorter_one(count: int, more: int, log: bool) -> None:
     ranges = {"training.optimizer.lr": {"low": 0.001, "high": 1.0, "log": log}, "training.batch_size": [8, 16]}
     short, long = (
-        list(points(parse_sweep({"random": {"count": size, **ranges}}, ""))) for size in (count, count + more)
+        list(enumerate_points(parse_sweep({"random": {"count": size, **ranges}}, ""))) for size in (count, count + more)
     )
     assert long[:count] == short
     assert all(0.001 <= point["training.optimizer.lr"] <= 1 for point in long)
@@ -82,7 +82,7 @@ def test_a_longer_random_search_begins_with_the_shorter_one(count: int, more: in
 
 def test_draws_from_a_narrow_range_are_not_rounded_into_a_few() -> None:
     drawn = {"random": {"count": 50, "training.optimizer.beta2": {"low": 0.9990, "high": 0.9999}}}
-    assert len({point["training.optimizer.beta2"] for point in points(parse_sweep(drawn, ""))}) > 40
+    assert len({point["training.optimizer.beta2"] for point in enumerate_points(parse_sweep(drawn, ""))}) > 40
 
 
 def test_run_folder_names_distinguish_their_values() -> None:
@@ -158,7 +158,7 @@ def test_the_command_line_replaces_what_the_file_varies() -> None:
     tables = {**SMALL, "sweep": {"grid": {"training": {"epochs": [1, 2], "batch_size": [8]}}, "seeds": 9}}
     changed = override_sweep(tables, {"training.epochs": [3], "aggregation.rule": ["mean", "median"]}, [5, 7])
     assert changed["training"] == {"steps": 1, "epochs": 3}
-    assert dict(flat(changed["sweep"])) == {
+    assert dict(dotted_items(changed["sweep"])) == {
         "grid.training.batch_size": [8],
         "grid.aggregation.rule": ["mean", "median"],
         "seeds": [5, 7],
