@@ -65,6 +65,10 @@ class Sharded(Remote):
         of_pages = [tensor.ref.node if isinstance(tensor, NodeTensor) else "" for tensor, _ in self.pages]
         return ["" if page == ZEROS else of_pages[page] for page in self.page.tolist()]
 
+    def copy_references(self) -> Tensor:
+        """Return a table with the same pages, which never change, so that its rows can be replaced separately."""
+        return drop_unused_pages(self)
+
     def fetch(self) -> Tensor:
         if self.nbytes >= TRIM_BYTES:
             free_heap()
@@ -176,7 +180,7 @@ def select_rows(table: Tensor, places: Tensor) -> Tensor:
     return Sharded.of(form_of(table), [table.pages[number] for number in used], renumbered, table.row[places.numpy()])
 
 
-def prune_pages(table: Tensor) -> Tensor:
+def drop_unused_pages(table: Tensor) -> Tensor:
     """Drop the pages whose rows have all been replaced, so that the nodes can free them."""
     return select_rows(table, torch.arange(len(table))) if isinstance(table, Sharded) else table
 
@@ -205,9 +209,9 @@ def concat_rows(tables: Sequence[Tensor]) -> Tensor:
 def replace_rows(table: Tensor, places: Tensor, rows: Tensor) -> Tensor:
     """Return a copy of the table with rows[k, ...] at places[k]."""
     remote = isinstance(table, Remote) or isinstance(rows, Remote)
-    copy = prune_pages(as_sharded(table)) if remote else table.clone()
+    copy = drop_unused_pages(as_sharded(table)) if remote else table.clone()
     write_rows(copy, places, rows)
-    return prune_pages(copy)
+    return drop_unused_pages(copy)
 
 
 def select_columns(table: Tensor, first: int, stop: int) -> Tensor:

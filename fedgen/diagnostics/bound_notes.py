@@ -14,7 +14,7 @@ from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation import Federation
 from fedgen.federation.byzantine_bound import byzantine_exposure
 from fedgen.federation.components import Components
-from fedgen.settings.choice import within
+from fedgen.settings.choice import name_with_wrappers
 
 
 def derived_f_note(federation: Federation) -> str:
@@ -42,8 +42,8 @@ def insufficient_f_note(federation: Components) -> str:
     if low_f_warning:
         return WarningNote(f"{low_f_warning}. With f = 0, the rule is a plain mean", Topic.UNDEFENDED)
     return WarningNote(
-        f"with aggregation.f = 0, {within(section.rule, section.wrappers)} is a plain mean; set aggregation.f to the "
-        "number of Byzantine updates that it should tolerate",
+        f"with aggregation.f = 0, {name_with_wrappers(section.rule, section.wrappers)} is a plain mean; "
+        "set aggregation.f to the number of Byzantine updates that it should tolerate",
         Topic.UNDEFENDED,
     )
 
@@ -108,7 +108,7 @@ def _check_inboxes(federation: Components) -> str:
 def _describe_excess(federation: Components, finding: str, max_attackers: int, update_count: int) -> str:
     """Word the warning for up to `max_attackers` Byzantine rows among `update_count`."""
     aggregation = federation.experiment.aggregation
-    rule = within(aggregation.rule, aggregation.wrappers)
+    rule = name_with_wrappers(aggregation.rule, aggregation.wrappers)
     largest_f = next((f for f in range(max_attackers, 0, -1) if federation.rule.minimum(f) <= update_count), 0)
     setting, f = federation.f_setting_and_value
     remedy = f"set {setting} = {max_attackers}"

@@ -54,7 +54,7 @@ from fedgen.diagnostics.training_notes import (
 from fedgen.federation import Federation
 from fedgen.federation.gossip_notes import gossip_notes
 from fedgen.federation.output_trial import output_notes
-from fedgen.settings.choice import within
+from fedgen.settings.choice import name_with_wrappers
 from fedgen.settings.completion import historical_notes
 from fedgen.settings.conflicts import combination_notes
 from fedgen.settings.idle import without_effect
@@ -157,5 +157,5 @@ def _list_ignored_by_rule(federation: Federation) -> list[NoEffect]:
     if not only_averages:
         return []
     aggregation = federation.experiment.aggregation
-    rule = within(aggregation.rule, aggregation.wrappers)
+    rule = name_with_wrappers(aggregation.rule, aggregation.wrappers)
     return [NoEffect(("aggregation.f",), f", as {rule} tolerates no Byzantine client", 'set aggregation.rule = "auto"')]

@@ -221,7 +221,7 @@ def build_nested(kind: str, choice: Choice | Mapping[str, object] | str, **injec
     return registry.build(kind, chosen.name, chosen.params, **injected)
 
 
-def within(part: Choice, wrappers: Iterable[Choice]) -> str:
+def name_with_wrappers(part: Choice, wrappers: Iterable[Choice]) -> str:
     """The names of a part and its wrappers from the inside out: 'krum' in 'nnm'."""
     return " in ".join(repr(each.name) for each in (part, *wrappers))
 

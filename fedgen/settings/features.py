@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from fedgen import registry
 from fedgen.errors import SettingError
-from fedgen.settings.choice import Choice, name_of, within
+from fedgen.settings.choice import Choice, name_of, name_with_wrappers
 from fedgen.settings.idle import SIMULATED, SettingValues
 
 KINDS = {
@@ -79,7 +79,7 @@ class ExperimentSetup(SettingValues):
     def named(self, key: str) -> str:
         """Return a setting with its value, or with the name of its component."""
         if key == "aggregation.rule":
-            return f"{key} {within(self[key], self['aggregation.wrappers'])}"
+            return f"{key} {name_with_wrappers(self[key], self['aggregation.wrappers'])}"
         return f"{key} {self[key].name!r}" if isinstance(self[key], Choice) else self.phrase(key)
 
 
@@ -166,7 +166,7 @@ def _of_wrapped_method(title: str, holds: Callable[[ExperimentSetup], object]) -
         if not holds(s):
             return None
         return NO_WEIGHTS.find(s) or FeatureMatch(
-            f"training.method {within(s['training.method'], s['training.wrappers'])}"
+            f"training.method {name_with_wrappers(s['training.method'], s['training.wrappers'])}"
         )
 
     return Feature(title, find)

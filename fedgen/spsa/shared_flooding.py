@@ -19,7 +19,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation.components import Components
 from fedgen.parameters import Array
 from fedgen.rows import LocalRows
-from fedgen.settings.choice import within
+from fedgen.settings.choice import name_with_wrappers
 from fedgen.spsa.commutative import compute_units
 from fedgen.spsa.flooding import Flood, Moves
 from fedgen.spsa.grid import Grid
@@ -35,9 +35,9 @@ def check_quorum(components: Components) -> None:
     needed = components.quorum(rows=0).needed
     if peers - section.f < needed:
         raise SettingError(
-            f"aggregation.rule {within(section.rule, section.wrappers)} needs {needed} messages of a round to tolerate "
-            f"aggregation.f = {section.f}, but only {max(0, peers - section.f)} of the {peers} peers are sure to send "
-            "one; lower aggregation.f, choose another rule or raise data.clients"
+            f"aggregation.rule {name_with_wrappers(section.rule, section.wrappers)} needs {needed} messages "
+            f"of a round to tolerate aggregation.f = {section.f}, but only {max(0, peers - section.f)} of the "
+            f"{peers} peers are sure to send one; lower aggregation.f, choose another rule or raise data.clients"
         )
 
 

@@ -43,10 +43,7 @@ def _compute_once_if_small(session: Session, updates: Rows, count: int) -> Rows:
     """Keep the attacked rows if they are in this process's main memory. Lazy ones repeat the attack in every pass."""
     federation = session.federation
     is_elsewhere = bool(session.pool.nodes) or federation.experiment.training.on_gpu
-    if (
-        is_elsewhere
-        or count * updates.size > MAX_COMPUTED_VALUES
-        or COMPONENTS_READING_ROWS & federation.custom_components.keys()
-    ):
+    is_read_by_custom_code = bool(COMPONENTS_READING_ROWS & federation.custom_components.keys())
+    if is_elsewhere or is_read_by_custom_code or count * updates.size > MAX_COMPUTED_VALUES:
         return updates
     return ComputedRows.of(updates, federation.slice_width)

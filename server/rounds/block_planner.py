@@ -1,13 +1,16 @@
-"""Divides the blocks of an exchange among the workers, and decides which results stay on their nodes.
+"""Divides the blocks of clients among the workers, and decides which results stay on the workers' nodes.
 
-A *plan* is a list of blocks that one worker computes in one call, and a `PlanInputs` is a plan with its blocks' inputs.
-Client state that stays on a node is cut into *pages* of consecutive clients. The plans affect time and traffic, but
-never the result.
+A *plan* is a list of blocks that one worker trains in one call. Plans affect time and traffic, but never the result. A
+plan produces:
+
+- the sum of its updates, if that is all that the rule needs;
+- or else the updates themselves, as one *chunk* for each *stripe*, which is a range of columns;
+- its clients' new state. If that stays on the node, it is cut into *pages* of consecutive clients.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 
 import numpy as np
@@ -16,12 +19,7 @@ from torch import Tensor
 
 from fedgen.basics.tree_sum import Subtree
 from fedgen.clients.cohort import ExchangeInputs
-from fedgen.clients.groups import (
-    PlanInputs,
-    SharedPlanInputs,
-    TrainedPlan,
-    train_plan,
-)
+from fedgen.clients.groups import PlanInputs, SharedPlanInputs, TrainedPlan, train_plan
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Paging
 from fedgen.parameters import Array
 from fedgen.rows import columns_of
@@ -33,13 +31,16 @@ from fedgen.server.pools.placement import (
     split_into_plans,
     split_into_subtrees,
 )
-from fedgen.server.pools.pool import BlockFailure, TaskItems
+from fedgen.server.pools.pool import BlockFailure, FindPrefetches, TaskItems
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.plans import Plan, run_plans
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 
 TINY_ROW_BYTES = 256
 """Rows up to this size, such as those of SPSA, are smaller than a handle and return to the coordinator."""
+
+MIN_PREFETCH_BYTES = 1 << 18
+"""Smaller chunks are not worth sending before they are needed."""
 
 
 class BlockPlanner:
@@ -53,20 +54,51 @@ class BlockPlanner:
         self._block_sizes = [block.numel() for block in blocks]  # len() of a tensor is slow for hundreds of blocks
         self._costs = self._estimate_costs()
         self._has_tiny_rows = self._layout.size * self._layout.dtype.itemsize <= TINY_ROW_BYTES
-        self._has_small_results = inputs.summed or self._has_tiny_rows  # a plan then returns no more than a block
+        self._keeps_large_rows = not inputs.summed and not self._has_tiny_rows
         self._subtree_by_block: dict[int, Subtree] = {}
 
     def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
         """Train all blocks but the skipped ones, and yield each plan with its result."""
-        block_nodes = self._find_nodes_with_state()
-        max_plan_size = self._limit_plan_size(is_state_on_nodes=all(block_nodes))
+        nodes_with_state = self._find_nodes_with_state()
+        max_blocks = self._limit_plan_size(is_state_on_nodes=all(nodes_with_state))
         if self._inputs.summed:
-            plans = self._plan_sums(max_plan_size, skipped_blocks)
+            return self._train_and_sum(nodes_with_state, max_blocks, skipped_blocks)
+        return self._train_and_keep_rows(nodes_with_state, max_blocks, skipped_blocks)
+
+    def _train_and_sum(
+        self, nodes_with_state: list[str], max_blocks: int, skipped_blocks: Collection[int]
+    ) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
+        """Make plans that are subtrees of the fixed tree in which blocks are added. Then spread them over the nodes."""
+        worker_nodes = self._session.pool.nodes
+        plans = []
+        for subtree in split_into_subtrees(self._costs, len(worker_nodes), max_blocks):
+            numbers = subtree.leaves(len(self._blocks))
+            self._subtree_by_block |= dict.fromkeys(numbers, subtree)
+            plan = [number for number in numbers if number not in skipped_blocks]
+            if plan:
+                plans.append(plan)
+
+        def choose_nodes(plans: list[Plan]) -> list[str]:
+            block_costs = self._costs.tolist()
+            plan_costs = np.array([sum(block_costs[number] for number in plan) for plan in plans])
+            preferred_nodes = _find_nodes_of_plans(nodes_with_state, plans)
+            return assign_consecutive_to_nodes(plan_costs, self._session.pool.nodes, preferred_nodes)
+
+        return run_plans(plans, partial(self._send_plans, choose_nodes))
+
+    def _train_and_keep_rows(
+        self, nodes_with_state: list[str], max_blocks: int, skipped_blocks: Collection[int]
+    ) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
+        """Spread the blocks over the nodes. Then make plans of each node's blocks."""
+        pool = self._session.pool
+        if self._session.federation.run_info.gossip and pool.remote:
+            block_nodes = nodes_with_state  # gossip peers stay with their models
         else:
-            block_nodes = self._balance_nodes(block_nodes)
-            node_by_block = {number: node for number, node in enumerate(block_nodes) if number not in skipped_blocks}
-            plans = split_into_plans(node_by_block, self._costs, self._session.pool.nodes, max_plan_size)
-        return run_plans([plan for plan in plans if plan], partial(self._send_plans, block_nodes))
+            block_nodes = assign_consecutive_to_nodes(self._costs, pool.nodes, nodes_with_state)
+        node_by_block = {number: node for number, node in enumerate(block_nodes) if number not in skipped_blocks}
+        plans = split_into_plans(node_by_block, self._costs, pool.nodes, max_blocks)
+        choose_nodes = partial(_find_nodes_of_plans, block_nodes)
+        return run_plans(plans, partial(self._send_plans, choose_nodes))
 
     def find_subtree(self, plan: Plan) -> Subtree | None:
         """Return the part of the summation tree that a plan computes; None for several blocks that are not summed."""
@@ -89,30 +121,14 @@ class BlockPlanner:
             return [""] * len(self._blocks)
         return [self._session.node_of(block) for block in self._blocks]
 
-    def _balance_nodes(self, nodes_with_state: list[str]) -> list[str]:
-        """Give each worker an equal share of consecutive blocks. Gossip peers on a cluster stay where they are."""
-        session = self._session
-        if session.federation.run_info.gossip and session.pool.remote:
-            return nodes_with_state
-        return assign_consecutive_to_nodes(self._costs, session.pool.nodes, nodes_with_state)
-
-    def _plan_sums(self, max_plan_size: int, skipped_blocks: Collection[int]) -> list[Plan]:
-        """Return plans that are subtrees of the summation, so that each worker can add its blocks."""
-        plans = []
-        for subtree in split_into_subtrees(self._costs, len(self._session.pool.nodes), max_plan_size):
-            numbers = subtree.leaves(len(self._blocks))
-            self._subtree_by_block |= dict.fromkeys(numbers, subtree)
-            plans.append([number for number in numbers if number not in skipped_blocks])
-        return plans
-
     def _limit_plan_size(self, is_state_on_nodes: bool) -> int:
         """Return the most blocks whose updates and client state fit into the memory that one plan may take."""
-        if not (self._has_small_results or self._session.pool.remote):
-            return 1
+        if self._keeps_large_rows and not self._session.pool.remote:
+            return 1  # local calls are cheap, whereas joining the updates of several blocks would copy them
         block_size = max(self._block_sizes, default=1)
         state_bytes = block_size * self._session.run_state.clients.row_bytes
         update_bytes = 0
-        if not self._has_small_results:
+        if self._keeps_large_rows:
             update_bytes = block_size * self._layout.size * self._layout.dtype.itemsize
         max_blocks = PLAN_BYTES // max(1, state_bytes + update_bytes)
         if is_state_on_nodes:
@@ -130,64 +146,73 @@ class BlockPlanner:
         """
         federation = self._session.federation
         model_bytes = federation.method.layout.size * federation.method.layout.dtype.itemsize
-        # Clients may keep state of the size of their update, such as an optimiser's, or declare whole models.
-        may_have_large_state = not self._has_tiny_rows or federation.method.kept_rows > 0
+        method_keeps_whole_models = federation.method.kept_rows > 0  # as SCAFFOLD and Ditto do for each client
+        may_have_large_state = method_keeps_whole_models or not self._has_tiny_rows  # an optimiser's is like an update
         has_same_blocks_every_round = sum(self._block_sizes) == federation.experiment.data.clients
-        if may_have_large_state and (has_same_blocks_every_round or model_bytes >= OWN_PAGE_BYTES):
+        has_page_per_client = model_bytes >= OWN_PAGE_BYTES
+        if may_have_large_state and (has_same_blocks_every_round or has_page_per_client):
             return Paging.of(self._blocks, model_bytes)
-        if self._session.transport.keeps_on_device and federation.run_info.clients * model_bytes > IN_MEMORY_BYTES:
+        is_collective_transport = self._session.transport.keeps_on_device
+        if is_collective_transport and federation.run_info.clients * model_bytes > IN_MEMORY_BYTES:
             return Paging(rows_per_page=1, pages_per_block=max(self._block_sizes, default=1))
         return None
 
-    def _send_plans(self, block_nodes: list[str], plans: list[Plan]) -> Iterator[TrainedPlan | BlockFailure]:
+    def _send_plans(
+        self, choose_nodes: Callable[[list[Plan]], list[str]], plans: list[Plan]
+    ) -> Iterator[TrainedPlan | BlockFailure]:
         """Send each plan to a node, and yield the results in the order of the plans."""
         session = self._session
-        training = SharedPlanInputs(
+        shared = SharedPlanInputs(
             inputs=self._inputs,
             blocks=len(self._blocks),
             paging=self._choose_paging(),
             leaves_sum_on_node=self._inputs.summed and session.transport.leaves_sum_on_node(self._layout.size),
-            leaves_rows_on_node=not self._has_small_results,
+            leaves_rows_on_node=self._keeps_large_rows,
             keeps_on_device=session.transport.keeps_on_device,
         )
 
-        def build_group(plan_index: int) -> PlanInputs:
+        def build_plan_inputs(plan_index: int) -> PlanInputs:
             return PlanInputs(
                 {number: session.build_block_inputs(self._blocks[number]) for number in plans[plan_index]}
             )
 
         client_counts = [sum(self._block_sizes[number] for number in plan) for plan in plans]
-        groups = TaskItems(len(plans), build_group, self._choose_plan_nodes(plans, block_nodes), client_counts)
-        if training.leaves_rows_on_node:
-            self._prefetch_large_chunks(groups)
-        return session.transport.broadcast(train_plan, groups, training, self._count_remote_values(training, plans))
-
-    def _choose_plan_nodes(self, plans: list[Plan], block_nodes: list[str]) -> list[str]:
-        plan_nodes = [most_common_node(block_nodes[number] for number in plan) for plan in plans]
-        if not self._inputs.summed:  # these blocks are balanced already
-            return plan_nodes
-        block_costs = self._costs.tolist()
-        plan_costs = np.array([sum(block_costs[number] for number in plan) for plan in plans])
-        return assign_consecutive_to_nodes(plan_costs, self._session.pool.nodes, plan_nodes)
+        items = TaskItems(
+            count=len(plans),
+            make=build_plan_inputs,
+            nodes=choose_nodes(plans),
+            sizes=client_counts,
+            find_prefetches=self._choose_prefetches(clients_per_plan=client_counts[0]),
+        )
+        max_references = self._count_remote_values(shared, plans)
+        return session.transport.broadcast(train_plan, items, shared, max_references)
 
     def _count_stripes(self) -> int:
-        """Return the number of ranges of columns into which kept updates are cut. A plan has one chunk in each."""
         return len(columns_of(self._layout.size, self._inputs.stripe_width))
 
-    def _prefetch_large_chunks(self, groups: TaskItems[PlanInputs]) -> None:
-        """Let each finished chunk travel to the node that will aggregate its columns, while other plans still train."""
-        chunk_bytes = groups.sizes[0] * self._inputs.stripe_width * torch.float32.itemsize
-        if chunk_bytes >= OWN_PAGE_BYTES:
-            stripe_nodes = round_robin(self._count_stripes(), self._session.pool.nodes)
-            groups.find_prefetches = lambda result: zip(result.chunks, stripe_nodes, strict=True)
+    def _choose_prefetches(self, clients_per_plan: int) -> FindPrefetches | None:
+        """Return a function that pairs a plan's chunks with the nodes that will aggregate them, if they are large.
 
-    def _count_remote_values(self, training: SharedPlanInputs, plans: list[Plan]) -> int:
+        The pool then sends each chunk there while other plans still train.
+        """
+        chunk_bytes = clients_per_plan * self._inputs.stripe_width * torch.float32.itemsize
+        if not self._keeps_large_rows or chunk_bytes < MIN_PREFETCH_BYTES:
+            return None
+        stripe_nodes = round_robin(self._count_stripes(), self._session.pool.nodes)
+        return lambda result: zip(result.chunks, stripe_nodes, strict=True)
+
+    def _count_remote_values(self, shared: SharedPlanInputs, plans: list[Plan]) -> int:
         """Return the most values that a plan leaves on its node: its sum, chunks and pages. The pool needs that."""
         count = 0
-        if training.leaves_sum_on_node:
+        if shared.leaves_sum_on_node:
             count += 1
-        if training.leaves_rows_on_node:
+        if shared.leaves_rows_on_node:
             count += self._count_stripes()
-        if training.paging:
-            count += training.paging.pages_per_block * max(map(len, plans))
+        if shared.paging:
+            count += shared.paging.pages_per_block * max(map(len, plans))
         return count
+
+
+def _find_nodes_of_plans(block_nodes: list[str], plans: list[Plan]) -> list[str]:
+    """Return for each plan the node of most of its blocks."""
+    return [most_common_node(block_nodes[number] for number in plan) for plan in plans]

@@ -53,7 +53,7 @@ def _format_table(session: Session, tested: Tensor, values: Tensors) -> str:
     rows = []
     for cells in zip(*(column.tolist() for column in columns), strict=True):
         rows.append([round, *("" if isnan(cell) else cell for cell in cells)])
-    if federation.owners:
+    if federation.owners:  # the clients' names, if the data has any
         header.append("name")
         for row, client in zip(rows, tested.tolist(), strict=True):
             row.append(federation.owners[client])
@@ -66,7 +66,7 @@ def _plot_metric(federation: Federation, name: str, values: Tensor, groups: Tens
     if not is_defined.any():
         return None
     members = members_of(federation.experiment.federation.mode)  # "clients" or "peers"
-    scale = 100 if MetricName(name).is_share else 1
+    scale = 100 if MetricName(name).is_share else 1  # a fraction is shown in percent
     by_group = {group: values[mask & is_defined] for group, mask in groups.items()}
     curves = tuple(_quantile_curve(group, scale * part) for group, part in by_group.items() if len(part))
     caption = f"Evaluated: {int(is_defined.sum())} of {len(values)}; undefined for the others."

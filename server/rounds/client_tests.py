@@ -56,6 +56,8 @@ def evaluate_clients(
     round = session.run_state.round
     if counted is None:
         counted = without_away(federation, honest_participants(federation, round), round)
+
+    # A model is personalised by a custom training loop, by tensors that are never shared, or by method or fine-tuning.
     has_assigned_models = _has_assigned_models(session, pending_states)
     has_local_tensors = bool(federation.experiment.model.local_tensors)
     is_personalised = has_assigned_models or has_local_tensors or personalises_models(federation)
@@ -67,35 +69,35 @@ def evaluate_clients(
     validation_counts = torch.zeros_like(test_counts)
     if with_validation:
         validation_counts = torch.tensor([len(samples) for samples in federation.client_validation])
-    if with_trigger:
+    if with_trigger:  # these samples are common to all clients
         blocks = list(federation.cohort(0, everyone=True))
     else:
-        models_differ = has_assigned_models or has_own_models(federation)
+        models_differ = has_assigned_models or has_own_models(federation)  # which also holds for gossip peers
         blocks = _group_clients(federation, test_counts + validation_counts, models_differ)
     if not blocks:
         return {}
-    values = evaluate_blocks(session, state, pending_states, blocks, with_validation, with_trigger)
+    metrics_by_client = evaluate_blocks(session, state, pending_states, blocks, with_validation, with_trigger)
 
     # 2. The summaries: of the attack's success, of the test sets, and of the validation samples.
-    metrics = _pop_attack_metrics(federation, values, counted) if with_trigger else {}
+    metrics = _pop_attack_metrics(federation, metrics_by_client, counted) if with_trigger else {}
     if test_counts.any():
         tested = test_counts.nonzero().flatten()
         is_counted = torch.isin(tested, counted)
-        test_values, weights = _select_split(values, "test", test_counts)
+        test_values, weights = _select_split(metrics_by_client, "test", test_counts)
         log_clients(session, tested, is_counted, test_values)
         metrics |= _summarise_selected(federation, test_values, weights, tested[is_counted], may_be_undefined)
         if is_personalised:
-            metrics[PERSONALISED] = float(is_counted.sum())
+            metrics[PERSONALISED] = float(is_counted.sum())  # the number of personalised models that were scored
     if validation_counts.any():
-        metrics |= _summarise_validation(federation, values, validation_counts, counted, may_be_undefined)
+        metrics |= _summarise_validation(federation, metrics_by_client, validation_counts, counted, may_be_undefined)
     return metrics
 
 
 def _summarise_validation(
-    federation: Federation, values: Tensors, sample_counts: Tensor, counted: Tensor, may_be_undefined: bool
+    federation: Federation, metrics_by_client: Tensors, sample_counts: Tensor, counted: Tensor, may_be_undefined: bool
 ) -> Metrics:
     """Return the means of the validation metrics, over the counted clients that have validation samples."""
-    validation_values, weights = _select_split(values, "validation", sample_counts)
+    validation_values, weights = _select_split(metrics_by_client, "validation", sample_counts)
     validated = counted[sample_counts[counted] > 0]
     statistics = _summarise_selected(federation, validation_values, weights, validated, may_be_undefined)
     means: Metrics = {}
@@ -113,28 +115,34 @@ def _has_assigned_models(session: Session, pending_states: Sequence[PendingState
     )
 
 
-def _pop_attack_metrics(federation: Federation, values: Tensors, counted: Tensor) -> Metrics:
-    """Take the metrics on triggered samples out of `values`, and return their means over the counted clients."""
+def _pop_attack_metrics(federation: Federation, metrics_by_client: Tensors, counted: Tensor) -> Metrics:
+    """Take the metrics on triggered samples out of the dictionary, and return their means over the counted clients."""
     means: Metrics = {}
     for number in triggered_sets(federation):
         evaluation = federation.evaluations[number]
-        for name in map(evaluation.report_name, evaluation.variant_metrics or ()):
-            by_client = values.pop(name)[counted]
-            means[str(MetricName.of(name).over("client"))] = float(by_client.mean()) if len(by_client) else None
+        attack_metrics = evaluation.variant_metrics or ()
+        for name in map(evaluation.report_name, attack_metrics):
+            by_client = metrics_by_client.pop(name)[counted]
+            client_mean_name = str(MetricName.of(name).over("client"))
+            means[client_mean_name] = float(by_client.mean()) if len(by_client) else None
     return means
 
 
-def _select_split(values: Tensors, split: Split, sample_counts: Tensor) -> tuple[Tensors, Tensor]:
+def _select_split(metrics_by_client: Tensors, split: Split, sample_counts: Tensor) -> tuple[Tensors, Tensor]:
     """Return the metrics of one split, without its prefix in their names, and the weights [N] of the clients."""
-    selected = {MetricName.of(name).base: values[name] for name in values if MetricName.of(name).split == split}
-    weights = selected.pop(CLIENT_WEIGHT, sample_counts)
+    selected = {}
+    for name, by_client in metrics_by_client.items():
+        metric = MetricName.of(name)
+        if metric.split == split:
+            selected[metric.base] = by_client  # "validation_accuracy" becomes "accuracy"
+    weights = selected.pop(CLIENT_WEIGHT, sample_counts)  # `training.batch_weight` may replace the sample counts
     return selected, weights
 
 
 def _summarise_selected(
-    federation: Federation, values: Tensors, weights: Tensor, clients: Tensor, may_be_undefined: bool
+    federation: Federation, metrics_by_client: Tensors, weights: Tensor, clients: Tensor, may_be_undefined: bool
 ) -> Metrics:
-    selected = {name: by_client[clients] for name, by_client in values.items()}
+    selected = {name: by_client[clients] for name, by_client in metrics_by_client.items()}
     return summarise_clients(federation, selected, weights[clients], may_be_undefined)
 
 
@@ -149,29 +157,26 @@ def evaluate_blocks(
     """Return {metric: float64[N]} of the clients' local test sets, with NaN for clients outside the blocks."""
     federation = session.federation
     needs_all_state = personalises_models(federation) or federation.learner.model.local_statistics
-    names = None if needs_all_state else (PERSONAL, HAS_PERSONAL)
+    state_names = None if needs_all_state else (PERSONAL, HAS_PERSONAL)  # else only `context.personal_model`
 
     def build_inputs(clients: Tensor) -> BlockClients:
-        return BlockClients(
-            clients,
-            client_state_after_commit(session, clients, pending_states, names),
-            session.select_peer_state(state, clients),
-        )
+        client_state = client_state_after_commit(session, clients, pending_states, state_names)
+        return BlockClients(clients, client_state, state=session.select_peer_state(state, clients))
 
     nodes = [session.node_of(clients) for clients in blocks] if session.pool.remote else []
     items = TaskItems.of_blocks(blocks, build_inputs, nodes)
-    round = session.run_state.round
-    values: Tensors = {}
+    next_round = session.run_state.round + 1  # the models are those with which the clients would begin it
+    metrics_by_client: Tensors = {}
     evaluated = StateToEvaluate(
-        round + 1, session.shared_state(state), with_validation=with_validation, with_trigger=with_trigger
+        next_round, session.shared_state(state), with_validation=with_validation, with_trigger=with_trigger
     )
     results = session.run_evaluation(measure_clients, items, evaluated)
     for clients, metrics in zip(blocks, results, strict=True):
         for name, value in metrics.items():
-            if name not in values:
-                values[name] = torch.full((federation.run_info.clients,), torch.nan, dtype=torch.float64)
-            values[name][clients] = value
-    return values
+            if name not in metrics_by_client:
+                metrics_by_client[name] = torch.full((federation.run_info.clients,), torch.nan, dtype=torch.float64)
+            metrics_by_client[name][clients] = value
+    return metrics_by_client
 
 
 def _group_clients(federation: Federation, counts: Tensor, models_differ: bool) -> list[Tensor]:

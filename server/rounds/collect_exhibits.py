@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from torch import Tensor
@@ -17,10 +18,18 @@ from fedgen.machine.generator import isolated_rng
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.presence import counted_participants
-from fedgen.server.store.checkpoint import flat
+from fedgen.server.store.checkpoint import flatten_memories
+from fedgen.settings.choice import name_with_wrappers
 from fedgen.tracking.record import RoundRecord
 
-Ask = Callable[[ReportContext], Sequence[ReportItem]]
+
+@dataclass(frozen=True)
+class _Source:
+    """A component that may have exhibits. `kind` is logged with them, and `label` names it in error messages."""
+
+    kind: str
+    label: str
+    make_exhibits: Callable[[ReportContext], Sequence[ReportItem]]
 
 
 def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], None]) -> None:
@@ -34,72 +43,82 @@ def note_exhibits(session: Session, record: RoundRecord, note: Callable[[str], N
         members="peers" if federation.experiment.federation.mode == "gossip" else "clients",
         dataset=federation.dataset,
         samples=federation.real_count,
-        block=lambda clients: _block(session, clients),
+        block=partial(_build_block, session),
         names=federation.owners,
         metrics=record.metrics,
         common=federation.common_state,
         training=federation.real_indices,
     )
-    rule_memory = run_state.rule_memory | flat(run_state.memories.rule)
-    attack_memory = run_state.attack_memory | flat(run_state.memories.attack)
-    parts: list[tuple[str, str, Ask]] = [
-        *_metric_exhibits(session),
-        ("method", _describe_part(session, "method"), partial(federation.method.exhibits, run_state.state)),
-        ("rule", _describe_part(session, "rule"), partial(federation.rule.exhibits, rule_memory)),
-        ("attack", _describe_part(session, "attack"), partial(federation.attack.exhibits, attack_memory)),
+
+    def report_problem(reason: str) -> None:
+        session.journal.event("exhibits_failed", context.round, reason=reason)
+        note(reason)
+
+    for source in _list_sources(session):
+        for exhibit in _ask_exhibits(source, context, report_problem):
+            session.journal.exhibit({"round": context.round, "by": source.kind, **exhibit.to_json()})
+
+
+def _list_sources(session: Session) -> list[_Source]:
+    federation = session.federation
+    experiment = federation.experiment
+    run_state = session.run_state
+    measures = federation.learner.model.measures
+    # A metric shows its tally: the sums from its last evaluation, such as a confusion matrix.
+    metric_sources = [
+        _Source("metric", f"model.metrics {name!r}", partial(_tally_exhibits, measures[name], tally))
+        for name, tally in session.tallies.items()
     ]
-    for kind, part, ask in parts:
-        for exhibit in _ask_exhibits(part, ask, context):
-            if isinstance(exhibit, ReportItem):
-                session.journal.exhibit({"round": context.round, "by": kind, **exhibit.to_json()})
-            else:
-                session.journal.event("exhibits_failed", context.round, reason=exhibit)
-                note(exhibit)
-
-
-def _metric_exhibits(session: Session) -> Iterator[tuple[str, str, Ask]]:
-    measures = session.federation.learner.model.measures
-    for name, tally in session.tallies.items():
-        yield "metric", f"model.metrics {name!r}", partial(_tally_exhibits, measures[name], tally)
+    # In gossip, `memories` has a further memory for each receiver.
+    rule_memory = run_state.rule_memory | flatten_memories(run_state.memories.rule)
+    attack_memory = run_state.attack_memory | flatten_memories(run_state.memories.attack)
+    method_label = f"training.method {name_with_wrappers(experiment.training.method, experiment.training.wrappers)}"
+    rule_label = f"aggregation.rule {name_with_wrappers(experiment.aggregation.rule, experiment.aggregation.wrappers)}"
+    attack_label = f"byzantine.attack {experiment.byzantine.attack.name!r}"
+    return [
+        *metric_sources,
+        _Source("method", method_label, partial(federation.method.exhibits, run_state.state)),
+        _Source("rule", rule_label, partial(federation.rule.exhibits, rule_memory)),
+        _Source("attack", attack_label, partial(federation.attack.exhibits, attack_memory)),
+    ]
 
 
 def _tally_exhibits(measure: object, tally: Tensor, context: ReportContext) -> Sequence[ReportItem]:
     return exhibits_of(measure, tally)
 
 
-def _ask_exhibits(part: str, ask: Ask, context: ReportContext) -> Iterator[ReportItem | str]:
-    """The exhibits of a part, or a message for each that is invalid."""
+def _ask_exhibits(
+    source: _Source, context: ReportContext, report_problem: Callable[[str], None]
+) -> Iterator[ReportItem]:
+    """Yield the valid exhibits of a component, and report the others."""
     try:
         with isolated_rng():  # random numbers drawn for a plot must not change those of training
-            exhibits: object = ask(context)
-    except WorkLost:
+            exhibits: object = source.make_exhibits(context)
+    except WorkLost:  # a worker has died, which is not the component's fault
         raise
     except Exception as error:
         raise_unless_custom()
-        yield f"{part}: its exhibits are left out ({format_exception(error)})"
+        report_problem(f"{source.label}: its exhibits are left out ({format_exception(error)})")
         return
-    kinds = ", ".join(kind.__name__ for kind in KINDS.values())
+    valid_types = ", ".join(kind.__name__ for kind in KINDS.values())
     if not isinstance(exhibits, list | tuple):
-        yield f"{part}: exhibits must return a list of fedgen.exhibits ({kinds}); it returned {type(exhibits).__name__}"
+        found = type(exhibits).__name__
+        report_problem(
+            f"{source.label}: exhibits must return a list of fedgen.exhibits ({valid_types}); it returned {found}"
+        )
         return
     for position, exhibit in enumerate(exhibits):
         if isinstance(exhibit, ReportItem) and isinstance(exhibit, tuple(KINDS.values())):
             yield exhibit
         else:
-            yield f"{part}: exhibit {position} is left out, it must be one of {kinds}; got {type(exhibit).__name__}"
+            found = type(exhibit).__name__
+            report_problem(
+                f"{source.label}: exhibit {position} is left out, it must be one of {valid_types}; got {found}"
+            )
 
 
-def _describe_part(session: Session, part: str) -> str:
-    experiment = session.federation.experiment
-    chosen, wrappers = {
-        "method": (f"training.method {experiment.training.method.name!r}", experiment.training.wrappers),
-        "rule": (f"aggregation.rule {experiment.aggregation.rule.name!r}", experiment.aggregation.wrappers),
-        "attack": (f"byzantine.attack {experiment.byzantine.attack.name!r}", ()),
-    }[part]
-    return chosen + "".join(f" in {wrapper.name!r}" for wrapper in wrappers)
-
-
-def _block(session: Session, clients: Tensor) -> Block:
+def _build_block(session: Session, clients: Tensor) -> Block:
+    """Return the samples and state of these clients, with the global model [d], or with their own ones in gossip."""
     run_state = session.run_state
     model = run_state.state["model"]
     start = fetch_remote(model) if model.dim() == 1 else model[clients]

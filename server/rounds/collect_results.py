@@ -24,22 +24,16 @@ from torch import Tensor
 from fedgen.basics.leaves import RemoteRef
 from fedgen.basics.tree_sum import Subtree, TreeSum
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs, train_block
-from fedgen.clients.groups import (
-    StripeSums,
-    Summation,
-    TrainedPlan,
-    leaf_of_sum,
-)
+from fedgen.clients.groups import StripeSums, Summation, TrainedPlan, leaf_of_sum
 from fedgen.clients.reduction import Sum
 from fedgen.clients.sharded import join_pages
 from fedgen.contracts import Rows
-from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.rows import LocalRows
-from fedgen.server.early_stopping import REJECTED_UPDATES
 from fedgen.server.pools.pool import BlockFailure, Result, Shared, TaskItems
 from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.block_planner import BlockPlanner
+from fedgen.server.rounds.failures import find_earlier_failures, note_failures
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.plans import Plan
 from fedgen.server.words import round_name
@@ -47,9 +41,6 @@ from fedgen.server.words import round_name
 NO_CLIENTS = torch.empty(0, dtype=torch.int64)
 NO_WEIGHTS = torch.empty(0, dtype=torch.float64)
 """These begin a concatenation, which then also works in a round without any blocks."""
-
-SMALL_COHORT = 3
-"""So few clients may all fail by chance, although the others work."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +53,7 @@ class ExchangeResults:
         rejected: Client -> the reason why its update was rejected.
         failed: The number of clients that sent no update.
         updates: [n, d], the admitted updates; empty if they were summed.
-        sums: Their sum, if they were summed.
+        sums: If they were summed, their aggregate, and the sum of the honest ones.
     """
 
     reports: list[BlockReport]
@@ -162,7 +153,7 @@ class ResultCollector:
 
     def join_rows(self, stripe_width: int) -> Rows:
         """Return the admitted updates in the order of their blocks. They stay on the nodes if they are there."""
-        slice_width = self._session.federation.slice_width
+        slice_width = self._session.federation.slice_width  # the columns that a rule processes at a time
         chunks_by_plan = sorted((plan, chunks) for plan, chunks in self._chunks_by_plan if chunks)
         if not chunks_by_plan:
             return LocalRows(torch.empty(0, self._layout.size, dtype=self._layout.dtype), slice_width)
@@ -175,6 +166,7 @@ class ResultCollector:
         if not are_on_nodes:
             stripes = [torch.cat(chunks) for chunks in chunks_by_stripe]
             return LocalRows(torch.cat(stripes, dim=1)[order], slice_width)
+        # Each node has the chunks of its plans, and is to aggregate those of its stripes.
         rows = self._session.transport.transpose(chunks_by_stripe, self._layout.size, slice_width, stripe_width)
         is_in_order = block_of_each_row == sorted(block_of_each_row)
         return rows if is_in_order else rows.map(Reorder(order))
@@ -196,21 +188,11 @@ class ResultCollector:
             return None
         total_weight = float(weights.sum()) if reduction.weighted else None
         if self._remote_sums_by_node:
-            summation = Summation(len(self._blocks), self._layout.size, total_weight)
+            summation = Summation(blocks=len(self._blocks), size=self._layout.size, weight=total_weight)
             error_message = f"{round_name(self._inputs.round)}: the updates could not be added"
             return self._session.transport.sum(self._remote_sums_by_node, summation, error_message)
         total = self._local_sum.total()
         return None if total is None else StripeSums.of(total, total_weight)
-
-
-def find_earlier_failures(session: Session, blocks: list[Tensor]) -> dict[int, BlockFailure]:
-    """Return the blocks that failed before this run was resumed, by their number. They count as failed again."""
-    failures = {}
-    for number in range(len(blocks)):
-        reason = session.failed_blocks.get((session.run_state.round, number))
-        if reason is not None:
-            failures[number] = BlockFailure(reason)
-    return failures
 
 
 def map_blocks(
@@ -218,7 +200,7 @@ def map_blocks(
     task: Callable[[Federation, Shared, BlockClients], Result],
     shared: Shared,
     blocks: list[Tensor],
-    item_of: Callable[[Tensor], BlockClients],
+    build_inputs: Callable[[Tensor], BlockClients],
     max_references: int = 0,
 ) -> Iterator[Result | BlockFailure]:
     """Run a task for each block without making plans, and yield the results in the order of the blocks.
@@ -228,17 +210,16 @@ def map_blocks(
         task: The task, such as `train_block`.
         shared: The inputs that are the same for all blocks.
         blocks: The clients of each block.
-        item_of: Builds the inputs of one block from its clients.
+        build_inputs: Builds the inputs of one block from its clients.
         max_references: The number of `RemoteRef` objects that a result may have.
     """
     earlier_failures = find_earlier_failures(session, blocks)
     pending_blocks = [clients for number, clients in enumerate(blocks) if number not in earlier_failures]
 
     def build_item(index: int) -> BlockClients:
-        item = item_of(pending_blocks[index])
-        if index + 1 == len(pending_blocks):
-            return replace(item, following=())
-        return replace(item, following=tuple(pending_blocks[index + 1].tolist()))
+        is_last = index + 1 == len(pending_blocks)
+        next_clients = () if is_last else tuple(pending_blocks[index + 1].tolist())
+        return replace(build_inputs(pending_blocks[index]), following=next_clients)  # their samples are read ahead
 
     items = TaskItems(len(pending_blocks), build_item, sizes=[len(clients) for clients in pending_blocks])
     results = session.pool.map(task, items, shared, max_references=max_references)
@@ -247,53 +228,3 @@ def map_blocks(
             yield earlier_failures[number]
         else:
             yield next(results)
-
-
-def note_failures(
-    session: Session,
-    blocks: list[Tensor],
-    results: Sequence[BlockReport | BlockFailure],
-    raise_if_all_fail: bool = True,
-) -> int:
-    """Log failed and rejected clients, and count the failed ones.
-
-    By default, raise FedgenError if all failed, unless that may be chance.
-    """
-    journal = session.journal
-    round = session.run_state.round
-    failed: dict[int, str] = {}
-    for number, (clients, result) in enumerate(zip(blocks, results, strict=True)):
-        if isinstance(result, BlockFailure):
-            journal.event("block_failed", round, block=number, clients=clients.tolist(), reason=result.reason)
-            failed.update(dict.fromkeys(clients.tolist(), result.reason))
-            continue
-        failed.update(result.failed)
-        for client, reason in result.failed.items():
-            journal.event("failed", round, client=client, reason=reason)
-        for client, reason in result.rejected.items():
-            journal.event("rejected", round, client=client, reason=reason)
-    if (
-        raise_if_all_fail
-        and failed
-        and len(failed) == sum(map(len, blocks))
-        and not _may_be_chance(session, len(failed))
-    ):
-        client, reason = next(iter(failed.items()))
-        plural_noun = session.participant_noun  # "clients" or "peers"
-        raise FedgenError(
-            f"{round_name(round)}: all {len(failed)} {plural_noun} failed; {plural_noun.removesuffix('s')} {client}: "
-            f"{reason}{session.custom_code_hint(reason)}"
-        )
-    return len(failed)
-
-
-def _may_be_chance(session: Session, failed_count: int) -> bool:
-    """Return whether other clients may still work, although all of this round have failed."""
-    run_info = session.federation.run_info
-    stopping = session.stopping
-    round = session.run_state.round
-    if round < 0 or failed_count > SMALL_COHORT or failed_count == run_info.clients:
-        return False
-    if round + 1 == run_info.rounds and not stopping.has_had_replies:
-        return False
-    return stopping.failures_in_a_row + failed_count < REJECTED_UPDATES

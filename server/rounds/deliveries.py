@@ -20,13 +20,13 @@ class Deliveries:
     """What the network has done with the messages of a round.
 
     Attributes:
-        received: CSR [N, N], the mixing weights of the messages that arrive in this round, with a row per receiver.
+        inbox_weights: CSR [N, N], the mixing weights of the messages that arrive now, with a row per receiver.
         late_receivers, late_senders, late_weights: [l], the edges on which a message arrives in the next round, and
             their mixing weights.
         transfers: All messages that were sent, with their sizes.
     """
 
-    received: Matrix
+    inbox_weights: Matrix
     late_receivers: Array
     late_senders: Array
     late_weights: Array
@@ -60,12 +60,12 @@ def deliver_messages(
     # 3. Of the others, some are late. Those are kept even for an absent receiver, which may be back in the next round.
     is_late = network.draw_late(round, receivers, senders) & ~is_lost
     arrives = is_receiver_present & ~is_lost & ~is_late
-    received = graph_weights
+    inbox_weights = graph_weights
     if arrives.sum() < graph_weights.nnz:
         edges = (receivers[arrives], senders[arrives])
-        received = sparse.csr_array((mixing_weights[arrives], edges), shape=graph_weights.shape)
+        inbox_weights = sparse.csr_array((mixing_weights[arrives], edges), shape=graph_weights.shape)
     return Deliveries(
-        received=received,
+        inbox_weights=inbox_weights,
         late_receivers=receivers[is_late],
         late_senders=senders[is_late],
         late_weights=mixing_weights[is_late],

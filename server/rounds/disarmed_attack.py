@@ -19,15 +19,15 @@ def warn_if_disarmed(session: Session, is_byzantine: Tensor) -> None:
     _warn_once(session, len(is_byzantine) - byzantine, byzantine)
 
 
-def warn_if_disarmed_in_inboxes(session: Session, received: Matrix, senders: Array) -> None:
-    """Check an attack on the single inboxes of honest peers; received csr[N, m] holds the messages of senders[m]."""
+def warn_if_disarmed_in_inboxes(session: Session, inbox_weights: Matrix, senders: Array) -> None:
+    """Check an attack on each honest peer's inbox. inbox_weights, CSR [N, m], has the messages of senders[m]."""
     federation = session.federation
     round = session.run_state.round
     if not federation.attacks_inboxes("train"):
         return
-    byzantine = byzantine_exposure(federation.participants, received, torch.from_numpy(senders), round)
-    is_compromised = federation.participants.is_compromised(torch.arange(received.shape[0]), max(round, 0))
-    honest = np.diff(received.indptr)[~is_compromised.numpy()] - byzantine
+    byzantine = byzantine_exposure(federation.participants, inbox_weights, torch.from_numpy(senders), round)
+    is_compromised = federation.participants.is_compromised(torch.arange(inbox_weights.shape[0]), max(round, 0))
+    honest = np.diff(inbox_weights.indptr)[~is_compromised.numpy()] - byzantine
     for counts in sorted(set(zip(honest.tolist(), byzantine.tolist(), strict=True))):
         _warn_once(session, *counts)
 

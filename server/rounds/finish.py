@@ -19,7 +19,7 @@ from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.rounds.loop import Session, Stopwatch
 from fedgen.server.rounds.rejections import with_rejections
-from fedgen.server.rounds.spending import explain_overspending, ledger_after
+from fedgen.server.rounds.spending import charge_exchange, explain_overspending
 from fedgen.server.rounds.undefined import screen_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import Ending, Metrics, Outcomes, RoundRecord
@@ -54,7 +54,7 @@ def finish_round(
     session: Session,
     result: RoundResult,
     evaluate: Callable[[Tensors], tuple[Metrics, Tensors]] | None,
-    clock: Stopwatch,
+    stopwatch: Stopwatch,
     *,
     is_due: bool = True,
     conclude: Callable[[RoundResult], RoundResult] | None = None,
@@ -68,7 +68,7 @@ def finish_round(
         result: The uncommitted result of the round.
         evaluate: Given a state, returns its held-out metrics, and {metric: float64[N]} of all peers. None if the loop
             cannot evaluate.
-        clock: The stopwatch of the round's phases.
+        stopwatch: The stopwatch of the round's phases.
         is_due: Whether an evaluation is scheduled. The last round is evaluated in any case.
         conclude: The work of the last round alone, such as unlearning or delivering all messages.
         skipped: Whether too few updates were admitted, so that the state is unchanged.
@@ -77,6 +77,7 @@ def finish_round(
     run_state = session.run_state
     round = run_state.round
     _collect_worker_reports(session, result.reports)
+    # With `data.synthetic`, every participant downloads a generator before round 0.
     generator_bytes = session.federation.download_bytes(round) * session.federation.run_info.clients
     if generator_bytes:
         details["bytes"] = replace(details["bytes"], down=details["bytes"].down + generator_bytes)
@@ -86,7 +87,7 @@ def finish_round(
     record = with_rejections(session.federation, record, session.journal.pending)
 
     # 1. Does the run end early? All that can fail comes before the commit, so an interrupted round leaves no trace.
-    ledger = ledger_after(session, result.broadcast, result.inbox, result.asked, result.reports)
+    ledger = charge_exchange(session, result.broadcast, result.inbox, result.asked, result.reports)
     held_out_metrics: Metrics = {}
     by_peer: Tensors = {}
     evaluated_state = None
@@ -97,16 +98,17 @@ def finish_round(
         record = replace(record, metrics=held_out_metrics | result.metrics)
         record = replace(record, ending=_find_early_ending(session, record, ledger))
 
-    # 2. The end of the run. Only its last record lists the metrics of every peer.
+    # 2. The end of the run, as planned or by step 1. Only its last record lists the metrics of every peer.
     if session.is_last(record):
         if conclude is not None:
             result = conclude(result)
-        if evaluate is not None and evaluated_state is not result.state:
+        is_evaluated = evaluated_state is result.state  # `conclude` may have replaced the state
+        if evaluate is not None and not is_evaluated:
             held_out_metrics, by_peer = evaluate(result.state)
             evaluated_state = result.state
         record = replace(record, peers={name: values.tolist() for name, values in by_peer.items()})
-    held_out_metrics = screen_metrics(session, held_out_metrics)
-    clock.lap("evaluate")
+    held_out_metrics = screen_metrics(session, held_out_metrics)  # drops undefined ones, and logs a divergence
+    stopwatch.lap("evaluate")
 
     # 3. The commit.
     result.commit(run_state)
@@ -114,7 +116,7 @@ def finish_round(
     run_state.ledger = ledger
     run_state.round = round + 1
     metrics = held_out_metrics | result.metrics
-    return replace(record, evaluated=evaluated_state is not None, metrics=metrics, seconds=clock.laps)
+    return replace(record, evaluated=evaluated_state is not None, metrics=metrics, seconds=stopwatch.laps)
 
 
 def _find_early_ending(session: Session, record: RoundRecord, ledger: Ledger) -> Ending | None:
@@ -126,7 +128,7 @@ def _find_early_ending(session: Session, record: RoundRecord, ledger: Ledger) ->
         return "early_stopping"
     if explain_overspending(session.federation, ledger, record.round + 1):
         return "privacy_budget"
-    session.affordable_round = record.round + 1
+    session.affordable_round = record.round + 1  # spares the runner from checking the budget again
     return None
 
 
@@ -134,6 +136,6 @@ def _collect_worker_reports(session: Session, reports: Sequence[BlockReport]) ->
     """Record which settings took effect in the workers and how long these waited for samples, for the run's notes."""
     for report in reports:
         mark_used(*report.used)
-        if report.sizes:
+        if report.sizes:  # only compressed messages report their sizes
             mark_used("training.compression")
         session.reading += report.reading

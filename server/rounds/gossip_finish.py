@@ -18,9 +18,10 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Session, Stopwatch
-from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers, run_method_evaluator_on_peers
+from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers
+from fedgen.server.rounds.method_evaluation import run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_merging import PeersAfterMerge
-from fedgen.server.rounds.peer_statistics import consensus_distance, honest_means, mean_variances
+from fedgen.server.rounds.peer_statistics import average_diagnostics, consensus_distance, mean_variances
 from fedgen.server.rounds.peer_training import PeersAfterTraining
 from fedgen.server.rounds.peers import build_accounting_inbox
 from fedgen.server.rounds.pending_state import PendingState
@@ -76,7 +77,7 @@ def finish_gossip_round(
     has_merged = message_counts.merged > 0 or bool(session.run_state.schedule.get(HAS_MERGED, round > 0))
     client_metrics = average_training_metrics(session, trained.reports, weighted=False)
     # The rule's diagnostics, such as the factors of variance correction.
-    means = honest_means(session.peer_storage, counted, merged.diagnostics)
+    means = average_diagnostics(session.peer_storage, counted, merged.diagnostics)
     # With compression, the next round has to know which receivers have missed a message.
     link_state = message_counts.transfers.next_state(session, is_away)
     variances: Metrics = {}  # filled by `measure`, if the round is evaluated

@@ -7,7 +7,7 @@ import numpy as np
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.words import format_count
-from fedgen.settings.choice import within
+from fedgen.settings.choice import name_with_wrappers
 from fedgen.topology.network import count_awaited_messages
 
 CHECKED_ROUNDS = 20
@@ -35,6 +35,6 @@ def check_inbox_sizes(federation: Federation) -> None:
     if experiment.virtual_time.inbox < 1:
         fixes = "lower aggregation.f, give gossip.topology more edges or raise virtual_time.inbox"
     raise SettingError(
-        f"aggregation.rule {within(experiment.aggregation.rule, experiment.aggregation.wrappers)} needs "
+        f"aggregation.rule {name_with_wrappers(experiment.aggregation.rule, experiment.aggregation.wrappers)} needs "
         f"{quorum.needed} messages in an inbox to tolerate aggregation.f = {quorum.f}, but {shortage}; {fixes}"
     )

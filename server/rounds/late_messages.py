@@ -52,17 +52,19 @@ class LateMessages:
         if "mixing_weights" in tensors:
             return cls(edges, tensors["mixing_weights"].numpy(), messages)
         # Checkpoints up to version 0.4 lack the weights.
-        return cls(edges, entries(network.weights(round), edges[:, 0], messages.senders[edges[:, 1]]), messages)
+        receivers, message_indices = edges.T
+        mixing_weights = entries(network.weights(round), receivers, messages.senders[message_indices])
+        return cls(edges, mixing_weights, messages)
 
-    def append_to(self, current: Messages, received: Matrix, absent: Array) -> tuple[Messages, Matrix]:
+    def append_to(self, current: Messages, inbox_weights: Matrix, is_absent: Array) -> tuple[Messages, Matrix]:
         """Add the late messages to the next round's.
 
         A late message counts if its receiver is present, and has no newer message from the sender.
 
         Args:
             current: That round's messages, one per peer.
-            received: CSR [N, N], the mixing weights of those that have arrived.
-            absent: bool[N], the absent peers.
+            inbox_weights: CSR [N, N], the mixing weights of those that have arrived.
+            is_absent: bool[N], the absent peers.
 
         Returns:
             All m messages, and the mixing weights CSR [N, m] of those that have arrived.
@@ -70,16 +72,17 @@ class LateMessages:
         receivers = self.edges[:, 0]
         message_indices = self.edges[:, 1]
         senders = self.messages.senders[message_indices]
-        has_newer = entries(received, receivers, senders) != 0
-        is_used = ~has_newer & ~absent[receivers]
+        has_newer = entries(inbox_weights, receivers, senders) != 0
+        is_used = ~has_newer & ~is_absent[receivers]
 
-        peers = received.shape[0]
+        # The late messages become further columns of the matrix.
+        peers = inbox_weights.shape[0]
         current_count = len(current.senders)
-        all_weights = np.concatenate([received.data, self.mixing_weights[is_used]])
-        current_receivers, current_indices = list_edges(received)
+        all_weights = np.concatenate([inbox_weights.data, self.mixing_weights[is_used]])
+        current_receivers, current_indices = list_edges(inbox_weights)
         rows = np.concatenate([current_receivers, receivers[is_used]])
         columns = np.concatenate([current_indices, current_count + message_indices[is_used]])
         shape = (peers, current_count + len(self.messages.senders))
-        all_received = sparse.csr_array((all_weights, (rows, columns)), shape=shape)
-        all_received.sort_indices()
-        return current + self.messages, all_received
+        all_inbox_weights = sparse.csr_array((all_weights, (rows, columns)), shape=shape)
+        all_inbox_weights.sort_indices()
+        return current + self.messages, all_inbox_weights

@@ -17,7 +17,7 @@ class LinkQueues:
 
     Attributes:
         uplink_busy_s, downlink_busy_s: float64[N], the seconds from the start of this tick until a link is free.
-        refresh_tick: int64[N], the tick in which the models arrive that a peer has pulled on its last return, or -1.
+        refresh_tick: int64[N], the tick in which the models arrive that a peer has fetched on its last return, or -1.
         refresh_bytes: int64[N], the size of these models.
     """
 

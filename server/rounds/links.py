@@ -27,7 +27,7 @@ class Transfers:
     Attributes:
         receivers, senders: [e], the peers at the two ends.
         sizes: [e], the bytes of each message.
-        arrive: bool[e], whether it reaches its receiver.
+        arrives: bool[e], whether it reaches its receiver.
         out_of_sync: The ids of the edges that were out of sync before this round.
     """
 
@@ -46,14 +46,8 @@ class Transfers:
         models = trained_peers.sent.models
         full_sizes = np.full(len(senders), models.shape[1] * models.itemsize, np.int64)
         if not federation.experiment.compresses:
-            return cls(receivers, senders, full_sizes, arrives, np.empty(0, np.int64))
-        if OUT_OF_SYNC in session.run_state.schedule:
-            out_of_sync = session.run_state.schedule[OUT_OF_SYNC].numpy()
-        else:
-            # In the first round, neighbours know each other's models from the seed. That does not hold for an
-            # asynchronous peer, which may merge before it first sends.
-            is_asynchronous = federation.experiment.gossip.clock == "events"
-            out_of_sync = _edges_of(session, np.full(len(models), is_asynchronous))
+            return cls(receivers, senders, full_sizes, arrives, out_of_sync=np.empty(0, np.int64))
+        out_of_sync = _load_out_of_sync(session, peer_count=len(models))
         compressed_sizes = np.zeros(len(models), np.int64)
         compressed_sizes[list(trained_peers.sizes)] = list(trained_peers.sizes.values())
         is_uncompressed = np.isin(_edge_ids(receivers, senders, len(models)), out_of_sync)
@@ -68,6 +62,16 @@ class Transfers:
         still_out_of_sync = np.setdiff1d(self.out_of_sync, edges[self.arrives])
         missed = [still_out_of_sync, edges[~self.arrives], _edges_of(session, is_away)]
         return {OUT_OF_SYNC: torch.from_numpy(np.unique(np.concatenate(missed)))}
+
+
+def _load_out_of_sync(session: Session, peer_count: int) -> Array:
+    """Return the ids of the edges that are out of sync before this round."""
+    if OUT_OF_SYNC in session.run_state.schedule:
+        return session.run_state.schedule[OUT_OF_SYNC].numpy()
+    is_asynchronous = session.federation.experiment.gossip.clock == "events"
+    if is_asynchronous:  # any peer may have merged before it first sends
+        return _edges_of(session, np.ones(peer_count, bool))
+    return np.empty(0, np.int64)  # the neighbours know each other's initial models from the seed
 
 
 def _edges_of(session: Session, peers: Array) -> Array:

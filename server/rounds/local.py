@@ -20,10 +20,9 @@ from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.honest_clients import without_away
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.measures import average_over_peers
+from fedgen.server.rounds.measures import TEST_SET, average_over_peers, join_peer_metrics
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
 from fedgen.server.rounds.star import StarLoop
-from fedgen.server.rounds.undefined import SOME_BATCHES, note_undefined
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import Metrics
 
@@ -48,26 +47,11 @@ class LocalLoop(StarLoop):
         next_round = session.run_state.round + 1  # the models are those with which the clients would begin it
         shared_inputs = StateToEvaluate(round=next_round, state=session.shared_state(state))
         results = session.run_evaluation(evaluate_own_models, block_inputs, shared_inputs)  # one task for each block
-        by_client = _merge_results(session, blocks, results)
+        by_client = join_peer_metrics(session, blocks, results, federation.run_info.clients)
         return average_over_peers(session, by_client, scored_clients) | evaluate_clients(session, state, pending_states)
 
     def write_model(self, path: Path, federation: Federation, run_state: RunState, metadata: dict[str, str]) -> None:
         """Write nothing: the clients' models are in the checkpoint."""
-
-
-def _merge_results(session: Session, blocks: list[torch.Tensor], results: list[PeersMetrics]) -> Tensors:
-    """Return {metric: float64[N]}, with 0 for clients that were not scored, and sum the tallies in the session."""
-    by_client: Tensors = {}
-    session.tallies = {}
-    for clients, result in zip(blocks, results, strict=True):
-        for name, values in result.metrics.items():
-            if name not in by_client:
-                by_client[name] = torch.zeros(session.federation.run_info.clients, dtype=torch.float64)
-            by_client[name][clients] = values
-        note_undefined(session, result.incomplete, SOME_BATCHES)
-        for name, tally in result.tallies.items():
-            session.tallies[name] = session.tallies.get(name, 0) + tally
-    return by_client
 
 
 def evaluate_own_models(
@@ -80,9 +64,8 @@ def evaluate_own_models(
     models = {"model": canonical(federation.method.personalised_models(block))}
     everyone = torch.arange(len(block_clients.clients))
     nobody = everyone[:0]
-    # Set 0 is the test set. Only for it are tallies, such as confusion matrices, reported.
     test_request = PeersToEvaluate(
-        set_number=0,
+        set_number=TEST_SET,
         peers=slice(None),
         tallied_positions=everyone,
         state=models,
@@ -92,7 +75,6 @@ def evaluate_own_models(
     test_result = evaluate_peers(federation, models, test_request)
     metrics = dict(test_result.metrics)
     for number in range(1, len(federation.evaluations)):
-        metrics |= evaluate_peers(
-            federation, models, replace(test_request, set_number=number, tallied_positions=nobody)
-        ).metrics
+        request = replace(test_request, set_number=number, tallied_positions=nobody)
+        metrics |= evaluate_peers(federation, models, request).metrics
     return replace(test_result, metrics=metrics)

@@ -105,9 +105,9 @@ class Session:
         return LocalPeerStorage(self.federation, self.buffers)
 
     def build_block_inputs(self, clients: Tensor) -> BlockClients:
-        """Return a block's client state, and its own models if it consists of SPSA's gossip peers."""
-        uses_flooding = self.federation.run_info.gossip and not self.federation.experiment.merges_models
-        models = {"model": select_rows(self.run_state.state["model"], clients)} if uses_flooding else None
+        """Return a block's client state. SPSA's gossip peers also get their models, which no broadcast carries."""
+        is_spsa_gossip = self.federation.run_info.gossip and not self.federation.experiment.merges_models
+        models = {"model": select_rows(self.run_state.state["model"], clients)} if is_spsa_gossip else None
         return BlockClients(clients, self.run_state.clients.handles(clients), models)
 
     def shared_state(self, state: Tensors) -> Tensors:
@@ -133,7 +133,7 @@ class Session:
     def custom_code_hint(self, reason: str) -> str:
         """Return a suffix that names the custom components, unless the reason names the lines that failed."""
         trace = trace_in(reason)
-        if trace and trace.user:
+        if trace and trace.user:  # it has lines of the user's code
             return ""
         model = self.federation.experiment.model
         training = self.federation.experiment.training
@@ -154,15 +154,16 @@ class Session:
         return f"; look at {' and '.join(custom)}" if custom else ""
 
     def run_evaluation(
-        self, task: Callable[[Federation, Shared, Item], Result], parts: Sequence[Item], shared: Shared
+        self, task: Callable[[Federation, Shared, Item], Result], items: Sequence[Item], shared: Shared
     ) -> list[Result]:
         """Run an evaluation task on the pool. Errors name the custom components that may have caused them."""
         try:
-            results = list(self.pool.map(task, parts, shared))
+            results = list(self.pool.map(task, items, shared))
         except FedgenError:
             raise
         except Exception as error:
-            if not (place_of(error) or self.custom_code_hint("")):
+            may_be_from_custom_code = place_of(error) or self.custom_code_hint(reason="")
+            if not may_be_from_custom_code:
                 raise
             reason = format_exception(error)
             reason += self.custom_code_hint(reason)
@@ -210,7 +211,7 @@ class Loop(ABC):
     def check(self, federation: Federation) -> None:
         """Raise SettingError if the loop cannot run this federation. Called before anything is written."""
         with reporting_conflicts(federation.experiment, federation):
-            _ = federation.devices  # reads the trace
+            _ = federation.devices  # raises if the file of `virtual_time.trace` is invalid
         check_combinations(federation.experiment, federation, Stage.RUN)
 
     def dry_run(self, federation: Federation) -> Sequence[str]:

@@ -1,4 +1,8 @@
-"""The number of bytes that a client uploads and downloads in a server's round."""
+"""The number of bytes that clients upload and download in a server's round.
+
+A `Broadcast` may reduce them: `local` names tensors that stay with the client, `shared` is the number of the model's
+values that travel if not all do, and `static_tensors` are sent only once.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +10,13 @@ from math import prod
 
 from fedgen.contracts import Broadcast
 from fedgen.parameters import Layout
+from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.outcome import Outcome
+from fedgen.tracking.record import Traffic
 
 
 def row_bytes(broadcast: Broadcast, model: Layout) -> int:
-    """Return the number of bytes that a client sends without compression. `shared` limits only the model's part."""
+    """Return the number of bytes that a client sends without compression."""
     sizes = {name: prod(shape) for name, shape in broadcast.reply_layout.shapes.items() if name not in broadcast.local}
     model_values = sum(size for name, size in sizes.items() if name in model.shapes)
     withheld = 0 if broadcast.shared is None else max(0, model_values - broadcast.shared)
@@ -20,10 +26,12 @@ def row_bytes(broadcast: Broadcast, model: Layout) -> int:
 
 
 def message_sizes(outcome: Outcome, broadcast: Broadcast, model: Layout) -> dict[int, int]:
-    """Return client -> the bytes that it sent, or {} if each sent `row_bytes`."""
+    """Return client -> the bytes of its update and of any extra data, or {} if each sent `row_bytes`."""
     sizes = outcome.sizes
-    row = row_bytes(broadcast, model)
-    return sizes | {client: sizes.get(client, row) + len(data) for client, data in outcome.extras.items()}
+    uncompressed_bytes = row_bytes(broadcast, model)
+    return sizes | {
+        client: sizes.get(client, uncompressed_bytes) + len(data) for client, data in outcome.extras.items()
+    }
 
 
 def static_bytes(broadcast: Broadcast, round: int) -> int:
@@ -33,6 +41,25 @@ def static_bytes(broadcast: Broadcast, round: int) -> int:
 
 def broadcast_bytes(broadcast: Broadcast) -> int:
     """Return the number of bytes that a client receives in each of its rounds."""
-    numbers = broadcast.start.numel() if broadcast.shared is None else broadcast.shared
+    model_values = broadcast.start.numel() if broadcast.shared is None else broadcast.shared
     changing = (tensor.nbytes for name, tensor in broadcast.tensors.items() if name not in broadcast.static_tensors)
-    return numbers * broadcast.start.itemsize + sum(changing)
+    return model_values * broadcast.start.itemsize + sum(changing)
+
+
+def count_traffic(
+    session: Session, broadcast: Broadcast, download_count: int, outcome: Outcome, logged_bytes: int
+) -> Traffic:
+    """Count the bytes that all clients upload and download in a round."""
+    federation = session.federation
+    clients = federation.run_info.clients
+    layout = federation.method.layout
+    sizes = message_sizes(outcome, broadcast, layout)
+    if sizes:  # messages differ in size, as with compression
+        upload = sum(sizes.values())
+    else:
+        senders = outcome.counts["admitted"] + outcome.counts["rejected"] + outcome.late + outcome.lost
+        upload = row_bytes(broadcast, layout) * senders
+    replays_log = federation.method_traits.replicated  # every client rebuilds the model from the update log
+    download = logged_bytes * clients if replays_log else broadcast_bytes(broadcast) * download_count
+    download += static_bytes(broadcast, session.run_state.round) * clients
+    return Traffic(up=upload, down=download)

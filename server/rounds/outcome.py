@@ -9,15 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from fedgen.aggregation.admission import HonestMean, Quorum
-from fedgen.clients.cohort import (
-    BlockReport,
-    RootUpdate,
-)
+from fedgen.clients.cohort import BlockReport, RootUpdate
 from fedgen.contracts import Aggregation, Inbox
 from fedgen.parameters import Tensors
-from fedgen.server.rounds.derived import (
-    RowDerivation,
-)
+from fedgen.server.rounds.derived import RowDerivation, find_derivation
 from fedgen.server.rounds.pending_state import PendingState, commit_clients
 from fedgen.server.store.checkpoint import RunState
 
@@ -34,8 +29,8 @@ class Outcome:
         failed: The number of clients that sent no update.
         late, lost: The numbers of messages that arrived too late, and that never arrived.
         attack_memory: The attack's new memory, or None if it keeps the one that it has.
-        root: The server's own update, if its client state is to be kept.
-        honest: The mean of the admitted honest updates, if there are Byzantine clients and a rule.
+        root: The server's own training on trusted samples, if the next round continues from its state.
+        honest_mean: The mean of the admitted honest updates, if there are Byzantine clients and a rule.
         crafted_sizes: Client -> the bytes of the compressed message that an omniscient attack has sent for it.
     """
 
@@ -48,7 +43,7 @@ class Outcome:
     lost: int = 0
     attack_memory: Tensors | None = None
     root: RootUpdate | None = None
-    honest: HonestMean | None = None
+    honest_mean: HonestMean | None = None
     crafted_sizes: dict[int, int] = field(default_factory=dict)
 
     @property
@@ -75,29 +70,28 @@ class Outcome:
     @property
     def _derivation(self) -> RowDerivation | None:
         """The record of the derived rows, if the rule runs on such. The next three properties then describe these."""
-        derive = self.inbox.derive
-        return derive if isinstance(derive, RowDerivation) else None
+        return find_derivation(self.inbox)
 
     @property
     def aggregation(self) -> Aggregation | None:
         """The last result of the rule in this round, or None if it has not run."""
         if self._derivation is not None:
-            return self._derivation.last
+            return self._derivation.last_aggregation
         return self.inbox.outcome  # unlike `Inbox.aggregation`, this does not run the rule
 
     @property
     def deviation(self) -> dict[str, float]:
         """The distance and cosine between the aggregate and the honest mean; empty if they are unknown."""
-        honest_mean = self.honest if self._derivation is None else self._derivation.honest
+        honest_mean = self.honest_mean if self._derivation is None else self._derivation.last_honest_mean
         if self.aggregation is None or honest_mean is None:
             return {}
         return honest_mean.deviation(self.aggregation.aggregate)
 
     @property
     def final_quorum(self) -> Quorum:
-        """The decision on the rows that the rule received last."""
-        if self._derivation is not None and self._derivation.quorum:
-            return self._derivation.quorum
+        """The quorum of the rows that the rule received last."""
+        if self._derivation is not None and self._derivation.last_quorum:
+            return self._derivation.last_quorum
         return self.quorum
 
     @property

@@ -5,7 +5,8 @@ Of the N peers, n have trained in this round, and k of these are attackers. A me
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -18,7 +19,7 @@ from fedgen.compression.channel import DecodedRows
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peers import extend_to_messages
+from fedgen.server.rounds.peers import models_as_messages
 
 
 @dataclass(frozen=True)
@@ -54,32 +55,36 @@ def attack_all_messages(
     federation = session.federation
     run_state = session.run_state
     storage = session.peer_storage
-    # The attack sees whole models, that is, differences from zero.
+    # Attacks work on updates, which are differences from a reference. With zeros as that, they see whole models.
     zeros = start.new_zeros(layout.size)
-    context = federation.context(zeros, layout, trained_peers, run_state.round, memory=run_state.rule_memory)
+    rule_context = federation.context(zeros, layout, trained_peers, run_state.round, memory=run_state.rule_memory)
     attack_context = build_attack_context(
         federation,
-        context,
+        rule_context,
         torch.from_numpy(weights)[trained_peers],
         memory=run_state.attack_memory,
-        start=extend_to_messages(storage, start, trained_peers, layout.size),
+        start=models_as_messages(storage, start, trained_peers, layout.size),
     )
     warn_if_disarmed(session, attack_context.byzantine)
-    rows, claimed_weights, memory = apply_attack(federation, storage.to_rows(messages, trained_peers), attack_context)
-    models = storage.to_table(rows.map(AsSent(layout.dtype)), trained_peers)
-    weights = weights.copy()
-    weights[trained_peers.numpy()] = claimed_weights.numpy()
+    honest_rows = storage.to_rows(messages, trained_peers)
+    attacked_rows, claimed_weights, memory = apply_attack(federation, honest_rows, attack_context)
+    rounded_rows = attacked_rows.map(AsSent(layout.dtype))
+    models = storage.to_table(rounded_rows, trained_peers)
+    reported_weights = weights.copy()
+    reported_weights[trained_peers.numpy()] = claimed_weights.numpy()
+    attacked = AttackedMessages(models=models, weights=reported_weights, memory=memory, compressed=None)
+    uses_compression = federation.channel(layout) is not None
+    if not uses_compression:
+        return attacked
 
-    compressed = None
-    if federation.channel(layout) is not None:
-        attacker_positions = federation.byzantine_among(trained_peers, run_state.round).nonzero().flatten()
-        crafted = select_rows(models, attacker_positions)
-        compressed = _compress_crafted(session, layout, start, messages, trained_peers[attacker_positions], crafted)
-    if compressed is not None:
-        crafting_peers = torch.tensor(list(compressed.sizes.keys()))
-        is_replaced = torch.isin(trained_peers, crafting_peers)
-        models = replace_rows(models, is_replaced.nonzero().flatten(), compressed.rows)
-    return AttackedMessages(models=models, weights=weights, memory=memory, compressed=compressed)
+    # The honest messages have passed through compression already. Those that the attack has changed do so now.
+    attacker_positions = federation.byzantine_among(trained_peers, run_state.round).nonzero().flatten()
+    crafted = select_rows(models, attacker_positions)
+    compressed = _compress_crafted(session, layout, start, messages, trained_peers[attacker_positions], crafted)
+    if compressed is None:
+        return attacked
+    changed_positions = _find_positions(trained_peers, wanted=compressed.sizes.keys())
+    return replace(attacked, models=replace_rows(models, changed_positions, compressed.rows), compressed=compressed)
 
 
 def _compress_crafted(
@@ -93,7 +98,7 @@ def _compress_crafted(
     """
     storage = session.peer_storage
     messages_before_attack = select_rows(messages, attackers)
-    start_models = extend_to_messages(storage, start, attackers, layout.size)
+    start_models = models_as_messages(storage, start, attackers, layout.size)
     client_state = session.run_state.clients.handles(attackers, {PUBLIC_COPY})
     public_models = client_state.get(PUBLIC_COPY, start_models)  # there are no copies before the first message
 
@@ -102,10 +107,14 @@ def _compress_crafted(
     bytes_by_sender = crafted_message_sizes(attackers, results)
     if not bytes_by_sender:
         return None
-    sender_positions = torch.isin(attackers, torch.tensor(list(bytes_by_sender))).nonzero().flatten()
+    sender_positions = _find_positions(attackers, wanted=bytes_by_sender.keys())
     return DecodedRows(
         rows=select_rows(results[DECODED_ROWS], sender_positions),
         sizes=bytes_by_sender,
         malformed={},
         state={PUBLIC_COPY: select_rows(results[PUBLIC_COPY], sender_positions)},
     )
+
+
+def _find_positions(peers: Tensor, wanted: Iterable[int]) -> Tensor:
+    return torch.isin(peers, torch.tensor(list(wanted))).nonzero().flatten()

@@ -11,10 +11,10 @@ from math import inf
 import numpy as np
 
 from fedgen.parameters import Array
-from fedgen.server.rounds.dispatch import NOW, clock_of, scalar, with_time
+from fedgen.server.rounds.clock import NOW, float64_tensor, read_clock_s, with_simulated_time
 from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.rejoin import Pulls
+from fedgen.server.rounds.rejoin import Refreshes
 from fedgen.tracking.record import RoundRecord
 
 MIN_ONLINE_PEERS = 2
@@ -26,7 +26,7 @@ class PeerClock:
 
     A loop creates a clock for each round, makes the following calls in this order, and then calls `commit`:
 
-    - synchronous gossip: `begin_round`, `wait_for_messages`, `wait_for_pulls`.
+    - synchronous gossip: `begin_round`, `wait_for_messages`, `wait_for_refreshes`.
     - SPSA without a server: `begin_round`, then `wait_for_hop` each time that messages are forwarded.
     - asynchronous gossip, whose rounds are *ticks* of a fixed length: `begin_tick`, `remove_dropouts`.
     - an exchange before round 0: `wait_for_setup`.
@@ -39,7 +39,7 @@ class PeerClock:
         self._round = session.run_state.round
         self._is_simulated = federation.experiment.timed
         self._deadline_s = federation.experiment.virtual_time.deadline_s or inf
-        self._start_s = clock_of(session)
+        self._start_s = read_clock_s(session)
         self._duration_s = 0.0
         self._late_count = 0
         self._dropout_count = 0
@@ -54,16 +54,18 @@ class PeerClock:
             self._start_s += size_bytes * seconds_per_byte
 
     def begin_round(self) -> tuple[Array, Array]:
-        """Wait for the local training. Return the peers that are away, and those that take no part, each as bool[N].
+        """Wait for the local training. Return the peers that are away, and those that are absent, each as bool[N].
 
-        The latter also include the peers that drop out or miss the deadline.
+        A peer is away if it has left the network or is offline. It is absent if it is away, drops out or misses the
+        deadline.
         """
         is_away = self._federation.participants.find_away(self._round)
         if not self._is_simulated:
             return is_away, is_away
         devices = self._federation.devices
         self._start_s = devices.when_online(self._start_s, wanted=~is_away, count=MIN_ONLINE_PEERS)
-        is_away = is_away | (devices.online_s(self._start_s) == 0)
+        is_offline = devices.online_s(self._start_s) == 0
+        is_away = is_away | is_offline
         training_peers = np.flatnonzero(~is_away)
 
         # These arrays have one entry for each of the training peers. `interrupted_s` is infinite for most.
@@ -81,7 +83,7 @@ class PeerClock:
         return is_away, is_absent
 
     def wait_for_messages(self, transfers: Transfers) -> Transfers:
-        """Extend the round until its last message arrives. Return the links, without arrivals after the deadline."""
+        """Extend the round until its last message arrives. In the result, those after the deadline do not arrive."""
         if not self._is_simulated:
             return transfers
         devices = self._federation.devices
@@ -92,10 +94,10 @@ class PeerClock:
         self._duration_s = min(self._deadline_s, max(self._duration_s, last_arrival_s))
         return replace(transfers, arrives=transfers.arrives & (arrival_s <= self._deadline_s))
 
-    def wait_for_pulls(self, pulls: Pulls) -> None:
-        """Extend the round by the time in which returning peers have pulled models. No deadline applies to that."""
+    def wait_for_refreshes(self, refreshes: Refreshes) -> None:
+        """Extend the round by the time in which returning peers have fetched models. No deadline applies to that."""
         if self._is_simulated:
-            transfer_s = self._federation.devices.transfer_s(pulls.receivers, pulls.senders, pulls.sizes)
+            transfer_s = self._federation.devices.transfer_s(refreshes.receivers, refreshes.senders, refreshes.sizes)
             self._duration_s += float(transfer_s.max(initial=0))
 
     def wait_for_hop(self, link_bytes: Array) -> None:
@@ -122,8 +124,8 @@ class PeerClock:
             return is_away
         self._duration_s = self._federation.experiment.virtual_time.tick_s or 1.0
         is_offline = self._federation.devices.online_s(self._start_s) == 0
-        is_absent: Array = is_away | is_offline
-        return is_absent
+        is_away_or_offline: Array = is_away | is_offline
+        return is_away_or_offline
 
     def remove_dropouts(self, peers: Array) -> Array:
         """Given the peers whose training ends in this tick, return those that have not dropped out."""
@@ -141,5 +143,5 @@ class PeerClock:
             return record
         end_s = self._start_s + self._duration_s
         run_state = self._session.run_state
-        run_state.schedule = {**run_state.schedule, NOW: scalar(end_s)}
-        return with_time(record, end_s, self._late_count, self._dropout_count)
+        run_state.schedule = {**run_state.schedule, NOW: float64_tensor(end_s)}
+        return with_simulated_time(record, end_s, self._late_count, self._dropout_count)

@@ -1,9 +1,11 @@
 """The second half of a gossip round, synchronous or asynchronous: peers merge the models that they have received.
 
-The coordinator hands out blocks of receivers and collects the results. Workers merge in `fedgen.clients.merging`.
+A *block* is some peers that merge together, and a *table* is a tensor with one row for each of the N peers. The new
+state takes one of three ways into its tables:
 
-A *block* is some peers that merge together, and a *table* is a tensor with one row per peer. On a cluster, a *plan* is
-the blocks of one task, and their results stay on its node in *pages* of a few rows.
+- In this process, each block returns it.
+- Worker processes on this machine write into the tables, which are then in shared memory.
+- A worker on a cluster merges a *plan* of several blocks, and keeps the rows in *pages*, to which the tables refer.
 """
 
 from __future__ import annotations
@@ -35,14 +37,14 @@ from fedgen.clients.peer_tasks import (
 )
 from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
-from fedgen.clients.sharded import Paging, prune_pages, select_columns, write_rows
+from fedgen.clients.sharded import Paging, drop_unused_pages, select_columns, write_rows
 from fedgen.contracts import Broadcast, Diagnostics
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.pools.shared_memory import is_in_shared_memory
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.peers import TableBuilder, copy_table, place_plans, run_plans_by_block
+from fedgen.server.rounds.peers import TableBuilder, build_plan_items, copy_table, run_plans_by_block
 from fedgen.server.rounds.plans import Plan
 from fedgen.server.words import round_name
 from fedgen.topology.graph import Matrix
@@ -57,7 +59,7 @@ class PeersAfterMerge:
         rejected: The senders whose messages a receiver has rejected.
         alone: The receivers that had too few messages to merge.
         batched_memory: {name: [N, ...]}, the memory of a rule that merges all inboxes at once.
-        memories: The memories of any other rule, and of an attack on single inboxes.
+        memories: For each receiver, the memory of a rule or an attack that is called once per inbox.
         diagnostics: The rule's diagnostics, with NaN for peers that did not merge.
     """
 
@@ -75,7 +77,7 @@ def merge_inboxes(
     blocks: list[Tensor],
     own_models: Tensor,
     messages: Messages,
-    received: Matrix,
+    inbox_weights: Matrix,
     own_observations: Tensors | None = None,
     public: Tensor | None = None,
 ) -> PeersAfterMerge:
@@ -87,8 +89,8 @@ def merge_inboxes(
         blocks: The peers that merge.
         own_models: [N, d], the peers' own models after training.
         messages: The m messages.
-        received: [N, m] as CSR, the mixing weight that each peer gives to each message.
-        own_observations: What the rule has measured of `own_models`, such as their variances, if it is known.
+        inbox_weights: [N, m] as CSR, the mixing weight that each peer gives to each message.
+        own_observations: The norms and variances of `own_models`. With None, the workers compute them.
         public: [N, d], with compression the copies of the models that the neighbours hold. Peers then merge into
             these copies, to which `own_observations` does not apply.
     """
@@ -110,13 +112,14 @@ def merge_inboxes(
     )
 
     # The new tables start as copies, unless every row will be overwritten.
-    old_tables = {"model": select_columns(own_models, 0, broadcast.start.shape[1]), **other_state}
+    model_size = broadcast.start.shape[1]  # for some rules, the peer's last update follows the model in `own_models`
+    old_tables = {"model": select_columns(own_models, 0, model_size), **other_state}
     if sum(len(block) for block in blocks) == peer_count:
         new_tables = {name: session.peer_storage.create_table(table) for name, table in old_tables.items()}
     else:
         new_tables = {name: copy_table(session.peer_storage, table) for name, table in old_tables.items()}
     collector = _MergeCollector(session, peer_count, new_tables)
-    for report in _merge_blocks(session, inputs, blocks, received, new_tables):
+    for report in _merge_blocks(session, inputs, blocks, inbox_weights, new_tables):
         if isinstance(report, BlockFailure):
             raise FedgenError(f"{round_name(run_state.round)}: models could not be merged: {report.reason}")
         collector.add(report)
@@ -134,32 +137,35 @@ class _MergeCollector:
         self._inbox_memories: list[Memories] = []
         self._scalar_diagnostics = TableBuilder(peer_count, fill_value=torch.nan)
         self._diagnostics_by_weight = TableBuilder(peer_count, fill_value=torch.nan)
-        self._refused: RejectedSenders = {}
-        self._unmerged_peers: list[int] = []
+        self._rejected: RejectedSenders = {}
+        self._alone: list[int] = []
         self._lowered_f: dict[int, int] = {}  # receiver -> the f that its inbox still tolerates
 
     def add(self, report: MergeReport) -> None:
         for name, rows in report.state.items():
             write_rows(self._new_tables[name], report.receivers, rows)
         self._batched_memory.write(report.receivers, report.batched_memory)
-        self._inbox_memories.append(with_leaves(report.memories, Tensor, _detach_from_report))
+        copied_memories = with_leaves(report.memories, Tensor, _detach_from_report)
+        self._inbox_memories.append(copied_memories)
         self._scalar_diagnostics.write(report.receivers, _to_float64(report.diagnostics.scalars))
         self._diagnostics_by_weight.write(report.receivers, _to_float64(report.diagnostics.by_weight))
-        mark_used(*report.used)
-        self._unmerged_peers += report.alone
+        mark_used(*report.used)  # the settings that have taken effect in the worker
+        self._alone += report.alone
         self._lowered_f |= report.lowered
-        for sender, (reason, receivers) in report.rejected.items():
-            count_rejection(self._refused, sender, reason, receivers)
+        for sender, (reason, receiver_count) in report.rejected.items():
+            count_rejection(self._rejected, sender, reason, receiver_count)
 
     def finish(self) -> PeersAfterMerge:
         """Log the events of the merge, and return the peers."""
         run_state = self._session.run_state
-        unmerged_peers = sorted(self._unmerged_peers)
-        _log_events(self._session, self._refused, unmerged_peers, self._lowered_f)
+        alone = sorted(self._alone)
+        _log_events(self._session, self._rejected, alone, self._lowered_f)
         return PeersAfterMerge(
-            state={name: prune_pages(self._new_tables.get(name, table)) for name, table in run_state.state.items()},
-            rejected=self._refused,
-            alone=unmerged_peers,
+            state={
+                name: drop_unused_pages(self._new_tables.get(name, table)) for name, table in run_state.state.items()
+            },
+            rejected=self._rejected,
+            alone=alone,
             batched_memory=self._batched_memory.tensors,
             memories=run_state.memories.with_updates(self._inbox_memories),
             diagnostics=Diagnostics(
@@ -169,23 +175,23 @@ class _MergeCollector:
 
 
 def _merge_blocks(
-    session: Session, inputs: MergeInputs, blocks: list[Tensor], received: Matrix, new_tables: Tensors
+    session: Session, inputs: MergeInputs, blocks: list[Tensor], inbox_weights: Matrix, new_tables: Tensors
 ) -> Iterator[MergeReport | BlockFailure]:
     """Yield each block's report. It lacks the state that a worker has written into `new_tables` by itself."""
     run_state = session.run_state
     all_inboxes = BlockInboxes(
         receivers=torch.arange(len(inputs.own)),
-        received=received,
+        received=inbox_weights,
         batched_memory=run_state.rule_memory,
         memories=run_state.memories,
     )
     if session.pool.remote:
         return _merge_on_nodes(session, inputs, blocks, all_inboxes)
-    deliveries = TaskItems.of_blocks(blocks, all_inboxes.select)
+    inboxes_by_block = TaskItems.of_blocks(blocks, all_inboxes.select)
     in_shared_memory = {name: table for name, table in new_tables.items() if is_in_shared_memory(table)}
     if in_shared_memory:
-        return session.pool.map(merge_in_place, deliveries, MergeInPlace(inputs, into=in_shared_memory))
-    return session.pool.map(merge_peers, deliveries, inputs)
+        return session.pool.map(merge_in_place, inboxes_by_block, MergeInPlace(inputs, into=in_shared_memory))
+    return session.pool.map(merge_peers, inboxes_by_block, inputs)
 
 
 def _merge_on_nodes(
@@ -196,8 +202,9 @@ def _merge_on_nodes(
     row_bytes = inputs.own.nbytes // len(inputs.own)
     paging = Paging.of(blocks, row_bytes)
     pages_per_block = paging.pages_per_block
-    if not federation.merges_batched or federation.attacks_inboxes("train"):
-        pages_per_block += 1  # for the memories of single inboxes
+    has_inbox_memories = not federation.merges_batched or federation.attacks_inboxes("train")
+    if has_inbox_memories:
+        pages_per_block += 1
 
     def make_input(peers: Tensor, block_sizes: list[int]) -> MergePlan:
         plan_inputs, plan_inboxes = restrict_inputs(inputs, all_inboxes, peers)
@@ -205,9 +212,11 @@ def _merge_on_nodes(
 
     def run(plans: list[Plan]) -> Iterator[list[PagedMerge] | BlockFailure]:
         max_pages = pages_per_block * max(len(plan) for plan in plans)
-        return session.pool.map(merge_on_node, place_plans(session, plans, blocks, make_input), paging, max_pages)
+        items = build_plan_items(session, plans, blocks, make_input)
+        return session.pool.map(merge_on_node, items, shared=paging, max_references=max_pages)
 
-    results = run_plans_by_block(session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes), run)
+    plans = session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes)
+    results = run_plans_by_block(plans, run)
     for _, result in sorted(results.items()):
         yield result if isinstance(result, BlockFailure) else result.join(session.pool.fetch)
 
@@ -221,16 +230,14 @@ def _to_float64(tensors: Tensors) -> Tensors:
     return {name: value.double() for name, value in tensors.items()}
 
 
-def _log_events(
-    session: Session, rejected: RejectedSenders, unmerged_peers: list[int], lowered_f: Mapping[int, int]
-) -> None:
+def _log_events(session: Session, rejected: RejectedSenders, alone: list[int], lowered_f: Mapping[int, int]) -> None:
     """Log rejected senders, receivers with too few messages to merge, and those whose rule withstands less than f."""
     journal = session.journal
     round = session.run_state.round
-    for sender, (reason, receivers) in sorted(rejected.items()):
-        journal.event("rejected", round, client=sender, reason=reason, receivers=receivers)
-    if unmerged_peers:
-        journal.event("alone", round, clients=unmerged_peers, reason="too few messages to merge")
+    for sender, (reason, receiver_count) in sorted(rejected.items()):
+        journal.event("rejected", round, client=sender, reason=reason, receivers=receiver_count)
+    if alone:
+        journal.event("alone", round, clients=alone, reason="too few messages to merge")
     if lowered_f:
         f = session.federation.experiment.aggregation.f
         lowest = min(lowered_f.values())

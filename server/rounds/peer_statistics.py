@@ -33,19 +33,20 @@ REMOTE_SLICE_WIDTH = 1 << 16
 
 def consensus_distance(storage: PeerStorage, models: Tensor, peers: Tensor) -> float:
     """Return the root mean squared distance of these peers' models from their mean. Only parameters count."""
-    deviations = Deviations(storage.components.method.layout.parameters)
-    squares_by_chunk = on_host(storage.to_rows(models, peers).map(deviations).collect())
+    squared_distance = SquaredDistanceFromMean(storage.components.method.layout.parameters)
+    squares_by_chunk = on_host(storage.to_rows(models, peers).map(squared_distance).collect())
     return float((squares_by_chunk.sum() / len(peers)) ** 0.5)
 
 
 @dataclass(frozen=True)
-class Deviations:
+class SquaredDistanceFromMean:
     """Maps some columns chunk[n, c] of n models to float64[1, 1], their summed squared distances from their mean."""
 
     parameter_columns: Columns
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        row_groups = chunk[:, inside(self.parameter_columns, columns)].split(ROWS_PER_SUM)
+        parameters = chunk[:, inside(self.parameter_columns, columns)]  # without running statistics
+        row_groups = parameters.split(ROWS_PER_SUM)
         sums = [rows.sum(0, dtype=torch.float64) for rows in row_groups]
         centre = torch.stack(sums).sum(0) / len(chunk)
         squared_distances = [(rows - centre).square_().sum() for rows in row_groups]
@@ -53,7 +54,7 @@ class Deviations:
 
 
 def mean_of(models: Tensor, peers: Tensor) -> Tensor:
-    """float64[d]: mean of some rows of models[N, d], which are added one after another."""
+    """Return the mean float64[d] of these peers' rows of models[N, d], which are added one after another."""
     total = models.new_zeros(models.shape[1], dtype=torch.float64)
     # On a CPU, the addition makes a float64 copy of its operand; slices keep it small in the coordinator of a cluster.
     width = REMOTE_SLICE_WIDTH if isinstance(models, Remote) else max(1, len(total))
@@ -64,23 +65,23 @@ def mean_of(models: Tensor, peers: Tensor) -> Tensor:
 
 
 def mean_row(chunk: Tensor, columns: Columns) -> Tensor:
-    """chunk[n, c] -> [1, c]: `mean_of` all its rows, in their dtype."""
+    """Return the mean [1, c] of some columns chunk[n, c] of n models. This is `mean_of` for `Rows.map`."""
     return mean_of(chunk, torch.arange(len(chunk))).to(chunk.dtype)[None]
 
 
-def _variances(components: Components, peers: Tensor, models: Tensor) -> Tensors:
+def _measure_variances(components: Components, peers: Tensor, models: Tensor) -> Tensors:
     return {VARIANCE: torch.from_numpy(measure_variances(models, components.method.layout))}
 
 
 def mean_variances(storage: PeerStorage, peers: Tensor, models: Tensor) -> Metrics:
     """Return {weight tensor: its variance in models[N, d]}, averaged over these peers."""
-    variances = storage.summarise(_variances, torch.arange(len(models)), models)[VARIANCE]
+    variances = storage.summarise(_measure_variances, torch.arange(len(models)), models)[VARIANCE]
     means = variances[peers].numpy().mean(0).tolist()
     return dict(zip(storage.components.method.layout.weights, means, strict=True))
 
 
 @dataclass(frozen=True)
-class HonestMeans:
+class MeanDiagnostics:
     """The rule's diagnostics, averaged over the honest peers.
 
     Attributes:
@@ -94,7 +95,7 @@ class HonestMeans:
     by_weight: dict[str, Metrics]
 
 
-def honest_means(storage: PeerStorage, peers: Tensor, diagnostics: Diagnostics) -> HonestMeans:
+def average_diagnostics(storage: PeerStorage, peers: Tensor, diagnostics: Diagnostics) -> MeanDiagnostics:
     """Average the diagnostics over these honest peers."""
     layout = storage.components.method.layout
     # NaN marks peers that did not merge; a mean over no peers is None.
@@ -102,7 +103,7 @@ def honest_means(storage: PeerStorage, peers: Tensor, diagnostics: Diagnostics) 
     for name, by_peer in diagnostics.by_weight.items():
         means = [_none_if_nan(mean) for mean in by_peer[peers].nanmean(0).tolist()]
         by_weight[name] = dict(zip(layout.weights, means, strict=True))
-    return HonestMeans(
+    return MeanDiagnostics(
         aggregation={name: _none_if_nan(float(value[peers].nanmean())) for name, value in diagnostics.scalars.items()},
         factor=by_weight.pop(FACTOR, {}),
         by_weight=by_weight,

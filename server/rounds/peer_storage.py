@@ -82,7 +82,7 @@ class PeerStorage(ABC):
         blocks: Sequence[Tensor] = torch.arange(row_count).split(block_size)
         return blocks
 
-    def _place_arguments(
+    def _build_task_items(
         self, peers: Tensor, tables: Sequence[Tensor], groups: Sequence[Tensor]
     ) -> TaskItems[tuple[Tensor, ...]]:
         """Return the arguments of a `RowFunction` for each group of row positions, with the node of its peers."""
@@ -125,7 +125,7 @@ class LocalPeerStorage(PeerStorage):
         return rows.collect()
 
     def summarise(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
-        arguments_by_block = self._place_arguments(peers, tables, self._split_into_blocks(len(peers)))
+        arguments_by_block = self._build_task_items(peers, tables, self._split_into_blocks(len(peers)))
         return concatenate_tables([function(self.components, *arguments) for arguments in arguments_by_block])
 
     def transform(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:

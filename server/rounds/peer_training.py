@@ -1,10 +1,10 @@
 """The first half of a gossip round, synchronous or asynchronous: peers train, and send their models.
 
 A message is a peer's model. For a rule with `sends_change`, the peer's last local update follows it in the same row.
-Receivers need statistics of a message, such as its norm and the variances of its layers. These are computed only once,
-by its sender (`fedgen.clients.peers.observe`), and travel in the field `Messages.seen`.
+Its *observations* are values that every receiver needs, such as its norm. The sender computes them once, with
+`observe`.
 
-A *table* has one row for each of the N peers (see `peer_storage.py`). `peer_workers.py` runs the blocks.
+A *table* has one row for each of the N peers. On a cluster it only refers to *pages* of rows, which stay on the nodes.
 """
 
 from __future__ import annotations
@@ -19,25 +19,26 @@ from torch import Tensor
 from fedgen.clients.cohort import BlockReport
 from fedgen.clients.compressing import PUBLIC_COPY
 from fedgen.clients.peers import Messages, observe
-from fedgen.clients.sharded import prune_pages, write_rows
+from fedgen.clients.sharded import drop_unused_pages, write_rows
 from fedgen.compression.channel import DecodedRows
 from fedgen.contracts import Broadcast
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure
-from fedgen.server.rounds.collect_results import NO_CLIENTS, note_failures
+from fedgen.server.rounds.collect_results import NO_CLIENTS
+from fedgen.server.rounds.failures import note_failures
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_attack import AttackedMessages, attack_all_messages
 from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.rounds.peer_workers import BlockResult, train_blocks
-from fedgen.server.rounds.peers import TableBuilder, copy_table, extend_to_messages
+from fedgen.server.rounds.peers import TableBuilder, copy_table, models_as_messages
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit, commit_clients
 from fedgen.server.store.checkpoint import RunState
 
 
 @dataclass(frozen=True)
 class AlteredMessages:
-    """The messages rows[n, d] of a block's peers[n] and their statistics, if they differ from the peers' models."""
+    """The messages rows[n, d] of a block's peers[n] and their observations, if they differ from the peers' models."""
 
     peers: Tensor
     rows: Tensor
@@ -50,7 +51,7 @@ class PeersAfterTraining:
 
     Attributes:
         own_models: [N, d], their models, in the layout of a message.
-        own_observations: {name: [N, ...]}, the statistics of these.
+        own_observations: {name: [N, ...]}, the observations of these.
         sent: One message per peer. Without an attack or compression, its models are `own_models` itself.
         silent_peers: The peers that send no readable message.
         failed_count: The number of peers whose training failed.
@@ -95,9 +96,8 @@ class PeersAfterTraining:
         """With compression (CHOCO-SGD), return the copies [N, d] of the models that neighbours hold, if any yet."""
         if not session.federation.experiment.compresses:
             return None
-        return client_state_after_commit(
-            session, torch.arange(len(self.own_models)), self.pending_states, {PUBLIC_COPY}
-        ).get(PUBLIC_COPY)
+        everyone = torch.arange(len(self.own_models))
+        return client_state_after_commit(session, everyone, self.pending_states, names={PUBLIC_COPY}).get(PUBLIC_COPY)
 
     def count_outcomes(self, rejected_senders: Collection[int]) -> dict[str, int]:
         """Count the admitted, rejected and failed peers, given the senders that any receiver has rejected."""
@@ -108,7 +108,7 @@ class PeersAfterTraining:
 
     def commit(self, run_state: RunState) -> None:
         commit_clients(run_state, self.reports)
-        if self.crafted:
+        if self.crafted:  # the neighbours' copies follow what the attackers have sent, and not what they have trained
             attackers = torch.tensor(list(self.crafted.sizes.keys()))
             run_state.clients.commit(attackers, {PUBLIC_COPY: self.crafted.state[PUBLIC_COPY]})
         run_state.attack_memory = self.attack_memory
@@ -132,28 +132,32 @@ def train_and_send(
     """
     federation = session.federation
     storage = session.peer_storage
-    layout = federation.sent_layout(broadcast.reply_layout)
-    start = storage.convert(broadcast.start)
-    peer_count = len(start)
+    message_layout = federation.sent_layout(broadcast.reply_layout)
+    start_models = storage.convert(broadcast.start)
+    peer_count = len(start_models)
 
     # 1. The blocks train, and their models are written into a new table.
-    own_models = storage.create_table(start, layout.size)
-    results = _ResultCollector(own_models)
-    for result in train_blocks(session, replace(broadcast, start=start), blocks, own_models):
-        results.add(result)
-    failed_count = note_failures(session, blocks, results.outcomes, raise_if_all_fail)
-    reports = [outcome for outcome in results.outcomes if isinstance(outcome, BlockReport)]
+    own_models = storage.create_table(start_models, message_layout.size)
+    collector = _ResultCollector(own_models)
+    for result in train_blocks(session, replace(broadcast, start=start_models), blocks, own_models):
+        collector.add(result)
+    failed_count = note_failures(session, blocks, collector.outcomes, raise_if_all_fail)
+    reports = [outcome for outcome in collector.outcomes if isinstance(outcome, BlockReport)]
 
     # 2. The other peers keep their models.
     trained_peers = torch.cat([NO_CLIENTS, *(report.clients for report in reports)]).sort().values
     idle_peers = torch.from_numpy(np.setdiff1d(np.arange(peer_count), trained_peers.numpy()))
     if len(idle_peers):
-        write_rows(own_models, idle_peers, extend_to_messages(storage, start, idle_peers, layout.size, last_updates))
+        write_rows(
+            own_models,
+            idle_peers,
+            models_as_messages(storage, start_models, idle_peers, message_layout.size, last_updates),
+        )
 
     trained = PeersAfterTraining(
         own_models=own_models,
-        own_observations=results.own_observations.tensors,
-        sent=results.build_messages(storage),
+        own_observations=collector.own_observations.tensors,
+        sent=collector.build_messages(storage),
         silent_peers=sorted(_find_unreadable_senders(reports) | set(idle_peers.tolist())),
         failed_count=failed_count,
         reports=reports,
@@ -162,8 +166,10 @@ def train_and_send(
 
     # 3. An attack that needs all honest messages acts only now, unless it crafts one message per receiver.
     has_attackers = bool(federation.byzantine_among(trained_peers, session.run_state.round).any())
-    if federation.attack.omniscient and has_attackers and not federation.attacks_inboxes(broadcast.phase):
-        attacked = attack_all_messages(session, layout, start, trained.sent.models, trained.sent.weights, trained_peers)
+    if has_attackers and federation.attack.omniscient and not federation.attacks_inboxes(broadcast.phase):
+        attacked = attack_all_messages(
+            session, message_layout, start_models, trained.sent.models, trained.sent.weights, trained_peers
+        )
         messages = _replace_messages(storage, trained.sent, trained_peers, attacked)
         return replace(trained, sent=messages, attack_memory=attacked.memory, crafted=attacked.compressed)
     return trained
@@ -178,7 +184,7 @@ class _ResultCollector:
 
     Attributes:
         outcomes: The report or the failure of each block.
-        own_observations: The statistics of the peers' own models.
+        own_observations: The observations of the peers' own models.
     """
 
     def __init__(self, own_models: Tensor) -> None:
@@ -216,17 +222,19 @@ class _ResultCollector:
                 observations.write(altered.peers, altered.observations)
         senders = np.arange(peer_count)
         return Messages(
-            models=prune_pages(models), senders=senders, weights=self._weights, observations=observations.tensors
+            models=drop_unused_pages(models), senders=senders, weights=self._weights, observations=observations.tensors
         )
 
 
 def _replace_messages(storage: PeerStorage, messages: Messages, peers: Tensor, attacked: AttackedMessages) -> Messages:
-    """Return the messages in which those of peers[n] are the attacked ones, with their statistics measured again."""
+    """Return the messages in which those of peers[n] are the attacked ones, with their observations measured again."""
     models = copy_table(storage, messages.models)
     write_rows(models, peers, attacked.models)
     observations = TableBuilder(len(models))
     observations.write(peers, storage.summarise(_observe_rows, peers, attacked.models))
-    return replace(messages, models=prune_pages(models), weights=attacked.weights, observations=observations.tensors)
+    return replace(
+        messages, models=drop_unused_pages(models), weights=attacked.weights, observations=observations.tensors
+    )
 
 
 def _observe_rows(components: Components, peers: Tensor, models: Tensor) -> Tensors:

@@ -15,7 +15,7 @@ The trained models take one of three ways into the table [N, d] of all peers:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -29,18 +29,16 @@ from fedgen.clients.peers import Models, train_peers
 from fedgen.clients.sharded import Paging
 from fedgen.contracts import Broadcast
 from fedgen.parameters import Tensors
-from fedgen.server.pools.pool import BlockFailure
+from fedgen.server.pools.pool import BlockFailure, FindPrefetches
 from fedgen.server.pools.shared_memory import is_in_shared_memory
-from fedgen.server.rounds.collect_results import find_earlier_failures, map_blocks
+from fedgen.server.rounds.collect_results import map_blocks
+from fedgen.server.rounds.failures import find_earlier_failures
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.node_storage import NodePeerStorage
-from fedgen.server.rounds.peers import place_plans, run_plans_by_block
+from fedgen.server.rounds.peers import build_plan_items, run_plans_by_block
 from fedgen.server.rounds.plans import Plan
 
 BlockResult = tuple[BlockReport, Models] | BlockFailure
-
-FindPrefetches = Callable[[list[PagedPeers]], Iterator[tuple[RemoteRef[Tensors], str]]]
-"""Given the result of a plan, yields each of its pages with each node that should fetch it ahead of the merge."""
 
 
 def train_blocks(
@@ -70,11 +68,10 @@ def _train_block_by_block(session: Session, inputs: ExchangeInputs, blocks: list
 
 
 def _train_in_plans(
-    session: Session, training: PeerTraining, start: Tensor, blocks: list[Tensor], row_bytes: int
+    session: Session, training: PeerTraining, start_models: Tensor, blocks: list[Tensor], row_bytes: int
 ) -> Iterator[BlockResult]:
-    """Train from the models start[N, d]. Blocks that failed before the run was resumed count as failed again."""
-
-    run_plans = partial(_run_plans, session, training, start, blocks)
+    """Train from start_models[N, d]. Blocks that failed before the run was resumed count as failed again."""
+    run_plans = partial(_run_plans, session, training, start_models, blocks)
     earlier_failures = find_earlier_failures(session, blocks)
     remaining_blocks = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
     bytes_per_peer = row_bytes + session.run_state.clients.row_bytes
@@ -84,28 +81,30 @@ def _train_in_plans(
         if isinstance(result, BlockFailure):
             yield result
         else:
-            yield result.join(session.pool.fetch)
+            yield result.join(session.pool.fetch)  # as tensors that refer to the pages, and fetch them only if read
 
 
 def _run_plans(
-    session: Session, training: PeerTraining, start: Tensor, blocks: list[Tensor], plans: list[Plan]
+    session: Session, training: PeerTraining, start_models: Tensor, blocks: list[Tensor], plans: list[Plan]
 ) -> Iterator[list[PagedPeers] | BlockFailure]:
-    """Call `train_on_worker` for each plan, and yield the results of its blocks."""
-    plan_inputs = place_plans(session, plans, blocks, make_input=partial(_build_plan_input, session, start))
-    # The pool sends a result on to the nodes that will read it, as soon as it is ready.
-    plan_inputs.find_prefetches = _plan_prefetches(session, training.paging)
+    """Send `training` to all workers, call `train_on_worker` for each plan, and yield the results of its blocks."""
+    plan_inputs = build_plan_items(
+        session,
+        plans,
+        blocks,
+        make_input=partial(_build_plan_input, session, start_models),
+        find_prefetches=_choose_prefetches(session, training.paging),
+    )
     max_pages = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
-    # The transport first distributes `training` to all workers, and then runs the tasks as `Pool.map` does.
-    # `max_references` is the number of pages that a task may leave on its node.
     return session.transport.broadcast(train_on_worker, plan_inputs, shared=training, max_references=max_pages)
 
 
-def _build_plan_input(session: Session, start: Tensor, peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
+def _build_plan_input(session: Session, start_models: Tensor, peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
     """Return the inputs of all peers of a plan, and the sizes of the blocks into which the worker cuts them."""
     peer_inputs = session.build_block_inputs(peers)
     # On a cluster, each plan gets the models of its own peers. Otherwise this is None, as the broadcast has all models.
-    start_models = session.select_peer_state({MODEL: start}, peers)
-    return replace(peer_inputs, state=start_models), block_sizes
+    models_of_plan = session.select_peer_state({MODEL: start_models}, peers)
+    return replace(peer_inputs, state=models_of_plan), block_sizes
 
 
 def _count_pages_per_block(session: Session, paging: Paging) -> int:
@@ -117,14 +116,17 @@ def _count_pages_per_block(session: Session, paging: Paging) -> int:
     return paging.pages_per_block * table_count
 
 
-def _plan_prefetches(session: Session, paging: Paging) -> FindPrefetches | None:
-    """Let each message start travelling to its receivers while other peers still train; None if that cannot be."""
+def _choose_prefetches(session: Session, paging: Paging) -> FindPrefetches | None:
+    """Return a function that pairs a plan's messages with their receivers' nodes, or None if that is of no use.
+
+    The pool then sends each message there while other peers still train.
+    """
     federation = session.federation
     storage = session.peer_storage
     has_page_per_model = paging.rows_per_page == 1  # small models share a page, and are not worth sending early
     is_synchronous = federation.experiment.gossip.clock == "rounds"
-    may_be_replaced = federation.attack.omniscient
-    if not isinstance(storage, NodePeerStorage) or not has_page_per_model or not is_synchronous or may_be_replaced:
+    are_messages_final = not federation.attack.omniscient
+    if not (isinstance(storage, NodePeerStorage) and has_page_per_model and is_synchronous and are_messages_final):
         return None
     edges_by_sender = federation.network.graph(session.run_state.round).in_weights.tocsc()
     home_nodes = storage.home_nodes

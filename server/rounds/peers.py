@@ -14,12 +14,12 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.peer_tasks import MODEL
-from fedgen.clients.sharded import Sharded, prune_pages, select_rows
+from fedgen.clients.sharded import Sharded, select_rows
 from fedgen.contracts import Aggregation, Inbox
 from fedgen.federation.components import Components
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Tensors
-from fedgen.server.pools.pool import BlockFailure, Item, Result, TaskItems
+from fedgen.server.pools.pool import BlockFailure, FindPrefetches, Item, Result, TaskItems
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.rounds.plans import Plan, run_plans
@@ -44,11 +44,11 @@ class TableBuilder:
 def copy_table(storage: PeerStorage, table: Tensor) -> Tensor:
     """Return a table whose rows can be replaced without changing the original."""
     if isinstance(table, Sharded):
-        return prune_pages(table)  # a new table that refers to the same pages, which never change
+        return table.copy_references()
     return storage.create_table(table).copy_(table)
 
 
-def extend_to_messages(
+def models_as_messages(
     storage: PeerStorage, models: Tensor, peers: Tensor, message_size: int, last_updates: Tensor | None = None
 ) -> Tensor:
     """Return the messages [n, message_size] that carry the rows of peers[n] in models[N, d].
@@ -77,8 +77,12 @@ def _append_updates(components: Components, peers: Tensor, models: Tensor, updat
     return {MODEL: torch.cat([models, updates.to(models)], dim=1)}
 
 
-def place_plans(
-    session: Session, plans: list[Plan], blocks: list[Tensor], make_input: Callable[[Tensor, list[int]], Item]
+def build_plan_items(
+    session: Session,
+    plans: list[Plan],
+    blocks: list[Tensor],
+    make_input: Callable[[Tensor, list[int]], Item],
+    find_prefetches: FindPrefetches | None = None,
 ) -> TaskItems[Item]:
     """Return the items of a call to the pool: one for each plan, to be computed on the node of its peers.
 
@@ -92,7 +96,7 @@ def place_plans(
 
     nodes = [session.node_of(peers) for peers in peers_of_plans]
     sizes = [len(peers) for peers in peers_of_plans]
-    return TaskItems(count=len(plans), make=make_item, nodes=nodes, sizes=sizes)
+    return TaskItems(count=len(plans), make=make_item, nodes=nodes, sizes=sizes, find_prefetches=find_prefetches)
 
 
 def run_plans_by_block(

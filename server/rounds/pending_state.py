@@ -1,6 +1,8 @@
 """The client state that a round has computed, but not yet committed.
 
 A round that fails must change nothing, so it commits at its end. Its evaluation needs the new state before that.
+
+On a cluster, a tensor of client state may be `Sharded`: it then only refers to rows that stay on the nodes.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.cohort import BlockReport
-from fedgen.clients.sharded import Sharded, as_sharded, prune_pages, select_rows, write_rows
+from fedgen.clients.sharded import Sharded, as_sharded, select_rows, write_rows
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.loop import Session
@@ -60,11 +62,9 @@ def client_state_after_commit(
 ) -> Tensors:
     """Return the state {name: [k, ...]} that clients[k] will have after the commit; zeros if they have none."""
     stored = session.run_state.clients.handles(clients, names)
-    # Start from a copy of the committed state. For a tensor on a cluster, `prune_pages` copies only the references.
-    state = {
-        name: prune_pages(value) if isinstance(value, Sharded) else value.clone() for name, value in stored.items()
-    }
+    state = {name: _copy_rows(value) for name, value in stored.items()}
     for pending in pending_states:
+        # The clients that are in both lists, by their positions in each.
         _, target_rows, positions_in_block = np.intersect1d(
             clients.numpy(), pending.clients.numpy(), return_indices=True
         )
@@ -73,11 +73,15 @@ def client_state_after_commit(
                 continue
             if name not in state:
                 state[name] = _zero_rows(len(clients), like=value)
-            elif isinstance(value, Sharded):
+            elif isinstance(value, Sharded):  # only a sharded tensor can take these rows without fetching them
                 state[name] = as_sharded(state[name])
             new_rows = on_host(select_rows(value, pending.rows[positions_in_block]))
             write_rows(state[name], torch.from_numpy(target_rows), new_rows)
     return state
+
+
+def _copy_rows(rows: Tensor) -> Tensor:
+    return rows.copy_references() if isinstance(rows, Sharded) else rows.clone()
 
 
 def _zero_rows(count: int, like: Tensor) -> Tensor:

@@ -1,8 +1,10 @@
-"""Which gossip peers belong to the network, for the metrics, the saved model and the peers that return.
+"""Tracks which gossip peers are up to date, for the metrics, the saved model and the peers that return.
 
-A peer is *away* if churn has taken it out, if it has not joined yet, or if its device is offline. It then stops being
-*active* until it takes part again. A peer that only misses the work of a round, such as by a dropout, stays active.
-The *members* are the active peers that have completed a training.
+A peer is *away* if churn has taken it out, if it has not joined yet, or if its device is offline. Its model is then
+*outdated* until it takes part again. Missing only the work of a round, as by a dropout, does not make it outdated.
+
+The *members* of the network are the peers that are up to date and have completed a training. The results of a run cover
+the honest members.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from torch import Tensor
 from fedgen.clients.remote import fetch_remote
 from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
-from fedgen.server.rounds.dispatch import clock_of
+from fedgen.server.rounds.clock import read_clock_s
 from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.rounds.loop import Session
 from fedgen.server.store.checkpoint import RunState
@@ -30,7 +32,7 @@ class PeerPresence:
     """The presence of the N peers between two rounds.
 
     Attributes:
-        last_active: int64[N], the last round in which each peer was active; -1 at the start.
+        last_active: int64[N], the last round in which each peer was up to date; -1 at the start.
         has_trained: bool[N], whether it has ever completed a training.
     """
 
@@ -56,14 +58,14 @@ class PeerPresence:
         return {LAST_ACTIVE: torch.from_numpy(self.last_active), HAS_TRAINED: torch.from_numpy(self.has_trained)}
 
     @property
-    def is_stale(self) -> Array:
-        """bool[N], the peers that have been away while others were active."""
-        is_stale: Array = self.last_active < self.last_active.max()
-        return is_stale
+    def is_outdated(self) -> Array:
+        """bool[N], the peers that have been away while others went on."""
+        is_outdated: Array = self.last_active < self.last_active.max()
+        return is_outdated
 
     def find_members(self, is_away: Array) -> Array:
         """Return bool[N], the members that remain if the peers of is_away bool[N] are away, including attackers."""
-        is_member: Array = self.has_trained & ~self.is_stale & ~is_away
+        is_member: Array = self.has_trained & ~self.is_outdated & ~is_away
         return is_member
 
     def after(self, round: int, is_away: Array, trained: Tensor, has_returned: Array | None = None) -> PeerPresence:
@@ -73,17 +75,20 @@ class PeerPresence:
             round: The round.
             is_away: bool[N], the peers that were away in it.
             trained: int64[n], the peers that have completed a training in it.
-            has_returned: bool[N], stale peers that are active again even without that.
+            has_returned: bool[N], outdated peers that have got a neighbour's model, even if they have not trained yet.
         """
         has_just_trained = np.zeros_like(self.has_trained)
         has_just_trained[trained.numpy()] = True
-        is_active = (~self.is_stale & ~is_away) | has_just_trained
+        is_up_to_date = (~self.is_outdated & ~is_away) | has_just_trained
         if has_returned is not None:
-            is_active |= has_returned
-        return PeerPresence(np.where(is_active, round, self.last_active), self.has_trained | has_just_trained)
+            is_up_to_date |= has_returned
+        return PeerPresence(np.where(is_up_to_date, round, self.last_active), self.has_trained | has_just_trained)
 
     def counted_peers(self, federation: Components, round: int) -> Tensor:
-        """Return the honest members int64[k], or else the last ones, or else all honest peers, which are untrained."""
+        """Return the peers int64[k] that the results cover: the honest members.
+
+        If they are all away, these are the ones that left last. If no honest peer has trained yet, all of them count.
+        """
         honest = honest_participants(federation, round).numpy()
         trained = honest[self.has_trained[honest]]
         if not len(trained):
@@ -98,10 +103,14 @@ class PeerPresence:
 
 def counted_participants(federation: Components, run_state: RunState) -> Tensor:
     """Return the participants int64[k] that the last round's results cover. With a server, all honest ones."""
-    round = run_state.round - 1
-    if LAST_ACTIVE not in run_state.schedule:
+    return counted_after_round(federation, run_state.schedule, round=run_state.round - 1)
+
+
+def counted_after_round(federation: Components, schedule: Tensors, round: int) -> Tensor:
+    """Return the same for a given round, from the `RunState.schedule` that it has committed."""
+    if LAST_ACTIVE not in schedule:
         return honest_participants(federation, round)
-    return PeerPresence.from_tensors(run_state.schedule).counted_peers(federation, round)
+    return PeerPresence.from_tensors(schedule).counted_peers(federation, round)
 
 
 def _estimate_presence(session: Session) -> PeerPresence:
@@ -109,9 +118,12 @@ def _estimate_presence(session: Session) -> PeerPresence:
     federation = session.federation
     run_state = session.run_state
     devices = federation.devices
-    is_away = federation.participants.find_away(run_state.round - 1) | (devices.online_s(clock_of(session)) == 0)
-    if federation.experiment.gossip.clock == "events":
+    is_offline = devices.online_s(read_clock_s(session)) == 0
+    is_away = federation.participants.find_away(run_state.round - 1) | is_offline
+    is_asynchronous = federation.experiment.gossip.clock == "events"
+    if is_asynchronous:
         has_trained = run_state.loop_state["trained"].numpy() > 0
     else:
-        has_trained = ~is_away & (devices.training_s <= (federation.experiment.virtual_time.deadline_s or np.inf))
+        meets_deadline = devices.training_s <= (federation.experiment.virtual_time.deadline_s or np.inf)
+        has_trained = ~is_away & meets_deadline
     return PeerPresence(np.where(is_away, -1, run_state.round - 1), has_trained)

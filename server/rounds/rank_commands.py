@@ -18,9 +18,6 @@ a `NodeTensor` for one page, and a `Sharded` tensor for all pages of such a tabl
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -29,11 +26,9 @@ from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves, restore_leaves, with_leaves
 from fedgen.basics.sample_loading import ReadingReport
-from fedgen.basics.used_settings import used_settings
-from fedgen.clients.remote import Form, NodeTensor, Remote, fetch_remote, portable, resolve_remote
+from fedgen.clients.remote import NodeTensor, Remote, fetch_remote, portable, resolve_remote
 from fedgen.clients.sharded import OWN_PAGE_BYTES, Sharded, concat_rows, form_of, select_rows
 from fedgen.machine.device import HOST, on_host
-from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
 from fedgen.server.early_stopping import Stopping
 from fedgen.server.pools.pool import WorkLost
@@ -42,131 +37,16 @@ from fedgen.server.pools.rank_messages import INLINE_BYTES
 from fedgen.server.pools.rank_pool import CollectiveTransport, RankPool
 from fedgen.server.rounds.checksums import compute_checksums
 from fedgen.server.rounds.loop import Loop, Session
+from fedgen.server.rounds.rank_records import (
+    JournalCalls,
+    RankClients,
+    RankJournal,
+    RankState,
+    RoundReport,
+    TensorPlaceholder,
+)
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.client_store import ClientStore
-from fedgen.tracking.record import Event, RoundRecord
-
-JournalCalls = list[tuple[str, tuple[Any, ...], dict[str, Any]]]
-"""(method of `Journal`, arguments, keyword arguments) of each call."""
-
-
-@dataclass(frozen=True)
-class TensorPlaceholder:
-    """Stands in a message for tensor `number` of `RunState.state_tree`. `form` is its shape and dtype."""
-
-    number: int
-    form: Form
-    is_sharded: bool
-
-
-@dataclass
-class RankJournal:
-    """Stands in for the run's `Journal`, which only the coordinator can write, and records the calls for it to repeat.
-
-    `log` is this rank's copy of the update log, from which a method such as SPSA can rebuild its model.
-    """
-
-    log: bytearray
-    calls: JournalCalls = field(default_factory=list)
-
-    def event(self, *arguments: object, **details: object) -> None:
-        self.calls.append(("event", arguments, details))
-
-    @property
-    def pending(self) -> list[Event]:
-        """The events of the current round."""
-        return [Event(*arguments, details=details) for name, arguments, details in self.calls if name == "event"]  # type: ignore[misc]
-
-    def exhibit(self, record: Mapping[str, object]) -> None:
-        self.calls.append(("exhibit", (record,), {}))
-
-    def table(self, name: str, text: str) -> None:
-        """Record a CSV file of the run folder."""
-        self.calls.append(("table", (name, text), {}))
-
-    def update(self, header: bytes, entry: bytes) -> None:
-        """Record an entry for the update log."""
-        self.calls.append(("update", (header, entry), {}))
-
-    def updates(self) -> bytes:
-        """Return the whole update log."""
-        return bytes(self.log)
-
-    def commit(self) -> None:
-        """Append the round's entries to the update log. The first entry is preceded by the header."""
-        for name, arguments, _ in self.calls:
-            if name == "update":
-                header, entry = arguments
-                if not self.log:
-                    self.log += header
-                self.log += entry
-
-
-class RankClients(ClientStore):
-    """Client state without files.
-
-    Attributes:
-        changed: Name in the client state -> its shape and dtype, and the clients whose new value the coordinator has
-            not been told of yet.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.changed: dict[str, tuple[Form, list[int]]] = {}
-
-    def commit(self, clients: Tensor, state: Tensors) -> None:
-        super().commit(clients, state)
-        for name, rows in state.items():
-            _, changed_clients = self.changed.setdefault(name, (form_of(rows), []))
-            changed_clients.extend(clients.tolist())
-
-
-@dataclass
-class RankState:
-    """What a rank keeps between commands.
-
-    Attributes:
-        loop: The round loop, as a single process would run it.
-        session: Its session, with this rank's copy of the state.
-        journal: The session's journal.
-        clients: The session's client state.
-        loaded_pieces: Number of a sharded tensor in the state tree -> the rows that the coordinator has sent so far.
-        page_count: The number of pages that have been distributed so far, which decides the rank of the next one.
-    """
-
-    loop: Loop
-    session: Session
-    journal: RankJournal
-    clients: RankClients
-    loaded_pieces: dict[int, list[Tensor]] = field(default_factory=lambda: defaultdict(list))
-    page_count: int = 0
-
-
-@dataclass(frozen=True, kw_only=True)
-class RoundReport:
-    """What rank 0 reports of a finished round.
-
-    Attributes:
-        record: The round's record.
-        calls: Its calls to the journal.
-        state_tree: The new state tree, with placeholders for large tensors.
-        changed_clients: Name in the client state -> the shape and dtype, and the clients whose value has changed.
-        ledger: The privacy ledger, or None if it is unchanged.
-        tallies: The tallies of the evaluation, such as a confusion matrix.
-        host_names: In a GPU run, the names of the state's tensors that are on the host.
-        reading: How long the rank has waited for samples.
-        used: The settings that have taken effect.
-    """
-
-    record: RoundRecord
-    calls: JournalCalls
-    state_tree: Any
-    changed_clients: dict[str, tuple[Form, list[int]]]
-    ledger: Ledger | None
-    tallies: Tensors
-    host_names: tuple[str, ...] = ()
-    reading: ReadingReport = field(default_factory=ReadingReport)
-    used: frozenset[str] = field(default_factory=used_settings, compare=False)
+from fedgen.tracking.record import RoundRecord
 
 
 def begin(
@@ -198,9 +78,9 @@ def begin(
     rank.state = RankState(loop=loop, session=session, journal=journal, clients=clients)
 
 
-def load_piece(rank: Rank, number: int, rows: Tensor) -> None:
+def load_piece(rank: Rank, tensor_number: int, rows: Tensor) -> None:
     """Receive the next rows of a sharded tensor in the state tree."""
-    rank.state.loaded_pieces[number].append(_distribute_rows(rank, rows))
+    rank.state.loaded_pieces[tensor_number].append(_distribute_rows(rank, rows))
 
 
 def load_clients(rank: Rank, name: str, clients: Tensor, rows: Tensor) -> None:
@@ -243,8 +123,8 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
     if state_tree is None:
         run_state.state = rank_state.loop.initial_handles(session.federation)
     else:
-        state_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
-        run_state.state_tree = with_leaves(state_tree, TensorPlaceholder, join_pieces)
+        copied_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
+        run_state.state_tree = with_leaves(copied_tree, TensorPlaceholder, join_pieces)
 
     # 2. The loop gives this rank the values of the method's state, except that sharded tensors stay distributed.
     run_state.state = rank_state.loop.resident_state(session)
@@ -281,11 +161,14 @@ def run_round(
     record = rank_state.loop.run_round(session, evaluate)
     rank_state.journal.commit()
     rank.checksums = compute_checksums(run_state)  # the ranks compare these at the end of the command
-    if rank.link.rank != 0:
-        return None
+    return _report_round(rank_state, record, previous_ledger) if rank.link.rank == 0 else None
 
+
+def _report_round(rank_state: RankState, record: RoundRecord, previous_ledger: Ledger) -> RoundReport:
+    session = rank_state.session
+    run_state = session.run_state
     structure, tensors = extract_leaves(run_state.state_tree, Tensor)
-    reported_tensors = [_prepare_for_report(number, tensor) for number, tensor in enumerate(tensors)]
+    reported_tensors = [_prepare_for_report(tensor_number, tensor) for tensor_number, tensor in enumerate(tensors)]
     tallies = session.tallies if record.evaluated else {}
     is_on_gpu = session.federation.learner.device != HOST
     report = RoundReport(
@@ -298,14 +181,14 @@ def run_round(
         host_names=run_state.host_names() if is_on_gpu else (),
         reading=session.reading,
     )
-    session.reading = ReadingReport()
+    session.reading = ReadingReport()  # the time spent waiting for samples is reported only once
     return report
 
 
-def _prepare_for_report(number: int, tensor: Tensor) -> Tensor | TensorPlaceholder:
+def _prepare_for_report(tensor_number: int, tensor: Tensor) -> Tensor | TensorPlaceholder:
     """Return a small tensor itself, and a placeholder for a large or remote one."""
     if isinstance(tensor, Remote) or tensor.nbytes > INLINE_BYTES:
-        return TensorPlaceholder(number, form_of(tensor), is_sharded=isinstance(tensor, Sharded))
+        return TensorPlaceholder(tensor_number, form_of(tensor), is_sharded=isinstance(tensor, Sharded))
     return on_host(tensor)
 
 
@@ -315,10 +198,10 @@ def read_unfinished_calls(rank: Rank) -> JournalCalls:
     return rank_state.journal.calls
 
 
-def read_tensor(rank: Rank, round: int, number: int, rows: Tensor | None) -> Tensor | None:
+def read_tensor(rank: Rank, round: int, tensor_number: int, rows: Tensor | None) -> Tensor | None:
     """Return a tensor of the state tree before `round`, or some of its rows."""
     _, tensors = extract_leaves(_state_before(rank, round).state_tree, Tensor)
-    tensor = tensors[number] if rows is None else select_rows(tensors[number], rows)
+    tensor = tensors[tensor_number] if rows is None else select_rows(tensors[tensor_number], rows)
     return _gather_on_first_rank(rank.pool, tensor)
 
 
@@ -337,12 +220,12 @@ def _state_before(rank: Rank, round: int) -> RunState:
 
 def _gather_on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
     """Return the tensor's values on rank 0, and None on the others, which only contribute their parts."""
-    # All ranks describe how to assemble the tensor. For SPSA's model, that renews a snapshot, which all must do alike.
-    assembly_plan = portable(tensor)
-    # All ranks take part in the transfer too. One that asks for None receives nothing, but sends the parts that it has.
-    request = assembly_plan if pool.link.rank == 0 else None
-    plan_with_parts = pool.localise(request)
-    values = resolve_remote(plan_with_parts, pool.federation)
+    # 1. `portable` lists the parts of the tensor. That may renew the snapshot of SPSA's model, so all ranks call it.
+    recipe = portable(tensor)
+    # 2. In `localise`, each rank receives the parts that it asks for, and sends those that others ask for.
+    recipe_with_parts = pool.localise(recipe if pool.link.rank == 0 else None)
+    # 3. Rank 0 joins them.
+    values = resolve_remote(recipe_with_parts, pool.federation)
     return None if values is None else on_host(values)
 
 

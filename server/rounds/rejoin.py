@@ -1,11 +1,15 @@
-"""Gossip peers that come back after an absence pull the model of a neighbour, or the median of several.
+"""Gossip peers that come back after an absence *refresh* their model from their neighbours.
 
-The median of 2 f + 1 answers withstands f false ones. As f may depend on a peer's degree, the returning peers are
-grouped by their number of answers, and each group is computed at once. There are N peers, and a model has d values.
+A peer asks 2 f + 1 neighbours for their models and takes the coordinate-wise median, which withstands f false answers.
+Its old model stands in for each answer that is missing or rejected. Without a robust rule, f is 0.
+
+There are N peers, and a model has d values. The models may lie on the nodes of a cluster, so they are processed through
+a `PeerStorage`.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
 
@@ -25,94 +29,116 @@ from fedgen.server.rounds.peer_storage import PeerStorage
 
 
 @dataclass(frozen=True)
-class Pulls:
-    """The whole models of sizes[e] bytes that returning peers, receivers[e], have pulled from senders[e]."""
+class Refreshes:
+    """The whole models of sizes[e] bytes that returning peers, receivers[e], have fetched from senders[e]."""
 
     receivers: Array
     senders: Array
     sizes: Array
 
 
-NO_PULLS = Pulls(receivers=np.empty(0, np.int64), senders=np.empty(0, np.int64), sizes=np.empty(0, np.int64))
+NO_REFRESHES = Refreshes(receivers=np.empty(0, np.int64), senders=np.empty(0, np.int64), sizes=np.empty(0, np.int64))
 
 
-def pull_models(
-    storage: PeerStorage, state: Tensors, round: int, is_returning: Array, can_answer: Array
-) -> tuple[Tensors, Pulls]:
-    """Replace the model of each returning peer by the answer of a neighbour. Both masks are bool[N].
+@dataclass(frozen=True)
+class _RefreshGroup:
+    """The n returning peers that take the median of equally many answers, m = 2 f + 1, and are computed together.
 
-    A peer without a neighbour that can answer, or whose answer is rejected, keeps its old model. Under a robust rule,
-    it asks 2 f + 1 neighbours and takes the coordinate-wise median, with its old model in place of a missing answer.
+    Attributes:
+        peers: int64[n].
+        neighbours: int64[n, m], whom each peer asks. A shorter list is padded by repeating it.
+        is_asked: bool[n, m], False for that padding.
     """
-    requests = _choose_neighbours(storage.components, round, is_returning, can_answer)
-    if not requests:
-        return state, NO_PULLS
-    old_models = state[MODEL]
-    models = old_models
-    answering = torch.from_numpy(np.flatnonzero(can_answer))
+
+    peers: Tensor
+    neighbours: Tensor
+    is_asked: Tensor
+
+    @classmethod
+    def of(cls, neighbours_by_peer: dict[int, Array], answer_count: int) -> _RefreshGroup:
+        padded = np.stack([np.resize(neighbours, answer_count) for neighbours in neighbours_by_peer.values()])
+        lengths = torch.tensor([len(neighbours) for neighbours in neighbours_by_peer.values()])
+        return cls(
+            peers=torch.tensor(list(neighbours_by_peer)),
+            neighbours=torch.from_numpy(padded).long(),
+            is_asked=torch.arange(answer_count) < lengths[:, None],
+        )
+
+
+def refresh_models(
+    storage: PeerStorage, state: Tensors, round: int, is_returning: Array, can_answer: Array
+) -> tuple[Tensors, Refreshes]:
+    """Return the state with the new models of the returning peers, and the transfers. Both masks are bool[N]."""
+    groups = _choose_neighbours(storage.components, round, is_returning, can_answer)
+    if not groups:
+        return state, NO_REFRESHES
+    new_models = state[MODEL]
     receivers: list[int] = []
     senders: list[int] = []
-    for answer_count, neighbours_of in requests.items():
-        asking = torch.tensor(list(neighbours_of))
-        neighbours, is_asked = _pad_neighbours(list(neighbours_of.values()), answer_count)
-        answers = _collect_answers(storage, old_models, answering, neighbours.flatten(), round)
-        # `transform` takes tables with a row per peer. So table j has the answer of each peer's j-th neighbour.
-        rows_by_table = torch.arange(len(answers)).view(-1, answer_count).T.contiguous()
-        answer_tables = [select_rows(answers, rows) for rows in rows_by_table]
-        own_models = select_rows(old_models, asking)
-        medians = storage.transform(
-            partial(_median_of_answers, round), asking, own_models, neighbours, is_asked, *answer_tables
-        )
-        models = replace_rows(models, asking, medians[MODEL])
-        receivers += asking.repeat_interleave(is_asked.sum(1)).tolist()
-        senders += neighbours[is_asked].tolist()
-    sizes = np.full(len(senders), models.shape[1] * models.itemsize)
-    return {**state, MODEL: models}, Pulls(np.array(receivers), np.array(senders), sizes)
+    for group in groups:
+        medians = _refresh_group(storage, state[MODEL], group, can_answer, round)
+        new_models = replace_rows(new_models, group.peers, medians)
+        receivers += group.peers.repeat_interleave(group.is_asked.sum(1)).tolist()
+        senders += group.neighbours[group.is_asked].tolist()
+    sizes = np.full(len(senders), new_models.shape[1] * new_models.itemsize)
+    return {**state, MODEL: new_models}, Refreshes(np.array(receivers), np.array(senders), sizes)
 
 
 def _choose_neighbours(
-    federation: Components, round: int, is_returning: Array, can_answer: Array
-) -> dict[int, dict[int, Array]]:
-    """Return {number of answers in a median: {returning peer: the neighbours that it asks}}."""
-    requests: dict[int, dict[int, Array]] = {}
+    components: Components, round: int, is_returning: Array, can_answer: Array
+) -> list[_RefreshGroup]:
+    """Let each returning peer ask consecutive neighbours, beginning with a random one."""
+    requests_by_f: dict[int, dict[int, Array]] = defaultdict(dict)
     for peer in np.flatnonzero(is_returning).tolist():
-        neighbours = federation.network.graph(round).inbox(peer)
-        available = neighbours[can_answer[neighbours]]
-        f = _count_tolerated(federation, len(neighbours), len(available))
-        if len(available) > f:  # otherwise its old model would win the median
-            random_offset = int(federation.streams.words("pull", round, torch.tensor([peer]), 1)[0, 0])
-            answer_count = 2 * f + 1
-            requests.setdefault(answer_count, {})[peer] = np.roll(available, -random_offset)[:answer_count]
-    return requests
+        neighbours = components.network.graph(round).inbox(peer)
+        candidates = neighbours[can_answer[neighbours]]
+        f = _choose_f(components, degree=len(neighbours), candidate_count=len(candidates))
+        if len(candidates) <= f:
+            continue  # its old model would be the majority, and thus the median
+        random_integer = components.streams.words("pull", round, torch.tensor([peer]), size=1).item()
+        requests_by_f[f][peer] = np.roll(candidates, -random_integer)[: 2 * f + 1]
+    return [_RefreshGroup.of(requests, answer_count=2 * f + 1) for f, requests in requests_by_f.items()]
 
 
-def _pad_neighbours(neighbours_by_peer: list[Array], width: int) -> tuple[Tensor, Tensor]:
-    """Stack n lists of neighbours as int64[n, width], repeating short ones. The mask is False for the repetitions."""
-    padded = np.stack([np.resize(neighbours, width) for neighbours in neighbours_by_peer])
-    lengths = torch.tensor([len(neighbours) for neighbours in neighbours_by_peer])
-    return torch.from_numpy(padded).long(), torch.arange(width) < lengths[:, None]
-
-
-def _count_tolerated(federation: Components, degree: int, available: int) -> int:
-    """Return the f of a peer: `aggregation.f`, or else a quarter of its degree, but less than its available answers."""
-    if not federation.run_info.robust or not available:
+def _choose_f(components: Components, degree: int, candidate_count: int) -> int:
+    """Return how many false answers a peer's median has to withstand."""
+    if not components.run_info.robust or not candidate_count:
         return 0
-    quarter = max(1, (degree - 1) // 4)
-    return federation.experiment.aggregation.f or min(quarter, available - 1)
+    configured_f = components.experiment.aggregation.f
+    if configured_f:
+        return configured_f
+    about_a_quarter = max(1, (degree - 1) // 4)
+    return min(about_a_quarter, candidate_count - 1)  # so that the answers outnumber the copies of the old model
 
 
-def _collect_answers(storage: PeerStorage, models: Tensor, present: Tensor, neighbours: Tensor, round: int) -> Tensor:
-    """Return the answers [k, d] of neighbours[k]. An attack sees the models[N, d] of all `present` peers."""
-    federation = storage.components
-    if not federation.byzantine_among(neighbours, round).any():
-        return select_rows(models, neighbours)
-    layout = federation.method.layout
-    equal_weights = torch.ones(len(present), dtype=torch.float64)
-    context = federation.context(models.new_zeros(layout.size), layout, present, round)
-    attack_context = build_attack_context(federation, context, equal_weights, start=select_rows(models, present))
-    attacked = apply_attack(federation, storage.to_rows(models, present), attack_context)[0]
-    rows_of_neighbours = torch.searchsorted(present, neighbours)
-    return storage.to_table(attacked.map(Reorder(rows_of_neighbours)), neighbours)
+def _refresh_group(storage: PeerStorage, models: Tensor, group: _RefreshGroup, can_answer: Array, round: int) -> Tensor:
+    """Return the group's new models [n, d], given the models[N, d] of all peers."""
+    n, m = group.neighbours.shape
+    answers = _collect_answers(storage, models, can_answer, group.neighbours.flatten(), round)  # [n * m, d]
+    # `transform` takes tensors with a row per peer, so the j-th answers of all peers form one tensor [n, d].
+    answers_by_position = [select_rows(answers, torch.arange(n) * m + j) for j in range(m)]
+    own_models = select_rows(models, group.peers)
+    take_median = partial(_median_of_answers, round)
+    results = storage.transform(
+        take_median, group.peers, own_models, group.neighbours, group.is_asked, *answers_by_position
+    )
+    return results[MODEL]
+
+
+def _collect_answers(storage: PeerStorage, models: Tensor, can_answer: Array, asked: Tensor, round: int) -> Tensor:
+    """Return the answers [k, d] of the peers asked[k]: their models, or what the attack makes of these."""
+    components = storage.components
+    if not components.byzantine_among(asked, round).any():
+        return select_rows(models, asked)
+    # The attack acts as if every peer that can answer sent its model. The answers are selected from its result.
+    senders = torch.from_numpy(np.flatnonzero(can_answer))
+    layout = components.method.layout
+    equal_weights = torch.ones(len(senders), dtype=torch.float64)
+    rule_context = components.context(models.new_zeros(layout.size), layout, senders, round)
+    attack_context = build_attack_context(components, rule_context, equal_weights, start=select_rows(models, senders))
+    attacked_rows, _, _ = apply_attack(components, storage.to_rows(models, senders), attack_context)
+    positions_of_asked = torch.searchsorted(senders, asked)
+    return storage.to_table(attacked_rows.map(Reorder(positions_of_asked)), asked)
 
 
 def _median_of_answers(
@@ -139,9 +165,10 @@ def _admit_answers(
     """Keep the answers[n, d] that can be decoded and pass admission; use the own models[n, d] for the others."""
     layout = components.method.layout
     equal_weights = torch.ones(len(own_models), dtype=torch.float64)
-    answers, _, malformed = apply_byte_forgery(
+    # An attack may also corrupt the bytes of a message.
+    decoded, _, malformed = apply_byte_forgery(
         components, layout, round, neighbours, answers.to(own_models.dtype), equal_weights
     )
-    admission = admission_of(LocalRows(answers - own_models), equal_weights, own_models, layout, components.limits())
+    admission = admission_of(LocalRows(decoded - own_models), equal_weights, own_models, layout, components.limits())
     is_admitted = admission.also_rejecting(malformed).mask & is_asked
-    return torch.where(is_admitted.to(own_models.device)[:, None], answers, own_models)
+    return torch.where(is_admitted.to(own_models.device)[:, None], decoded, own_models)

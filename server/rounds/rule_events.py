@@ -1,4 +1,4 @@
-"""Logs how the rule has weighed the updates, and whether it has faced more than the f attackers that it tolerates."""
+"""Logs how the rule has weighed the updates, who has attacked, and whether these were more than the f tolerated."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from fedgen.contracts import Aggregation
 from fedgen.diagnostics.bound_notes import is_f_relevant
 from fedgen.federation.byzantine_bound import byzantine_exposure
 from fedgen.parameters import Array
+from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed_in_inboxes
 from fedgen.server.rounds.loop import Session
 from fedgen.topology.graph import Matrix
@@ -24,31 +25,38 @@ def log_if_cohort_exceeds_f(session: Session, blocks: list[Tensor]) -> None:
     if not is_f_relevant(federation):
         return
     byzantine = int(federation.byzantine_among(torch.cat(blocks), session.run_state.round).sum())
-    setting, f = federation.f_setting_and_value
+    f_setting, f = federation.f_setting_and_value
     if byzantine > f:
-        reason = f"{byzantine} of {sum(map(len, blocks))} clients are Byzantine, {setting} = {f}"
+        reason = f"{byzantine} of {sum(map(len, blocks))} clients are Byzantine, {f_setting} = {f}"
         session.journal.event("bound_broken", session.run_state.round, reason=reason, byzantine=byzantine, f=f)
 
 
-def log_if_inboxes_exceed_f(session: Session, received: Matrix, senders: Array) -> None:
-    """Log inboxes that exceed f or disarm the attack; received csr[N, m] holds the messages of senders[m]."""
+def log_if_inboxes_exceed_f(session: Session, inbox_weights: Matrix, senders: Array) -> None:
+    """Log if an honest gossip peer receives more than f Byzantine messages, or too few for the attack to act.
+
+    inbox_weights, CSR [N, m], has an entry where a peer has received the message of one of senders[m].
+    """
     federation = session.federation
     round = session.run_state.round
-    warn_if_disarmed_in_inboxes(session, received, senders)
+    warn_if_disarmed_in_inboxes(session, inbox_weights, senders)
     if not is_f_relevant(federation):
         return
-    counts = byzantine_exposure(federation.participants, received, torch.from_numpy(senders), round)
-    setting, f = federation.f_setting_and_value
-    if len(counts) and counts.max() > f:
-        most = int(counts.max())
-        exposed = int((counts > f).sum())
-        reason = f"{exposed} honest peers receive more than {setting} = {f} Byzantine messages, up to {most}"
+    byzantine_per_inbox = byzantine_exposure(federation.participants, inbox_weights, torch.from_numpy(senders), round)
+    f_setting, f = federation.f_setting_and_value
+    if len(byzantine_per_inbox) and byzantine_per_inbox.max() > f:
+        most = int(byzantine_per_inbox.max())
+        exposed = int((byzantine_per_inbox > f).sum())
+        reason = f"{exposed} honest peers receive more than {f_setting} = {f} Byzantine messages, up to {most}"
         session.journal.event("bound_broken", round, reason=reason, byzantine=most, f=f)
 
 
 def log_rule_decision(session: Session, clients: Tensor, aggregation: Aggregation | None) -> dict[str, float]:
-    """Log the rule's coefficients and diagnostics. Return its scalars and the mean coefficients in units of 1 / n."""
-    if aggregation is None or session.federation.rule.linear:  # of a linear rule the weights alone decide
+    """Log the coefficient that the rule gave to each update (`Aggregation.trust`), and the rule's diagnostics.
+
+    Return a summary for the round's record: the scalar diagnostics, the mean coefficients of honest and of Byzantine
+    clients relative to an equal share, and how well the rule's exclusions match the attackers.
+    """
+    if aggregation is None or session.federation.rule.linear:  # a weighted mean decides nothing
         return {}
     if aggregation.trust is None and not aggregation.diagnostics.all:
         return {}
@@ -56,9 +64,20 @@ def log_rule_decision(session: Session, clients: Tensor, aggregation: Aggregatio
     if aggregation.trust is not None:
         details["coefficients"] = [float(f"{share:.6g}") for share in aggregation.trust.tolist()]
     session.journal.event("aggregated", session.run_state.round, clients=clients.tolist(), **details)
-    byzantine = session.federation.byzantine_among(clients, session.run_state.round)
-    values = aggregation.diagnostics.scalars | measure_trust(byzantine, aggregation.trust)
-    values |= exclusion_scores(aggregation, byzantine, bool(session.federation.experiment.byzantine.clients))
+    is_byzantine = session.federation.byzantine_among(clients, session.run_state.round)
+    summary = aggregation.diagnostics.scalars | measure_trust(is_byzantine, aggregation.trust)
+    has_attackers = bool(session.federation.experiment.byzantine.clients)
+    summary |= exclusion_scores(aggregation, is_byzantine, has_attackers)
     if session.federation.run_info.cross_silo:  # nobody knows which sites are honest
-        values.pop("false_exclusion_rate", None)
-    return {name: float(value) for name, value in values.items()}
+        summary.pop("false_exclusion_rate", None)
+    return {name: float(value) for name, value in summary.items()}
+
+
+def log_resampled_attackers(session: Session, blocks: list[Tensor]) -> None:
+    """Log the Byzantine clients of this round if they are resampled. Fixed ones are in partition.json."""
+    federation = session.federation
+    round = session.run_state.round
+    if federation.experiment.byzantine.redraw:
+        cohort = torch.cat([NO_CLIENTS, *blocks])
+        attackers = cohort[federation.byzantine_among(cohort, round)]
+        session.journal.event("byzantine", round, clients=sorted(attackers.tolist()))

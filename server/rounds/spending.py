@@ -3,14 +3,12 @@
 An *exchange* is a round, or a step of the setup before it, which has a negative round number. It costs privacy for the
 method's own noise, and for that of the privacy mechanism: per noisy aggregate, or per step of DP-SGD. An exchange that
 is repeated after a crash draws new noise, so each *attempt* is charged.
-
-The base class `PrivacyMechanism` itself adds no noise, and stands for a run without a mechanism.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 
 import torch
@@ -24,7 +22,7 @@ from fedgen.federation import Federation
 from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.server.rounds.collect_results import NO_CLIENTS
-from fedgen.server.rounds.derived import RowDerivation
+from fedgen.server.rounds.derived import find_derivation
 from fedgen.server.rounds.loop import Session
 from fedgen.server.words import round_name
 
@@ -32,33 +30,48 @@ EPSILON_TOLERANCE = 1e-6
 """Relative tolerance for an epsilon that is composed in another order than planned."""
 
 
-def ledger_after(
-    session: Session, broadcast: Broadcast, inbox: Inbox, charged_clients: Tensor, reports: Sequence[BlockReport]
+@dataclass(frozen=True, kw_only=True)
+class _Releases:
+    """What one attempt of an exchange has released with noise.
+
+    Attributes:
+        clients: [n], the clients that were asked, including the failed and the rejected ones.
+        method_costs: The costs of the method's own noise.
+        aggregate_count: The number of aggregates that the server has computed.
+        dp_sgd_steps: The number of DP-SGD steps of each client.
+    """
+
+    clients: Tensor
+    method_costs: Sequence[PrivacyCost]
+    aggregate_count: int
+    dp_sgd_steps: int
+
+
+def charge_exchange(
+    session: Session, broadcast: Broadcast, inbox: Inbox, asked: Tensor, reports: Sequence[BlockReport]
 ) -> Ledger:
-    """Return the ledger after an exchange. The charged clients include the failed and the rejected ones."""
+    """Return the ledger after an exchange with the clients asked[n]. The session's ledger is not changed."""
     method = session.federation.method
-    spent = check_return_type(method.spent(broadcast, inbox), tuple, method, "spent")
-    derived_count = inbox.derive.calls if isinstance(inbox.derive, RowDerivation) else 0
-    has_aggregated_updates = inbox.outcome is not None
-    aggregate_count = derived_count + int(has_aggregated_updates)
-    _check_noise_was_added(session, inbox, reports, aggregate_count)
-    steps = max((report.noisy_steps for report in reports), default=0)
     run_state = session.run_state
-    return _charge_ledger(
-        session.federation,
-        run_state.ledger,
-        run_state.round,
-        session.attempts,
-        spent,
-        charged_clients,
-        aggregate_count,
-        steps,
+    releases = _Releases(
+        clients=asked,
+        method_costs=check_return_type(method.spent(broadcast, inbox), tuple, method, "spent"),
+        aggregate_count=_count_aggregates(inbox),
+        dp_sgd_steps=max((report.noisy_steps for report in reports), default=0),
     )
+    _check_noise_was_added(session, inbox, reports)
+    return _add_costs(session.federation, run_state.ledger, releases, run_state.round, session.attempts)
 
 
-def _check_noise_was_added(
-    session: Session, inbox: Inbox, reports: Sequence[BlockReport], aggregate_count: int
-) -> None:
+def _count_aggregates(inbox: Inbox) -> int:
+    """Count the aggregate of the updates, and those of values that a method derives from them, such as gradients."""
+    has_aggregated_updates = inbox.outcome is not None
+    derivation = find_derivation(inbox)
+    derived_count = 0 if derivation is None else derivation.aggregate_count
+    return int(has_aggregated_updates) + derived_count
+
+
+def _check_noise_was_added(session: Session, inbox: Inbox, reports: Sequence[BlockReport]) -> None:
     """Raise FedgenError if the run has a target epsilon, and a custom method has bypassed the noise in this round."""
     federation = session.federation
     experiment = federation.experiment
@@ -71,9 +84,9 @@ def _check_noise_was_added(
         bypassed = trained_without_noise and not experiment.cross_silo
         remedy = "train with `self.learner.trainer.train(block)`, which adds it"
     else:
-        has_too_few_clients = len(inbox.clients) < experiment.min_clients_of(experiment.cohort_size)
-        has_tried_to_aggregate = isinstance(inbox.derive, RowDerivation) and inbox.derive.quorum is not None
-        bypassed = inbox.updates is not None and not (aggregate_count or has_too_few_clients or has_tried_to_aggregate)
+        can_read_single_updates = inbox.updates is not None
+        has_enough_clients = len(inbox.clients) >= experiment.min_clients_of(experiment.cohort_size)
+        bypassed = can_read_single_updates and has_enough_clients and not _has_asked_for_aggregate(inbox)
         remedy = "update the model from `inbox.aggregate`, which has it"
     if bypassed:
         raise FedgenError(
@@ -83,14 +96,25 @@ def _check_noise_was_added(
         )
 
 
+def _has_asked_for_aggregate(inbox: Inbox) -> bool:
+    """Return whether the method has asked for an aggregate, even if too few derived values were valid for one."""
+    derivation = find_derivation(inbox)
+    has_tried_derived_values = derivation is not None and derivation.last_quorum is not None
+    return has_tried_derived_values or _count_aggregates(inbox) > 0
+
+
 def _expected_ledger(federation: Federation, ledger: Ledger, round: int, attempts: int) -> Ledger:
     """Return the ledger after so many attempts of an exchange, assuming that no client fails."""
     method = federation.method
     may_ask_anyone = round < 0 or bool(federation.experiment.resampled_by)  # as a selection strategy may
     blocks = federation.cohort(round, everyone=may_ask_anyone)
-    asked = torch.cat([NO_CLIENTS, *blocks])
-    steps = federation.dp_sgd_steps_per_round
-    return _charge_ledger(federation, ledger, round, attempts, method.planned(round), asked, method.aggregates, steps)
+    releases = _Releases(
+        clients=torch.cat([NO_CLIENTS, *blocks]),
+        method_costs=method.planned(round),
+        aggregate_count=method.aggregates,
+        dp_sgd_steps=federation.dp_sgd_steps_per_round,
+    )
+    return _add_costs(federation, ledger, releases, round, attempts)
 
 
 def explain_overspending(federation: Federation, ledger: Ledger, round: int, attempts: int = 1) -> str:
@@ -114,32 +138,31 @@ def explain_overspending(federation: Federation, ledger: Ledger, round: int, att
 
 def draws_noise(federation: Federation, round: int) -> bool:
     """Return whether repeating this exchange would draw new noise. Sites repeat their stored answers."""
-    is_noise_added_by_sites = federation.experiment.cross_silo and not federation.privacy_mechanism.linear
+    is_noise_added_by_server = federation.privacy_mechanism.linear  # only central noise needs a linear rule
+    is_noise_added_by_sites = federation.experiment.cross_silo and not is_noise_added_by_server
     if federation.run_info.repeatable_noise or is_noise_added_by_sites:
         return False
-    return type(federation.privacy_mechanism) is not PrivacyMechanism or bool(federation.method.planned(round))
+    return _has_mechanism(federation) or bool(federation.method.planned(round))
 
 
-def _charge_ledger(
-    federation: Federation,
-    ledger: Ledger,
-    round: int,
-    attempts: int,
-    method_costs: Sequence[PrivacyCost],
-    charged_clients: Tensor,
-    aggregate_count: int,
-    steps: int,
-) -> Ledger:
+def _has_mechanism(federation: Federation) -> bool:
+    return type(federation.privacy_mechanism) is not PrivacyMechanism  # the base class adds no noise
+
+
+def _add_costs(federation: Federation, ledger: Ledger, releases: _Releases, round: int, attempts: int) -> Ledger:
     """Add the costs of the method's noise and of the privacy mechanism, once for each attempt of the exchange."""
-    mechanism = federation.privacy_mechanism
-    if not method_costs and type(mechanism) is PrivacyMechanism:
+    if not releases.method_costs and not _has_mechanism(federation):
         return ledger
-    equal_weights = torch.ones(len(charged_clients), dtype=torch.float64)
-    context: MechanismContext = federation.mechanism_context(
-        charged_clients, equal_weights, federation.method.layout, round
+    mechanism = federation.privacy_mechanism
+    equal_weights = torch.ones(len(releases.clients), dtype=torch.float64)
+    context: MechanismContext = replace(
+        federation.mechanism_context(releases.clients, equal_weights, federation.method.layout, round),
+        aggregates=releases.aggregate_count,
+        steps=releases.dp_sgd_steps if round >= 0 else 0,
     )
-    context = replace(context, aggregates=aggregate_count, steps=steps if round >= 0 else 0)
-    costs = [*method_costs, *check_return_type(mechanism.spent(context), tuple, mechanism, "spent")]
-    if mechanism.fixed_divisor is not None:  # Poisson sampling is secret, so every client is charged
-        charged_clients = torch.arange(federation.run_info.clients)
-    return ledger.with_charges([replace(cost, times=cost.times * attempts) for cost in costs], charged_clients)
+    mechanism_costs = check_return_type(mechanism.spent(context), tuple, mechanism, "spent")
+    costs = [replace(cost, times=cost.times * attempts) for cost in (*releases.method_costs, *mechanism_costs)]
+    # DP-FedAvg divides by a fixed number, to keep secret who was sampled. Its costs therefore apply to every client.
+    is_cohort_secret = mechanism.fixed_divisor is not None
+    charged_clients = torch.arange(federation.run_info.clients) if is_cohort_secret else releases.clients
+    return ledger.with_charges(costs, charged_clients)

@@ -18,7 +18,7 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.topology.graph import entries
 
-ARRIVAL, RECEIVER, SENDER, SENT, MESSAGE, BYTES = range(6)
+ARRIVAL_TICK, RECEIVER, SENDER, SENT_TICK, MESSAGE_INDEX, BYTES = range(6)
 """The columns of a delivery: its tick of arrival, two peers, the tick of sending, its message's index, and its size."""
 
 NO_MESSAGE = -1
@@ -26,51 +26,53 @@ NO_MESSAGE = -1
 
 @dataclass(frozen=True)
 class TickState:
-    """The state of virtual time. Checkpoints store the fields under these names.
+    """The state of the N peers and of the l deliveries.
 
     Attributes:
-        due: int64[N], the tick at which each peer's training ends.
-        trained: int64[N], how often it has trained.
-        latest: int64[N], the index of its last message, which neighbours may pull, or NO_MESSAGE.
+        due_ticks: int64[N], the tick at which each peer's training ends.
+        training_counts: int64[N], how often it has trained.
+        latest_messages: int64[N], the index of its last message, which neighbours may pull, or NO_MESSAGE.
         is_silent: bool[N], whether its last training has failed to give a message, so that nobody waits for it.
         deliveries: int64[l, 6].
         mixing_weights: float64[l], the weights with which they were sent.
-        messages: The messages to which `latest` and the deliveries refer.
-        changed: [N, j], each peer's local update since its last merge. j is 0 unless the rule `sends_change`.
+        messages: The messages to which `latest_messages` and the deliveries refer.
+        local_updates: Each peer's change by training since its last merge, for a rule such as Delta-Sum that sends it
+            with the model. For other rules it has no columns.
     """
 
-    due: Array
-    trained: Array
-    latest: Array
+    due_ticks: Array
+    training_counts: Array
+    latest_messages: Array
     is_silent: Array
     deliveries: Array
     mixing_weights: Array
     messages: Messages
-    changed: Tensor
+    local_updates: Tensor
 
     def to_tensors(self) -> Tensors:
+        """Return the fields under the names that checkpoints use."""
         return {
-            "due": torch.from_numpy(self.due),
-            "trained": torch.from_numpy(self.trained),
-            "latest": torch.from_numpy(self.latest),
+            "due": torch.from_numpy(self.due_ticks),
+            "trained": torch.from_numpy(self.training_counts),
+            "latest": torch.from_numpy(self.latest_messages),
             "deliveries": torch.from_numpy(self.deliveries),
             "is_silent": torch.from_numpy(self.is_silent),
             "mixing_weights": torch.from_numpy(self.mixing_weights),
-            "changed": self.changed,
+            "changed": self.local_updates,
             **self.messages.to_tensors(),
         }
 
     @classmethod
     def from_tensors(cls, tensors: Tensors, device: torch.device) -> TickState:
         return cls(
-            due=tensors["due"].numpy(),
-            trained=tensors["trained"].numpy(),
-            latest=tensors["latest"].numpy(),
+            due_ticks=tensors["due"].numpy(),
+            training_counts=tensors["trained"].numpy(),
+            latest_messages=tensors["latest"].numpy(),
             deliveries=tensors["deliveries"].numpy(),
             is_silent=tensors["is_silent"].numpy(),
             mixing_weights=tensors["mixing_weights"].numpy(),
             messages=Messages.from_tensors(tensors, device),
-            changed=move_tensor(tensors["changed"], device),
+            local_updates=move_tensor(tensors["changed"], device),
         )
 
     def mark_silent(self, finishing: Array, silent: list[int]) -> TickState:
@@ -79,19 +81,19 @@ class TickState:
         is_silent[finishing] = np.isin(finishing, silent)
         return replace(self, is_silent=is_silent)
 
-    def count_arriving_bytes(self, tick: int, absent: Array) -> int:
+    def count_arriving_bytes(self, tick: int, is_absent: Array) -> int:
         """Return the size of the deliveries that reach a present peer in this tick."""
-        arrives = (self.deliveries[:, ARRIVAL] == tick) & ~absent[self.deliveries[:, RECEIVER]]
+        arrives = (self.deliveries[:, ARRIVAL_TICK] == tick) & ~is_absent[self.deliveries[:, RECEIVER]]
         return int(self.deliveries[arrives, BYTES].sum())
 
-    def deliver(self, tick: int, absent: Array) -> TickState:
+    def deliver(self, tick: int, is_absent: Array) -> TickState:
         """Empty the inboxes of absent peers, and drop the deliveries that a newer one from their sender replaces."""
-        has_arrived = self.deliveries[:, ARRIVAL] <= tick
-        waiting = np.flatnonzero(has_arrived & ~absent[self.deliveries[:, RECEIVER]])
-        # Sorted by receiver, sender and tick, the newest delivery of an edge is its last one. Within a tick, a pushed
-        # message is newer than a pulled one, and has the higher index.
-        keys = MESSAGE, SENT, SENDER, RECEIVER
-        waiting = waiting[np.lexsort([self.deliveries[waiting, column] for column in keys])]
+        has_arrived = self.deliveries[:, ARRIVAL_TICK] <= tick
+        waiting = np.flatnonzero(has_arrived & ~is_absent[self.deliveries[:, RECEIVER]])
+        # After sorting, the newest delivery of each edge is its last one. Of two from one tick, a pushed and a pulled
+        # message, the newer has the higher index.
+        sort_columns = (RECEIVER, SENDER, SENT_TICK, MESSAGE_INDEX)
+        waiting = waiting[np.lexsort([self.deliveries[waiting, column] for column in reversed(sort_columns)])]
         edges = self.deliveries[waiting][:, [RECEIVER, SENDER]]
         is_newest = np.ones(len(waiting), dtype=bool)
         is_newest[:-1] = (edges[1:] != edges[:-1]).any(axis=1)
@@ -99,9 +101,9 @@ class TickState:
         return replace(self, deliveries=self.deliveries[remaining], mixing_weights=self.mixing_weights[remaining])
 
     def find_full_inboxes(self, tick: int, needed: Array) -> tuple[Array, Array]:
-        """Return the receivers for which needed[N] deliveries are waiting, and the indices of these."""
+        """Return the receivers for which needed[N] deliveries are waiting, and the indices of these deliveries."""
         receivers = self.deliveries[:, RECEIVER]
-        is_waiting = self.deliveries[:, ARRIVAL] <= tick
+        is_waiting = self.deliveries[:, ARRIVAL_TICK] <= tick
         counts = np.bincount(receivers[is_waiting], minlength=len(needed))
         is_full = (counts >= needed) & (counts > 0)
         return np.flatnonzero(is_full), np.flatnonzero(is_waiting & is_full[receivers])
@@ -110,20 +112,29 @@ class TickState:
         """Remove these deliveries, and the messages to which no delivery or pull can refer any more."""
         deliveries = np.delete(self.deliveries, indices, axis=0)
         remaining = replace(self, deliveries=deliveries, mixing_weights=np.delete(self.mixing_weights, indices))
-        used_messages = np.union1d(deliveries[:, MESSAGE], self.latest[self.latest != NO_MESSAGE])
+        used_messages = np.union1d(
+            deliveries[:, MESSAGE_INDEX], self.latest_messages[self.latest_messages != NO_MESSAGE]
+        )
         if len(used_messages) == len(self.messages.senders):
             return remaining
         # The remaining messages get new indices.
-        deliveries[:, MESSAGE] = np.searchsorted(used_messages, deliveries[:, MESSAGE])
-        latest = np.where(self.latest == NO_MESSAGE, NO_MESSAGE, np.searchsorted(used_messages, self.latest))
-        return replace(remaining, latest=latest, deliveries=deliveries, messages=self.messages.select(used_messages))
+        deliveries[:, MESSAGE_INDEX] = np.searchsorted(used_messages, deliveries[:, MESSAGE_INDEX])
+        latest_messages = np.where(
+            self.latest_messages == NO_MESSAGE, NO_MESSAGE, np.searchsorted(used_messages, self.latest_messages)
+        )
+        return replace(
+            remaining,
+            latest_messages=latest_messages,
+            deliveries=deliveries,
+            messages=self.messages.select(used_messages),
+        )
 
-    def reset_changes(self, peers: Array) -> TickState:
-        """Set `changed` to zero for peers that have merged, or have pulled another model."""
+    def reset_local_updates(self, peers: Array) -> TickState:
+        """Set `local_updates` to zero for peers that have merged, or have refreshed their model."""
         if not len(peers):
             return self
-        zeros = make_zero_table(self.changed, len(peers), self.changed.shape[1])
-        return replace(self, changed=replace_rows(self.changed, torch.from_numpy(peers), zeros))
+        zeros = make_zero_table(self.local_updates, len(peers), self.local_updates.shape[1])
+        return replace(self, local_updates=replace_rows(self.local_updates, torch.from_numpy(peers), zeros))
 
 
 def upgrade_tick_state(tensors: Tensors, federation: Components) -> Tensors:
@@ -132,8 +143,8 @@ def upgrade_tick_state(tensors: Tensors, federation: Components) -> Tensors:
         return tensors
     deliveries = tensors["deliveries"].numpy()
     weights = np.empty(len(deliveries))
-    for tick in np.unique(deliveries[:, SENT]).tolist():
-        is_of_tick = deliveries[:, SENT] == tick
+    for tick in np.unique(deliveries[:, SENT_TICK]).tolist():
+        is_of_tick = deliveries[:, SENT_TICK] == tick
         sent = deliveries[is_of_tick]
         weights[is_of_tick] = entries(federation.network.weights(tick), sent[:, RECEIVER], sent[:, SENDER])
     models = tensors["models"]

@@ -14,7 +14,7 @@ from fedgen.evaluation.metric_names import in_words
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.honest_clients import honest_among
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.undefined import SOME_MODELS, log_divergence, may_be_undefined, note_undefined
+from fedgen.server.rounds.undefined import FOR_SOME_PARTICIPANTS, log_divergence, may_be_undefined, note_undefined
 from fedgen.tracking.record import Metrics as Metrics
 
 
@@ -45,30 +45,20 @@ def average_training_metrics(
         trusted: Whether the reports are known to be true. If not, a run with a robust rule takes the median instead of
             the mean. Such a run always does so for the metric of early stopping.
     """
-    if session.federation.run_info.private and not session.federation.run_info.repeatable_noise:
+    run_info = session.federation.run_info
+    only_simulates_privacy = run_info.repeatable_noise
+    if run_info.private and not only_simulates_privacy:
         return {}
-    experiment = session.federation.experiment
+    stopping_metric = session.federation.experiment.federation.stop.on
     means: Metrics = {}
     metric_names = dict.fromkeys(name for report in reports for name in report.metrics)
     for name in metric_names:
-        measured = [report for report in reports if name in report.metrics]
-        clients = torch.cat([report.clients for report in measured])
-        values = torch.cat([report.metrics[name] for report in measured]).double()
-        weights = torch.cat([report.weights for report in measured])
-        is_counted = values != NOT_REPORTED
-        if experiment.byzantine.clients:
-            is_counted &= honest_among(session.federation, clients, session.run_state.round)
         allows_nan = may_be_undefined(session.federation, name)
-        if allows_nan and values[is_counted].isnan().any():
-            note_undefined(session, [name], SOME_MODELS)
-            is_counted &= ~values.isnan()
-        clients = clients[is_counted]
-        values = values[is_counted]
-        weights = weights[is_counted]
+        clients, values, weights = _select_honest_values(session, reports, name, allows_nan)
         if len(values) == 0:
             means[name] = None
             continue
-        if session.federation.run_info.robust and (not trusted or name == experiment.federation.stop.on):
+        if run_info.robust and (not trusted or name == stopping_metric):
             mean = float(values.nanmedian())
         elif weighted:
             mean = float((values * weights).sum() / weights.sum())
@@ -80,11 +70,28 @@ def average_training_metrics(
     return means
 
 
+def _select_honest_values(
+    session: Session, reports: Sequence[MetricsReport], name: str, allows_nan: bool
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the honest clients[n] that have a value for this metric, with their values[n] and weights[n]."""
+    measured = [report for report in reports if name in report.metrics]
+    clients = torch.cat([report.clients for report in measured])
+    values = torch.cat([report.metrics[name] for report in measured]).double()
+    weights = torch.cat([report.weights for report in measured])
+    is_counted = values != NOT_REPORTED
+    if session.federation.experiment.byzantine.clients:
+        is_counted &= honest_among(session.federation, clients, session.run_state.round)
+    if allows_nan and values[is_counted].isnan().any():
+        note_undefined(session, [name], FOR_SOME_PARTICIPANTS)
+        is_counted &= ~values.isnan()
+    return clients[is_counted], values[is_counted], weights[is_counted]
+
+
 def _log_diverged_clients(session: Session, metric: str, clients: Tensor) -> None:
     diverged = clients.sort().values.tolist()
     if not diverged:
         return
-    owners = session.federation.owners
-    first = owners[diverged[0]] if owners else diverged[0]
+    client_names = session.federation.owners
+    first = client_names[diverged[0]] if client_names else diverged[0]
     subject = f"{in_words(metric)} of {len(diverged)} honest, the first client {first}"
     log_divergence(session, [metric], subject, clients=diverged)

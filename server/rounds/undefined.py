@@ -11,9 +11,9 @@ from fedgen.federation import Federation
 from fedgen.server.rounds.loop import Session
 from fedgen.tracking.record import Metrics
 
-SOME_BATCHES = "undefined for some batches, which its mean leaves out; for one value per set, use training.evaluate"
-SOME_MODELS = "undefined for some participants, which its mean leaves out; to count them, return no NaN"
-WHOLE_SET = "undefined, and is left out; check that these samples have all classes, or whatever else it needs"
+FOR_SOME_BATCHES = "undefined for some batches, which its mean leaves out; for one value per set, use training.evaluate"
+FOR_SOME_PARTICIPANTS = "undefined for some participants, which its mean leaves out; to count them, return no NaN"
+FOR_WHOLE_SET = "undefined, and is left out; check that these samples have all classes, or whatever else it needs"
 INFINITE = "infinite in some rounds; return NaN for the samples that it should leave out"
 """These complete the warning "the <metric> is ..."."""
 
@@ -40,14 +40,14 @@ def screen_metrics(session: Session, metrics: Metrics) -> Metrics:
         return metrics
     defined = without_undefined(session.federation, metrics)
     left_out = [name for name in metrics if name not in defined and MetricName.of(name).statistic == "mean"]
-    note_undefined(session, left_out, WHOLE_SET)
+    note_undefined(session, left_out, FOR_WHOLE_SET)
     infinite = [name for name in _find_not_finite(defined) if MetricName.of(name).statistic == "mean"]
     note_undefined(session, infinite, INFINITE)
     return defined
 
 
 def note_undefined(session: Session, names: Iterable[str], explanation: str) -> None:
-    """Warn once of each of these metrics. `explanation` ends the sentence, and is a constant such as `SOME_BATCHES`."""
+    """Warn once of each of these metrics. `explanation` ends the sentence, as `FOR_SOME_BATCHES` does."""
     for name in names:
         warning = WarningNote(f"the {in_words(name)} is {explanation}")
         if warning not in session.noted_undefined:

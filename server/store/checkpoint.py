@@ -63,8 +63,8 @@ class RunState:
             "client": self.clients.tensors(),
             "rule": self.rule_memory,
             "attack": self.attack_memory,
-            "inbox_rule": flat(self.memories.rule),
-            "inbox_attack": flat(self.memories.attack),
+            "inbox_rule": flatten_memories(self.memories.rule),
+            "inbox_attack": flatten_memories(self.memories.attack),
             "virtual_time": self.loop_state,
             "best": self.best,
             "ledger": self.ledger.tensors(),
@@ -97,7 +97,10 @@ class RunState:
 
     def _movable(self) -> dict[str, Tensors]:
         """The groups that belong on the device; client state and the loop's state stay on the host."""
-        inboxes = {"inbox_rule": flat(self.memories.rule), "inbox_attack": flat(self.memories.attack)}
+        inboxes = {
+            "inbox_rule": flatten_memories(self.memories.rule),
+            "inbox_attack": flatten_memories(self.memories.attack),
+        }
         return {"state": self.state, "rule": self.rule_memory, "attack": self.attack_memory, **inboxes}
 
     def host_names(self) -> tuple[str, ...]:
@@ -160,7 +163,7 @@ def in_pieces(tensor: Tensor | Pieces) -> Tensor | Pieces:
     return tensor
 
 
-def flat(memories: Mapping[int, Tensors]) -> Tensors:
+def flatten_memories(memories: Mapping[int, Tensors]) -> Tensors:
     """{"<receiver>/<name>": tensor}."""
     return {f"{receiver}/{name}": value for receiver, memory in memories.items() for name, value in memory.items()}
 

@@ -15,7 +15,7 @@ from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_storage import LocalPeerStorage
 from fedgen.server.rounds.peer_training import train_and_send
-from fedgen.server.rounds.rejoin import pull_models
+from fedgen.server.rounds.rejoin import refresh_models
 from fedgen.server.rounds.virtual_time import VirtualTime
 from fedgen.server.store.checkpoint import RunState
 
@@ -69,7 +69,7 @@ def test_a_free_rider_answers_a_returning_peer_with_its_model() -> None:
     models = {"model": torch.randn(PEERS, federation.method.layout.size, generator=torch.Generator().manual_seed(0))}
     for round in range(1, 20):
         is_returning = federation.participants.find_away(round - 1)
-        after = pull_models(LocalPeerStorage(federation), models, round, is_returning, ~is_returning)[0]["model"]
+        after = refresh_models(LocalPeerStorage(federation), models, round, is_returning, ~is_returning)[0]["model"]
         assert all((row == models["model"]).all(1).any() for row in after), "every model is somebody's"
 
 

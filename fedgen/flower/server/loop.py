@@ -34,7 +34,8 @@ from fedgen.parameters import Tensors
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.loop import Control, Session, Stopwatch
 from fedgen.server.rounds.peers import build_accounting_inbox
-from fedgen.server.rounds.star import StarLoop, log_resampled_attackers
+from fedgen.server.rounds.rule_events import log_resampled_attackers
+from fedgen.server.rounds.star import StarLoop
 from fedgen.server.rounds.undefined import note_not_finite
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.tensor_file import save_tensors

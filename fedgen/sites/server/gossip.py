@@ -16,7 +16,7 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
-from fedgen.server.rounds.collect_results import note_failures
+from fedgen.server.rounds.failures import note_failures
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.loop import Session, Stopwatch

@@ -16,7 +16,7 @@ from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds import gossip, star, virtual_time
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_clock import PeerClock
-from fedgen.server.rounds.tick_state import ARRIVAL, RECEIVER, SENDER, TickState
+from fedgen.server.rounds.tick_state import ARRIVAL_TICK, RECEIVER, SENDER, TickState
 from fedgen.server.run.loops import loop_of
 from fedgen.server.store import checkpoint
 from fedgen.server.store.journal import Journal
@@ -80,7 +80,7 @@ def assert_within_bandwidth(case, records):
 
 
 def compare_server(case, folder, watch):
-    plans = watch(star, "_plan_round")
+    plans = watch(star, "_dispatch_cohort")
     session, records = run_rounds(case, folder)
     script = []
     for round, (_, plan) in enumerate(plans):
@@ -94,7 +94,7 @@ def compare_server(case, folder, watch):
 
 
 def compare_gossip(case, folder, watch):
-    beginnings, refreshes = watch(PeerClock, "begin_round"), watch(gossip, "pull_models")
+    beginnings, refreshes = watch(PeerClock, "begin_round"), watch(gossip, "refresh_models")
     session, records = run_rounds(case, folder)
     network = session.federation.network
     senders, receivers = EDGES.T
@@ -129,13 +129,13 @@ def test_a_drawn_run_agrees_with_the_plain_simulator(seed, tmp_path, watch):
 def test_every_asynchronous_message_is_merged_lost_replaced_or_in_flight(seed, tmp_path, watch):
     case = draw_case(seed, modes=["events"])
     case.rounds = 30
-    sendings, arrivals = watch(virtual_time, "_send_messages"), watch(TickState, "deliver")
+    sendings, arrivals = watch(virtual_time, "send_messages"), watch(TickState, "deliver")
     session, records = run_rounds(case, tmp_path)
     sent = sum(len(transfers.senders) for _, (_, transfers) in sendings)
     lost = sum((~transfers.arrives).sum() for _, (_, transfers) in sendings)
     replaced = 0
     for (state, tick, is_absent), _ in arrivals:
-        edges = state.deliveries[state.deliveries[:, ARRIVAL] <= tick][:, [RECEIVER, SENDER]]
+        edges = state.deliveries[state.deliveries[:, ARRIVAL_TICK] <= tick][:, [RECEIVER, SENDER]]
         waiting = [(receiver, sender) for receiver, sender in edges if not is_absent[receiver]]
         lost += len(edges) - len(waiting)
         replaced += len(waiting) - len(set(waiting))

@@ -19,7 +19,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.loop import Session
-from fedgen.server.rounds.tick_state import MESSAGE, NO_MESSAGE, RECEIVER, SENDER, SENT, TickState
+from fedgen.server.rounds.tick_state import MESSAGE_INDEX, NO_MESSAGE, RECEIVER, SENDER, SENT_TICK, TickState
 from fedgen.server.rounds.virtual_time import VirtualTime, _weigh_deliveries
 from fedgen.server.store.checkpoint import RunState, load_newest
 from fedgen.server.store.journal import Journal, read_lines
@@ -116,10 +116,10 @@ def test_only_the_latest_message_of_each_sender_stays_in_the_inbox(seed: int, ti
     now = _tick_state(generator, deliveries=60, ticks=12)
     after = now.deliver(ticks, np.zeros(PEERS, dtype=bool))
     waiting = after.deliveries[after.deliveries[:, 0] <= ticks]
-    pairs = {(int(delivery[RECEIVER]), int(delivery[SENDER])): int(delivery[SENT]) for delivery in waiting}
+    pairs = {(int(delivery[RECEIVER]), int(delivery[SENDER])): int(delivery[SENT_TICK]) for delivery in waiting}
     assert len(pairs) == len(waiting)
     for delivery in now.deliveries[now.deliveries[:, 0] <= ticks]:
-        assert pairs[int(delivery[RECEIVER]), int(delivery[SENDER])] >= delivery[SENT]
+        assert pairs[int(delivery[RECEIVER]), int(delivery[SENDER])] >= delivery[SENT_TICK]
     under_way = now.deliveries[now.deliveries[:, 0] > ticks]
     assert sorted(map(tuple, under_way.tolist())) == sorted(
         map(tuple, after.deliveries[after.deliveries[:, 0] > ticks].tolist())
@@ -135,12 +135,16 @@ def test_removing_deliveries_frees_their_unreferenced_messages(seed: int) -> Non
     after = now.remove_deliveries(read)
     assert len(after.deliveries) == 18
     kept = np.delete(now.deliveries, read, axis=0)
-    assert torch.equal(after.messages.models[after.deliveries[:, MESSAGE]], now.messages.models[kept[:, MESSAGE]])
-    wanted = set(kept[:, MESSAGE].tolist()) | set(now.latest[now.latest != NO_MESSAGE].tolist())
+    assert torch.equal(
+        after.messages.models[after.deliveries[:, MESSAGE_INDEX]], now.messages.models[kept[:, MESSAGE_INDEX]]
+    )
+    wanted = set(kept[:, MESSAGE_INDEX].tolist()) | set(now.latest_messages[now.latest_messages != NO_MESSAGE].tolist())
     assert len(after.messages.senders) == len(wanted)
-    assert (after.latest == NO_MESSAGE).tolist() == (now.latest == NO_MESSAGE).tolist()
-    held = now.latest != NO_MESSAGE
-    assert torch.equal(after.messages.models[after.latest[held]], now.messages.models[now.latest[held]])
+    assert (after.latest_messages == NO_MESSAGE).tolist() == (now.latest_messages == NO_MESSAGE).tolist()
+    held = now.latest_messages != NO_MESSAGE
+    assert torch.equal(
+        after.messages.models[after.latest_messages[held]], now.messages.models[now.latest_messages[held]]
+    )
 
 
 def test_messages_to_absent_peers_are_dropped() -> None:
@@ -162,11 +166,11 @@ def _tick_state(generator: np.random.Generator, deliveries: int, ticks: int) -> 
         axis=1,
     )
     messages = Messages(torch.randn(20, 3), np.arange(20) % PEERS, np.ones(20), {"length": torch.randn(20)})
-    latest = np.where(np.arange(PEERS) < 4, generator.integers(0, 20, PEERS), NO_MESSAGE)
+    latest_messages = np.where(np.arange(PEERS) < 4, generator.integers(0, 20, PEERS), NO_MESSAGE)
     return TickState(
         np.zeros(PEERS, np.int64),
         np.zeros(PEERS, np.int64),
-        latest,
+        latest_messages,
         np.zeros(PEERS, bool),
         held,
         np.ones(deliveries),

@@ -9,7 +9,7 @@ import torch
 from fedgen.federation import Federation
 from fedgen.server.rounds.client_summary import _describe_spread
 from fedgen.server.rounds.presence import PeerPresence
-from fedgen.server.rounds.virtual_time import _draw_total_delays
+from fedgen.server.rounds.tick_durations import draw_message_delays
 
 pytestmark = pytest.mark.quick
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.quick
 def test_a_pull_takes_two_delays(tiny):
     experiment = tiny(federation={"mode": "gossip"}, gossip={"clock": "events"}, virtual_time={"delay": [3, 3]})
     links = SimpleNamespace(receivers=np.array([0, 1]), senders=np.array([1, 0]))
-    assert _draw_total_delays(Federation(experiment), 0, links, is_pull=np.array([False, True])).tolist() == [3, 6]
+    assert draw_message_delays(Federation(experiment), 0, links, is_pull=np.array([False, True])).tolist() == [3, 6]
 
 
 def test_a_returning_an_untrained_and_an_absent_peer_are_no_members():

@@ -13,7 +13,7 @@ from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.peer_storage import LocalPeerStorage
-from fedgen.server.rounds.rejoin import pull_models
+from fedgen.server.rounds.rejoin import refresh_models
 
 PEERS = 12
 
@@ -36,7 +36,7 @@ def returning(federation, round):
 
 def pulled(federation, state, round):
     was_away, is_away = map(federation.participants.find_away, (round - 1, round))
-    return pull_models(LocalPeerStorage(federation), state, round, was_away & ~is_away, ~was_away & ~is_away)[0]
+    return refresh_models(LocalPeerStorage(federation), state, round, was_away & ~is_away, ~was_away & ~is_away)[0]
 
 
 def some_return(federation: Federation) -> tuple[int, list[int]]:
@@ -126,7 +126,7 @@ def test_each_peer_asks_as_many_neighbours_as_its_own_degree_needs():
     federation = Federation(leaving().experiment.replace(**tables))
     is_returning = np.isin(np.arange(PEERS), [0, 10, 11])
     before = torch.ones(PEERS, federation.method.layout.size) * torch.from_numpy(~is_returning)[:, None]
-    after, pulls = pull_models(LocalPeerStorage(federation), {"model": before}, 1, is_returning, ~is_returning)
+    after, pulls = refresh_models(LocalPeerStorage(federation), {"model": before}, 1, is_returning, ~is_returning)
     assert (after["model"] == 1).all()
     assert np.bincount(pulls.receivers)[is_returning].tolist() == [5, 1, 3]
 
@@ -136,5 +136,5 @@ def test_the_own_model_stands_in_for_a_missing_answer():
     federation = Federation(experiment)
     state = models(federation)
     peers = np.arange(PEERS)
-    after, _ = pull_models(LocalPeerStorage(federation), state, 1, peers == 0, np.isin(peers, [3, 7]))
+    after, _ = refresh_models(LocalPeerStorage(federation), state, 1, peers == 0, np.isin(peers, [3, 7]))
     assert torch.equal(after["model"][0], state["model"][[0, 3, 7]].median(0).values)

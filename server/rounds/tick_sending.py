@@ -1,0 +1,119 @@
+"""Sends the messages of one tick of asynchronous gossip among N peers.
+
+Depending on `gossip.protocol`, a peer that has trained *pushes* its new model to its neighbours, *pulls* their previous
+messages, or does both. A *delivery* is one message on its way to one receiver.
+
+A peer trains while its messages are transferred, but sends the next ones only after that. The queue of a link therefore
+holds at most one batch of messages from each peer.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+from torch import Tensor
+
+from fedgen.clients.sharded import Sharded, select_columns
+from fedgen.federation import Federation
+from fedgen.parameters import Array
+from fedgen.server.rounds.link_queues import LinkQueues
+from fedgen.server.rounds.links import Transfers
+from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.peer_training import PeersAfterTraining
+from fedgen.server.rounds.tick_durations import draw_message_delays, draw_training_ticks, seconds_to_ticks
+from fedgen.server.rounds.tick_state import NO_MESSAGE, TickState
+
+
+def send_messages(
+    session: Session,
+    state: TickState,
+    queues: LinkQueues,
+    trained: PeersAfterTraining,
+    due_peers: Array,
+    is_absent: Array,
+) -> tuple[TickState, Transfers]:
+    """Let the peers whose training ends in this tick push and pull models, and begin their next training.
+
+    Return the new state and all transfers, including lost ones. The transfers are also added to `queues`.
+    """
+    federation = session.federation
+    network = federation.network
+    tick = session.run_state.round
+    protocol = federation.experiment.gossip.protocol
+
+    # 1. The new messages are appended to `state.messages`. These two arrays [N] have each peer's index in there.
+    successful_peers = np.setdiff1d(due_peers, trained.silent_peers)
+    new_messages = trained.sent.select(successful_peers)
+    previous_message = np.where(is_absent, NO_MESSAGE, state.latest_messages)  # an absent peer answers no pull
+    newest_message = previous_message.copy()
+    newest_message[successful_peers] = len(state.messages.senders) + np.arange(len(successful_peers))
+
+    # 2. The pushes and pulls queue on the links. Those that are not lost become deliveries.
+    edges = _choose_edges(federation, tick, successful_peers, has_message=previous_message != NO_MESSAGE)
+    receivers = edges.receivers
+    senders = edges.senders
+    transfers = Transfers.of(session, trained, receivers, senders, arrives=~network.draw_lost(tick, receivers, senders))
+    arrival_s, links_busy_s = queues.enqueue(federation.devices, receivers, senders, transfers.sizes)
+    delays = draw_message_delays(federation, tick, transfers, edges.is_pull)
+    arrival_ticks = tick + seconds_to_ticks(federation, arrival_s) + delays
+    sent_ticks = np.full_like(arrival_ticks, tick)
+    message_indices = np.where(edges.is_pull, previous_message[senders], newest_message[senders])
+    deliveries = np.column_stack([arrival_ticks, receivers, senders, sent_ticks, message_indices, transfers.sizes])
+
+    # 3. The next training of a peer ends no earlier than the transfers that it has just started.
+    training_counts = state.training_counts.copy()
+    training_counts[due_peers] += 1
+    due_ticks = state.due_ticks.copy()
+    due_ticks[due_peers] = tick + draw_training_ticks(federation, due_peers, training_counts[due_peers])
+    initiators = np.where(edges.is_pull, receivers, senders)
+    np.maximum.at(due_ticks, initiators, tick + seconds_to_ticks(federation, links_busy_s))
+
+    is_never_pulled = protocol == "push"  # a message can then be freed once it has been delivered
+    new_state = TickState(
+        due_ticks=due_ticks,
+        training_counts=training_counts,
+        latest_messages=np.full_like(newest_message, NO_MESSAGE) if is_never_pulled else newest_message,
+        is_silent=state.is_silent,
+        deliveries=np.concatenate([state.deliveries, deliveries[transfers.arrives]]),
+        mixing_weights=np.concatenate([state.mixing_weights, edges.mixing_weights[transfers.arrives]]),
+        messages=state.messages + new_messages,
+        local_updates=_copy_local_updates(trained.own_models, update_size=state.local_updates.shape[1]),
+    )
+    return new_state, transfers
+
+
+@dataclass(frozen=True)
+class _UsedEdges:
+    """The edges that carry a message in this tick. Each array has one entry for each push or pull."""
+
+    receivers: Array
+    senders: Array
+    mixing_weights: Array
+    is_pull: Array
+
+
+def _choose_edges(federation: Federation, tick: int, peers: Array, has_message: Array) -> _UsedEdges:
+    """Return the edges on which these peers push, and those on which they pull from a peer of has_message bool[N]."""
+    protocol = federation.experiment.gossip.protocol
+    graph = federation.network.weights(tick).tocoo()
+    receivers = graph.row
+    senders = graph.col
+    uses_push = protocol in ("push", "push_pull")
+    uses_pull = protocol in ("pull", "push_pull")
+    pushes = np.flatnonzero(np.isin(senders, peers) & uses_push)
+    pulls = np.flatnonzero(np.isin(receivers, peers) & has_message[senders] & uses_pull)
+    used = np.concatenate([pushes, pulls])
+    return _UsedEdges(
+        receivers=receivers[used].astype(np.int64),
+        senders=senders[used].astype(np.int64),
+        mixing_weights=graph.data[used],
+        is_pull=np.arange(len(used)) >= len(pushes),
+    )
+
+
+def _copy_local_updates(messages: Tensor, update_size: int) -> Tensor:
+    """Return the last columns of the messages. A rule such as Delta-Sum has each peer's local update there."""
+    message_size = messages.shape[1]
+    updates = select_columns(messages, message_size - update_size, message_size)
+    return updates if isinstance(updates, Sharded) else updates.clone()  # rows on a cluster never change
