@@ -99,7 +99,7 @@ def finish_gossip_round(
         state=state,
         broadcast=broadcast,
         inbox=build_accounting_inbox(trained.peers),
-        asked=trained.peers,
+        asked=trained.asked,
         reports=trained.reports,
         counts=trained.count_outcomes(merged.rejected),
         metrics=client_metrics,

@@ -50,7 +50,8 @@ class PeersAfterTraining:
     """All peers after local training, before anything is committed.
 
     Attributes:
-        own_models: [N, d], their models, in the layout of a message.
+        asked: int64[n], the peers that were to train, including those that failed.
+        own_models: [N, d], the models of all peers, in the layout of a message.
         own_observations: {name: [N, ...]}, the observations of these.
         sent: One message per peer. Without an attack or compression, its models are `own_models` itself.
         silent_peers: The peers that send no readable message.
@@ -60,6 +61,7 @@ class PeersAfterTraining:
         crafted: With compression, the messages that an omniscient attack has replaced, as receivers decode them.
     """
 
+    asked: Tensor
     own_models: Tensor
     own_observations: Tensors
     sent: Messages
@@ -155,6 +157,7 @@ def train_and_send(
         )
 
     trained = PeersAfterTraining(
+        asked=torch.cat([NO_CLIENTS, *blocks]),
         own_models=own_models,
         own_observations=collector.own_observations.tensors,
         sent=collector.build_messages(storage),

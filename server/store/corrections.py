@@ -103,6 +103,11 @@ def _has_silent_peers(run: StoredRun) -> bool:
     return is_gossip(run.config) and run.honest_rejected > 0
 
 
+def _has_failure_in_private_gossip(run: StoredRun) -> bool:
+    is_private_gossip = is_gossip(run.config) and _has_any(run, "privacy", "epsilon", "release")
+    return is_private_gossip and any(record.clients.failed for record in run.records)
+
+
 def _has_disturbed_diffusion(run: StoredRun) -> bool:
     is_custom_schedule = ":" in get(run.config, "training.schedule.name", "")
     may_rise = is_custom_schedule or _has_any(run, "training", "schedule.warmup")
@@ -255,6 +260,9 @@ CORRECTIONS: tuple[Correction, ...] = (
         "client_weights",
         "the weighted means over the clients ignored training.batch_weight",
         lambda run: _has_any(run, "training", "batch_weight") and "client_loss" in run.metrics,
+    ),
+    Correction(
+        "failed_peers_charge", "epsilon left out the rounds in which a peer had failed", _has_failure_in_private_gossip
     ),
 )
 """All corrections, oldest first."""

@@ -139,3 +139,21 @@ def test_reports_state_the_guarantee_of_the_noise(
     page = (noisy.folder / "report.html").read_text()
     assert re.search(r"every participant.{0,20}\((3\.9\d|4), 1e-05\)", page)
     assert "sum of the updates" in page
+
+
+def test_a_gossip_peer_that_fails_is_charged_like_a_client(tiny, run_in):
+    def fit(model, loader, context):
+        if context.client == 2:
+            raise ValueError("damaged sample")
+        with torch.no_grad():
+            next(model.parameters()).add_(0.01)
+
+    experiment = tiny(
+        federation={"mode": "gossip", "rounds": 2},
+        training={"fit": fit},
+        privacy={"release": {"name": "local", "multiplier": 4.0}},
+    )
+    result = run_in(experiment)
+    assert [record.clients.failed for record in result.records] == [1, 1]
+    ((peers, times),) = ledger_of(result).paid.values()
+    assert (peers.tolist(), times.tolist()) == (list(range(12)), [2] * 12)

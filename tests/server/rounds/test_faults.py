@@ -107,6 +107,7 @@ def test_peers_may_join_late(clock: str, tiny: Callable[..., Experiment], run_in
 def test_a_rejected_late_message_does_not_lower_the_admitted_count_if_its_sender_is_away():
     report = BlockReport(clients=torch.tensor([0, 1]), weights=torch.ones(2))
     trained = PeersAfterTraining(
+        asked=report.clients,
         own_models=None,
         own_observations={},
         sent=None,
