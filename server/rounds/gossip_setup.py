@@ -14,6 +14,7 @@ from torch import Tensor
 from fedgen.clients.remote import move_tensor
 from fedgen.clients.sharded import as_sharded
 from fedgen.contracts import Broadcast
+from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
@@ -31,6 +32,8 @@ def run_setup_exchange(
     session: Session, broadcast: Broadcast, blocks: list[Tensor], evaluate: bool, stopwatch: Stopwatch
 ) -> RoundRecord:
     """Run and commit one exchange with the peers of `blocks`."""
+    if not blocks:
+        raise FedgenError("all peers are away during the setup; let faults.churn_rounds begin at 0 or later")
     federation = session.federation
     run_state = session.run_state
     model_of_first_peer = broadcast.start[0]  # stands in for the global model

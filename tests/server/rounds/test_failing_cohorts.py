@@ -29,3 +29,13 @@ def test_a_round_whose_only_client_fails_is_skipped(federation, tiny, run_in):
 def test_a_run_in_which_every_client_fails_still_fails(rounds, last_round, tiny, run_in):
     with pytest.raises(RunFailed, match=f"(?s)round {last_round}.*damaged sample"):
         run_in(tiny(training={"fit": failing_for(range(12))}, federation={"rounds": rounds, "cohort": 1}))
+
+
+def test_a_setup_exchange_without_any_peer_names_the_setting(tiny, run_in):
+    experiment = tiny(
+        federation={"mode": "gossip"},
+        training={"wrappers": [{"name": "ggeur", "start": "none"}]},
+        faults={"churn": 0.9999, "churn_rounds": [-1, -1]},
+    )
+    with pytest.raises(RunFailed, match=r"faults\.churn_rounds"):
+        run_in(experiment)
