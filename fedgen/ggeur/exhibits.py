@@ -19,7 +19,7 @@ from fedgen.geometry.changes import COMPARED_CLASSES, AugmentationEffects
 
 SECTION = "Generated samples"
 MAX_REPORTED_CLIENTS = 100
-MAX_REPORTED_BYTES = 1 << 30
+MAX_REPORTED_BYTES = 1 << 28
 """The report generates the samples of the first clients, until one of these limits is reached."""
 
 MAX_TABLE_CLASSES = 20
