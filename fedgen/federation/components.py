@@ -133,13 +133,7 @@ class Components:
         self.method_traits: Traits = self.method_class.traits
 
         # 1. The model and its trainer.
-        model, self.probe = self._build_probed_model(unresolved, example_data, probe, on_host)
-        self.engine = self.probe.engine
-        self.engine_reason = self.probe.engine_reason
-        samples_per_client = float(counts.double().mean())
-        with_lr = with_learning_rate(unresolved, model, self.method_traits)
-        self.learner = self._build_learner(with_lr, model, example_data, samples_per_client, on_host)
-        resolved_for_model = resolve_for_model(with_lr, model, self.probe, example_data, samples_per_client)
+        self.learner, resolved_for_model = self._build_learner(unresolved, example_data, counts, probe, on_host)
 
         # 2. The participants, and how they communicate.
         self.participants = Participants(resolved_for_model, counts, self.streams)
@@ -182,14 +176,21 @@ class Components:
         return model, ProbeResult.of(model, engine, engine_reason)
 
     def _build_learner(
-        self, experiment: Experiment, model: Model, example_data: Dataset, samples_per_client: float, on_host: bool
-    ) -> Learner:
+        self, unresolved: Experiment, example_data: Dataset, counts: Tensor, probe: ProbeResult | None, on_host: bool
+    ) -> tuple[Learner, Experiment]:
+        """Return the learner, and the experiment with the settings that follow from its model."""
+        model, self.probe = self._build_probed_model(unresolved, example_data, probe, on_host)
+        self.engine = self.probe.engine
+        self.engine_reason = self.probe.engine_reason
+        samples_per_client = float(counts.double().mean())
+        experiment = with_learning_rate(unresolved, model, self.method_traits)
         learner = learner_of(experiment, model, self.engine, on_host)
         learner = with_augmenter(experiment, example_data, learner)
         learner = with_dp_sgd(experiment, learner, samples_per_client)
         _note_emulated_bfloat16(learner)
-        # Custom code may ignore settings. A watched learner records which ones it uses, for a note on the others.
-        return watch_learner(learner) if self.custom_components else learner
+        if self.custom_components:
+            learner = watch_learner(learner)  # records which settings the custom code uses, for a note on the others
+        return learner, resolve_for_model(experiment, model, self.probe, example_data, samples_per_client)
 
     def _build_privacy_mechanism(self, unresolved: Experiment, counts: Tensor) -> None:
         self.privacy_mechanism = build_privacy_mechanism(

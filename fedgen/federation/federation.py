@@ -76,7 +76,7 @@ class Federation(Components):
         dataset: The data set. All indices refer to its training samples, unless stated otherwise.
         data: The same data set, with one more sample of zeros that pads small shards.
         shards: For each client, the indices of its training samples.
-        client_tests: For each client, the indices of its local test samples.
+        client_tests: For each client, the indices of its local test samples; into the test set, if that names clients.
         training_indices: The training samples of all clients.
         validation_indices: The server's validation samples.
         root_indices: The samples on which the server trains as client N, for rules such as FLTrust; otherwise None.

@@ -152,8 +152,9 @@ def probe_model(
     x, y = first_samples(dataset, model)
     if isinstance(model, SavedModel):  # a pretrained model of transformers, which always gives logits
         logits_form = None if dataset.kind == "masks" else OutputForm(dataset.targets)
-        adapted = adapt_measures(section, model, logits_form, dataset)
-        probed, frozen = _probe_pretrained(adapted, section, x, y, without_dropout)
+        probed, frozen = _probe_pretrained(
+            adapt_measures(section, model, logits_form, dataset), section, x, y, without_dropout
+        )
         return probed.replace(form=logits_form), frozen
     if model.alternates:  # a GAN, which computes its own losses
         check_objectives(section, model, dataset)
