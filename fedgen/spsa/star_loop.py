@@ -74,7 +74,7 @@ def note_rounding_noise(session: Session, control: Control) -> None:
     is_first_exchange = session.run_state.round == -federation.method.setup_rounds
     if is_first_exchange and needs_noise_trial(federation):
         (note,) = session.run_evaluation(
-            describe_rounding_noise, parts=[None], shared=None
+            describe_rounding_noise, items=[None], shared=None
         )  # one task without arguments
         if note:
             control.note(note)
