@@ -25,7 +25,7 @@ from fedgen.basics.published_names import HUB as HUB
 from fedgen.basics.published_names import is_pretrained as is_pretrained
 from fedgen.custom import objects
 from fedgen.custom.origin import is_custom
-from fedgen.custom.paths import declares_path, with_paths
+from fedgen.custom.paths import convert_declared_paths, declares_path
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError, nearest, suggest
 from fedgen.old_facts import accept_facts, with_facts
@@ -441,7 +441,7 @@ def _build(kind: str, name: str, member: Maker, params: Mapping[str, object], in
     if ":" in name:
         params = {key: argument_of(value) for key, value in params.items()}
     if params and (":" in name or is_custom(member)):
-        params = with_paths(params, inspect.signature(member).parameters)
+        params = convert_declared_paths(params, inspect.signature(member).parameters)
     if missing := sorted(getattr(member, "__abstractmethods__", ())):
         raise conformity.conformity_error(kind, name, [f"lacks {each!r}" for each in missing])
     wanted = _injectable_names(member)

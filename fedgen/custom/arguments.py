@@ -23,7 +23,7 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.custom.objects import is_module
-from fedgen.custom.paths import with_paths
+from fedgen.custom.paths import convert_declared_paths
 from fedgen.custom.wrapped_functions import fixed_keywords
 from fedgen.errors import SettingError, suggest
 
@@ -35,8 +35,8 @@ POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parame
 NAME_LIKE_F = re.compile("^[fb]$|(?i:byz|mal|attack|advers|fault|corrupt|trim)")
 """Matches the names that stand for the number of Byzantine updates."""
 
-LEGACY_OPTIONAL = ("own", "round", "shapes", "memory")
-"""The optional arguments under `aggregation.legacy_arguments`, besides a rule's f."""
+ORIGINAL_OPTIONAL = ("own", "round", "shapes", "memory")
+"""The optional arguments that earlier versions had, besides a rule's f. Their stored runs get no others."""
 
 
 @dataclass(frozen=True)
@@ -60,11 +60,12 @@ class Convention:
     settable: tuple[str, ...] = ("f",)
 
     def as_legacy(self) -> Convention:
-        return replace(self, optional=self.legacy_optional, legacy=True)
+        return replace(self, optional=self.original_optional, legacy=True)
 
     @property
-    def legacy_optional(self) -> tuple[str, ...]:
-        return tuple(name for name in self.optional if name in LEGACY_OPTIONAL or (name == "f" and self.f_is_second))
+    def original_optional(self) -> tuple[str, ...]:
+        """Those of the optional arguments that earlier versions offered too."""
+        return tuple(name for name in self.optional if name in ORIGINAL_OPTIONAL or (name == "f" and self.f_is_second))
 
 
 CONVENTIONS = {
@@ -123,6 +124,7 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
     >>> bind(CONVENTIONS["rule"], "mine:rule", lambda updates, n_byz=1: None, {}).receiver_of_f
     'n_byz'
     """
+    # A setting may be the reference to a Python object, in which case the function gets that object.
     values = {key: registry.argument_of(value) for key, value in settings.items()}
     signature = _signature_of(convention, function)
     if signature is None:
@@ -132,19 +134,24 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
     f_parameter = _find_f_parameter(convention, signature)
     already_bound = {f_parameter, *settings}
     if not convention.legacy:
-        already_bound.update(fixed_keywords(function))
+        already_bound.update(fixed_keywords(function))  # by `functools.partial`
     supplied = tuple(each for each in further if each in convention.optional and each not in already_bound)
-    binding = Binding(with_paths(values, further), supplied, f_parameter, further)
+    binding = Binding(convert_declared_paths(values, further), supplied, f_parameter, further)
     try:
-        first = next(iter(signature.parameters), "")
-        if first in convention.legacy_optional:
-            raise TypeError(f"its first argument is named {first!r}")
-        # Let Python check a call with placeholders, without making it.
-        positional, keywords = binding.arguments(dict.fromkeys(convention.optional))
-        signature.bind(*convention.leading, *positional, **keywords)
+        _check_call(convention, signature, binding)
     except TypeError as error:
-        raise SettingError(f"{convention.key} {name!r} must be {_usage(convention)}: {error}") from None
+        raise SettingError(f"{convention.key} {name!r} must be {_describe_usage(convention)}: {error}") from None
     return binding
+
+
+def _check_call(convention: Convention, signature: Signature, binding: Binding) -> None:
+    """Raise TypeError if the arguments do not fit the signature. The function is not called."""
+    first = next(iter(signature.parameters), "")
+    if first in convention.original_optional:  # `attack(own)` would silently get the honest updates
+        raise TypeError(f"its first argument is named {first!r}")
+    placeholders = dict.fromkeys(convention.optional)
+    positional, keywords = binding.arguments(placeholders)
+    signature.bind(*convention.leading, *positional, **keywords)
 
 
 def check_settings(convention: Convention, function: Callable[..., Any], settings: Mapping[str, object]) -> None:
@@ -163,10 +170,14 @@ def check_settings(convention: Convention, function: Callable[..., Any], setting
             raise SettingError(f"{key}: the function has no such parameter; {advice}")
         if name in convention.optional and name not in convention.settable:
             raise SettingError(f"{key}: fedgen supplies this argument; to set a value, rename the parameter")
-        annotation = named[name].annotation if name in named else None
-        expected = str(getattr(annotation, "__name__", annotation))
-        if value is not None and expected in CHECKED_TYPES and type(value) not in CHECKED_TYPES[expected]:
-            raise SettingError(f"{key} = {json.dumps(value, default=str)}: the function declares it as {expected}")
+        if name in named and value is not None:
+            _check_type(key, value, named[name].annotation)
+
+
+def _check_type(key: str, value: object, annotation: object) -> None:
+    type_name = str(getattr(annotation, "__name__", annotation))  # an annotation is a class or a string
+    if type_name in CHECKED_TYPES and type(value) not in CHECKED_TYPES[type_name]:
+        raise SettingError(f"{key} = {json.dumps(value, default=str)}: the function declares it as {type_name}")
 
 
 def takes_keyword(convention: Convention, function: Callable[..., Any], name: str) -> bool:
@@ -217,13 +228,15 @@ def _find_f_parameter(convention: Convention, signature: Signature) -> str:
         return "f"
     if second.name in convention.optional:
         return ""
+    if second.default is second.empty:  # it needs a value, whatever its name
+        return second.name
+    # With a default, only the name tells `n_byz=1` from `max_iter=10`. Earlier versions passed f to both.
     is_count = second.default is None or type(second.default) is int
-    looks_like_f = is_count and (convention.legacy or NAME_LIKE_F.search(second.name))
-    is_required = second.default is second.empty
-    return second.name if looks_like_f or is_required else ""
+    has_fitting_name = convention.legacy or NAME_LIKE_F.search(second.name)
+    return second.name if is_count and has_fitting_name else ""
 
 
-def _usage(convention: Convention) -> str:
+def _describe_usage(convention: Convention) -> str:
     usage = f"a function of ({', '.join(convention.leading)})"
     if not convention.optional:
         return usage

@@ -21,7 +21,7 @@ from fedgen.errors import FedgenError
 BUG_LOG = "FEDGEN_BUG_LOG"
 
 IS_BUG = "fedgen_is_bug"
-"""The attribute that keeps the result of `is_bug` on an exception that leaves its process, and so its traceback."""
+"""The attribute that keeps the result of `is_bug` on an exception that is pickled, which drops its traceback."""
 
 PROGRAMMING_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
 """The exceptions with which Python reports wrong code. Torch and NumPy reject a model or its input with others."""
@@ -35,16 +35,21 @@ def is_bug(error: BaseException) -> bool:
     if hasattr(error, IS_BUG):
         return bool(getattr(error, IS_BUG))
     entries = _list_entries(error)
-    if not entries or not isinstance(error, PROGRAMMING_ERRORS) or _passes_custom_code(entries):
+    if not entries or not isinstance(error, PROGRAMMING_ERRORS):
         return False
-    if ABOUT_PICKLING.search(str(error)):
+    if _passes_custom_code(entries) or ABOUT_PICKLING.search(str(error)):
         return False
     innermost = entries[-1]
-    if not innermost.tb_frame.f_globals.get("__name__", "").startswith("fedgen."):
+    is_in_fedgen = innermost.tb_frame.f_globals.get("__name__", "").startswith("fedgen.")
+    if not is_in_fedgen:
         return False
-    instruction = dis.opname[innermost.tb_frame.f_code.co_code[innermost.tb_lasti]]
-    is_deliberate = instruction == "RAISE_VARARGS" and not isinstance(error, AssertionError)
+    is_deliberate = _is_at_raise_or_assert(innermost) and not isinstance(error, AssertionError)
     return not is_deliberate
+
+
+def _is_at_raise_or_assert(entry: TracebackType) -> bool:
+    opcode = entry.tb_frame.f_code.co_code[entry.tb_lasti]
+    return dis.opname[opcode] == "RAISE_VARARGS"
 
 
 def raise_if_bug() -> None:
@@ -63,7 +68,8 @@ def raise_unless_custom() -> None:
     """
     raise_if_bug()
     error = sys.exception()
-    if error is None or BUG_LOG not in os.environ or hasattr(error, IS_BUG):
+    is_from_other_process = hasattr(error, IS_BUG)  # without its traceback, only that process could classify it
+    if error is None or BUG_LOG not in os.environ or is_from_other_process:
         return
     is_expected = isinstance(error, FedgenError | OSError | MemoryError) or not isinstance(error, Exception)
     if not is_expected and not _passes_custom_code(_list_entries(error)):

@@ -28,7 +28,7 @@ from fedgen.machine.generator import own_global_generators, seed_global_generato
 from fedgen.parameters import Layout, Tensors
 
 
-def _unknown(*arguments: object) -> None:
+def _return_none(*arguments: object) -> None:
     return None
 
 
@@ -37,14 +37,14 @@ class FunctionSetup:
     """What a function needs from its run. The defaults are for calls outside a run.
 
     Attributes:
-        legacy: The value of `aggregation.legacy_arguments`.
+        legacy: Whether it gets its arguments as in earlier versions (`aggregation.legacy_arguments`).
         step_size: Returns s with row = -s * gradient for the rows of a context, or None if they are not updates.
         module_at: Returns the frozen module with the weights of a row, or None if the layout is not the model's.
     """
 
     legacy: bool = False
-    step_size: Callable[[Context], float | None] = _unknown
-    module_at: Callable[[Tensor, Layout], nn.Module | None] = _unknown
+    step_size: Callable[[Context], float | None] = _return_none
+    module_at: Callable[[Tensor, Layout], nn.Module | None] = _return_none
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ def _takes_gradients(function: Any) -> bool:
     """Return the callable's attribute `takes_gradients`, or else whether it is an object of ByzFL."""
     classes = [base for each in unwrap_chain(function) for base in type(each).__mro__]
     is_of_byzfl = any(base.__module__.partition(".")[0] == "byzfl" for base in classes)
-    return bool(declared_by(function, "takes_gradients", is_of_byzfl))
+    return bool(declared_by(function, attribute="takes_gradients", default=is_of_byzfl))
 
 
 class CustomCallable:
@@ -87,7 +87,7 @@ class CustomCallable:
         key: The dotted key of the setting.
         name: The key and the callable's name, for messages.
         setup: What it needs from the run.
-        binding: Its arguments.
+        binding: Which of its parameters get settings, and which get values of the run, such as f.
         takes_gradients: Whether updates are converted to gradients for it.
         own_f: The bound on Byzantine updates that it was given in place of the run's, if any.
     """
@@ -106,21 +106,25 @@ class CustomCallable:
         self.binding = bind(convention, label, function, settings)
         self.takes_gradients = not self.setup.legacy and _takes_gradients(function)
         self.own_f = self._find_own_f(function)
-        # An object that is called as rule(updates, f) is used as it is.
         is_function = inspect.isroutine(given) or isinstance(given, partial)
-        self._has_state = is_class or not (is_function or self.binding.f_parameter)
+        is_called_with_f = bool(self.binding.f_parameter)  # an object called as rule(updates, f) counts as a function
+        self._has_state = is_class or (not is_function and not is_called_with_f)
 
     def _find_own_f(self, function: Any) -> int | None:
         """Return the f that the user has fixed by a setting, a partial, a constructor or an attribute, if any."""
         constructor = self._given if isinstance(self._given, Constructor) else None
-        if self.binding.receiver_of_f or (constructor and constructor.takes_f):
+        gets_f_from_run = self.binding.receiver_of_f or (constructor and constructor.takes_f)
+        if gets_f_from_run:
             return None
-        fixed: dict[str, object] = (
-            dict(constructor.parameters) if constructor else {"f": declared_by(function, "f", None)}
-        )
+        fixed: dict[str, object] = {}
+        if constructor:
+            fixed.update(constructor.parameters)
+        else:
+            fixed["f"] = declared_by(function, attribute="f", default=None)
         fixed.update(fixed_keywords(function))
         fixed.update(self.binding.settings)
-        for name in ["f", self.binding.f_parameter, *filter(NAME_LIKE_F.search, fixed)]:
+        names_like_f = [name for name in fixed if NAME_LIKE_F.search(name)]  # such as n_byz
+        for name in ["f", self.binding.f_parameter, *names_like_f]:
             value = fixed.get(name)
             if type(value) is int:
                 return value
@@ -130,40 +134,42 @@ class CustomCallable:
         """Return s with row = -s * gradient if the callable takes gradients; None if it gets the rows as they are."""
         return self.setup.step_size(context) if self.takes_gradients else None
 
-    def __call__(
-        self, matrix: Tensor, offered: Mapping[str, Any], memory: Tensors, seed: int
-    ) -> tuple[object, Tensors]:
-        """Call the function, and return its result and the memory for the next call. Raises FedgenError.
+    def __call__(self, matrix: Tensor, offered: Mapping[str, Any], state: Tensors, seed: int) -> tuple[object, Tensors]:
+        """Call the function, and return its result and its state for the next call. Raises FedgenError.
 
         Args:
             matrix: [n, d], the updates.
             offered: The values of all optional arguments, of which it gets those that it names.
-            memory: What the last call has returned. It encodes the argument `memory`, and an object's attributes.
+            state: From the last call, {"memory": that argument, "attributes": those of an object}, encoded as tensors.
             seed: The seed of the global random generators during the call.
         """
-        old_state = read_tree(memory, row=0)
+        old_state = read_tree(state, row=0)
         old_attributes = old_state.get("attributes", {})
-        values = {**offered, "memory": old_state.get("memory", {})}
-        positional, keywords = self.binding.arguments(values)
+        memory = old_state.get("memory", {})  # the function changes it in place
+        positional, keywords = self.binding.arguments({**offered, "memory": memory})
         try:
             with own_global_generators():
                 seed_global_generators(seed)
-                function = self._restore(old_attributes, offered["f"])
+                function = self._instantiate(old_attributes, offered["f"])
                 attributes = vars(function) if self._has_state and hasattr(function, "__dict__") else {}
-                before = _snapshot(attributes)
+                before = _pickle_attributes(attributes)
                 result = function(matrix, *positional, **keywords)
         except Exception as error:
             raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
         # Store only the attributes that this or an earlier call has changed. A new object has the others already.
-        after = _snapshot(attributes)
+        after = _pickle_attributes(attributes)
         changed = [name for name in after if name in old_attributes or after[name] != before.get(name)]
-        new_state = {}
-        if values["memory"]:  # the function has changed it in place
-            new_state["memory"] = values["memory"]
-        if changed:
-            new_state["attributes"] = {name: attributes[name] for name in changed}
+        return result, self._encode_state(memory, {name: attributes[name] for name in changed}, matrix.device)
+
+    def _encode_state(self, memory: object, attributes: Mapping[str, object], device: torch.device) -> Tensors:
+        """Encode the state in the format of client state, as if for a single client."""
+        state = {}
+        if memory:
+            state["memory"] = memory
+        if attributes:
+            state["attributes"] = attributes
         try:
-            return result, write_trees([new_state], before={}, device=matrix.device)
+            return write_trees([state], before={}, device=device)
         except FedgenError as error:
             raise FedgenError(f"{self.name} cannot keep its state for the next round: {error}") from error
 
@@ -178,17 +184,17 @@ class CustomCallable:
                 f"{self.name} must return a tensor or an array; it returned a {type(result).__name__} ({error})"
             ) from error
 
-    def _restore(self, attributes: Mapping[str, object], f: int) -> Any:
+    def _instantiate(self, attributes: Mapping[str, object], f: int) -> Any:
         """Return the function, or a new object with the attributes that its earlier calls have changed."""
-        function = self._given
-        if self._has_state:
-            function = deepcopy(function.build(f) if isinstance(function, Constructor) else function)
-            for name, value in attributes.items():
-                object.__setattr__(function, name, value)
-        return function
+        if not self._has_state:
+            return self._given
+        instance = deepcopy(self._given.build(f) if isinstance(self._given, Constructor) else self._given)
+        for name, value in attributes.items():
+            object.__setattr__(instance, name, value)  # which a frozen dataclass allows
+        return instance
 
 
-def _snapshot(attributes: Mapping[str, object]) -> dict[str, object]:
+def _pickle_attributes(attributes: Mapping[str, object]) -> dict[str, object]:
     """Return for each attribute of an object a value that changes with it."""
 
     def contents(value: object) -> object:

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from fedgen.custom.bytecode import walk_code
 from fedgen.custom.origin import closure_values
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 
@@ -46,14 +47,14 @@ class RandomStates:
     @classmethod
     def joined(cls, several: Iterable[RandomStates]) -> RandomStates:
         """Return the generators of several data sets, without searching them again."""
-        states = cls(None)
+        states = cls(data=None)
         by_id = {id(generator): generator for each in several for generator in each._generators}
         states._generators = list(by_id.values())
         return states
 
     @contextmanager
     def borrow(self) -> Iterator[None]:
-        """Restore all generators afterwards."""
+        """Let a block seed and use the generators, and restore their states afterwards."""
         with own_global_generators():
             states = [*map(_state_of, self._generators)]
             try:
@@ -69,7 +70,8 @@ class RandomStates:
         for number, generator in enumerate(self._generators, 1):
             generator_seed = (folded_seed + number * SEED_STEP) & 0xFFFFFFFF
             if isinstance(generator, np.random.Generator):
-                _restore(generator, type(generator.bit_generator)(generator_seed).state)
+                algorithm = type(generator.bit_generator)  # it has no method to seed it again
+                generator.bit_generator.state = algorithm(generator_seed).state
             elif isinstance(generator, torch.Generator):
                 generator.manual_seed(generator_seed)
             else:
@@ -150,17 +152,23 @@ def _members_used_by(value: object) -> Iterator[object]:
     classes = [base for base in type(value).__mro__ if base is not torch.nn.Module]
     names = [*ENTRY_METHODS]
     for name in names:  # which grows in the loop
-        for member in (vars(base)[name] for base in classes if name in vars(base)):
+        definitions = [vars(base)[name] for base in classes if name in vars(base)]
+        for member in definitions:
             if isinstance(member, MemberDescriptorType):  # a slot
                 yield getattr(value, name, None)
                 continue
-            unwrapped = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+            unwrapped = _unwrap_member(member)
             if isinstance(unwrapped, FunctionType):
                 names += [each for each in _names_in(unwrapped.__code__) if each not in names]
             yield unwrapped
 
 
+def _unwrap_member(member: object) -> object:
+    """Return the function behind a property, static method or class method, and any other member as it is."""
+    return member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+
+
 def _names_in(code: CodeType) -> list[str]:
     """Return the global and attribute names of some code, including its lambdas and comprehensions."""
-    nested = (name for each in code.co_consts if isinstance(each, CodeType) for name in _names_in(each))
-    return [*dict.fromkeys((*code.co_names, *nested))]
+    names = [name for nested in walk_code(code) for name in nested.co_names]
+    return list(dict.fromkeys(names))

@@ -23,48 +23,50 @@ from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
+from fedgen.custom.bytecode import global_names_in, walk_code
 from fedgen.custom.data_generators import RandomStates
 from fedgen.custom.objects import is_collection, is_graph
 from fedgen.custom.origin import closure_values, is_function, is_importable, is_user_code
 
-DATA_BYTES = 256 << 20
+MAX_DATA_BYTES = 256 << 20
 """How much of the arrays of a data set is hashed. An array beyond that counts by its shape and its first row."""
 
-SAMPLED_SETS = 8
+MAX_SAMPLED_DATA_SETS = 8
 """The number of data sets of which the first, the middle and the last sample are read."""
 
-ANNOTATING = ("__annotate__", "__annotate_func__")
+ANNOTATION_FUNCTIONS = ("__annotate__", "__annotate_func__")
 """The functions that compute a class's annotations from Python 3.14 on. Their closure holds its line number."""
 
 
-def fingerprint(value: object, of_data: bool = False) -> tuple[str, frozenset[str]]:
+def fingerprint(value: object, is_data: bool = False) -> tuple[str, frozenset[str]]:
     """Return the hash of an object, and the modules whose code it uses.
 
-    Code that can be imported counts by its name. Other code counts by its bytecode and the variables that it reads. A
-    data set that computes its samples counts by its class, its length and a few samples.
+    Code that can be imported is hashed by its name, and other code by its bytecode and the variables that it reads. A
+    data set that computes its samples is hashed by its class, its length and a few samples. If the object `is_data`,
+    only `MAX_DATA_BYTES` of its arrays are read.
 
     >>> fingerprint(lambda x: 2 * x)[0] == fingerprint(lambda x: 2 * x)[0] != fingerprint(lambda x: 3 * x)[0]
     True
     """
-    hasher = Hasher(of_data)
+    hasher = Hasher(in_data=is_data)
     return hasher.digest(value).hex(), frozenset(hasher.modules - {"__main__"})
 
 
 class Hasher:
-    """Hashes objects, and collects the `modules` whose code counts by its name.
+    """Hashes objects, and collects the `modules` whose code is hashed by its name. Subclasses override single steps.
 
-    `in_data` says that the object is data, whose arrays and samples are hashed only up to `DATA_BYTES` and
-    `SAMPLED_SETS`. `variables.py` and `reach.py` override the private methods to walk the same objects.
+    `in_data` says that the current object is data or lies within a data set, so that `MAX_DATA_BYTES` applies.
     """
 
     def __init__(self, in_data: bool) -> None:
         self.modules = set[str]()
         self._in_data = in_data
-        self._bytes_left = DATA_BYTES
-        self._sets_left = SAMPLED_SETS
+        self._bytes_left = MAX_DATA_BYTES
+        self._data_sets_left = MAX_SAMPLED_DATA_SETS
         self._visited: dict[int, tuple[object, bytes]] = {}  # with the object, so that its id is not reused
 
     def digest(self, value: object) -> bytes:
+        """Return the hash of an object. One that is reached several times is hashed only once."""
         if value is None or type(value) in (bool, int, float, complex, str):
             return sha256(ascii(value).encode()).digest()
         if id(value) in self._visited:
@@ -117,14 +119,18 @@ class Hasher:
                 return "dict", *(part for pair in value.items() for part in pair)
             case list() | tuple():
                 return type(value), *value
-        if is_function(value):  # a function under `functools.cache`
+        return self._instance_parts(value)
+
+    def _instance_parts(self, value: Any) -> Iterable[object]:
+        """Return the parts of an object of any other class."""
+        if is_function(value):  # plain functions do not get here, so it is one under `functools.cache`
             return ["cached", value.__wrapped__]
         if type(value) in (Subset, ConcatDataset, TensorDataset):
             return type(value), vars(value)
         if is_graph(value):  # which caches its views when they are read
             return type(value), [*value.nodes(data=True)], [*value.edges(data=True)], value.graph
         is_from_hub = type(value).__module__ == "datasets.arrow_dataset"
-        if isinstance(value, Dataset) or is_from_hub or (self._in_data and _is_indexed(value)):
+        if isinstance(value, Dataset) or is_from_hub or (self._in_data and _is_sequence_of_samples(value)):
             return self._data_set_parts(value)
         return self._pickled_parts(value)
 
@@ -140,6 +146,7 @@ class Hasher:
         return [list(part) if isinstance(part, Iterator) else part for part in reduced]
 
     def _reduce(self, value: Any) -> Any:
+        """Ask an object how to pickle it, with protocol 4."""
         reduced = value.__reduce_ex__(4)
         if type(value) is partial:  # its empty `__dict__` is None until something has read it
             constructor, arguments, (*state, attributes) = reduced
@@ -150,7 +157,7 @@ class Hasher:
         """Describe an object whose contents are unknown, such as a lock or an open file."""
         return [type(value)]
 
-    def _counts_by_name(self, definition: type | FunctionType) -> bool:
+    def _is_hashed_by_name(self, definition: type | FunctionType) -> bool:
         """Return whether a class or function is hashed by its import path, rather than by its code."""
         module = definition.__module__ or ""
         if module == "__main__":
@@ -160,17 +167,18 @@ class Hasher:
         return is_importable(definition) or is_library_class
 
     def _definition_parts(self, value: type | FunctionType) -> Iterable[object]:
-        if self._counts_by_name(value):
+        """Return the import path of a class or function, or else its code with all that this depends on."""
+        if self._is_hashed_by_name(value):
             module = value.__module__ or ""
             self.modules.add(module)
             return module, value.__qualname__
         if isinstance(value, type):
             return value.__name__, value.__bases__, _written_members(value)
         closure = closure_values(value)
-        return value.__code__, value.__defaults__, value.__kwdefaults__, closure, self._variables_of(value)
+        return value.__code__, value.__defaults__, value.__kwdefaults__, closure, self._visit_function(value)
 
-    def _variables_of(self, function: FunctionType) -> object:
-        """Return the variables, other than its closure, that count as parts of a function."""
+    def _visit_function(self, function: FunctionType) -> object:
+        """Return what a function depends on besides its code, defaults and closure. Here, these are its globals."""
         return self._globals_of(function)
 
     @staticmethod
@@ -183,23 +191,26 @@ class Hasher:
         return {name: namespace[name] for name in names if name in namespace}
 
     def _array_parts(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
-        """Yield the dtype, the shape and the values of an array. The values of data count only up to `DATA_BYTES`."""
+        """Yield the dtype, the shape and the values of an array."""
         if isinstance(value, Tensor):
             if nn.parameter.is_lazy(value) or value.is_meta:
                 return
             yield value.requires_grad
             value = value.detach() if value.layout == torch.strided else value.detach().to_dense()
         yield from (str(value.dtype), tuple(value.shape))
-        if self._in_data:
-            is_too_large = value.nbytes > self._bytes_left or isinstance(value, np.memmap)
-            if value.ndim and is_too_large:
-                row_count = 1 if self._bytes_left > 0 else 0
-                value = value[:row_count]
-            self._bytes_left -= value.nbytes
-        if not isinstance(value, Tensor):
-            yield value.tolist() if value.dtype.hasobject else value.tobytes()
-        elif value.numel():
-            yield _bytes_of(value)
+        hashed = self._cut_to_budget(value) if self._in_data else value
+        if not isinstance(hashed, Tensor):
+            yield hashed.tolist() if hashed.dtype.hasobject else hashed.tobytes()
+        elif hashed.numel():
+            yield _bytes_of(hashed)
+
+    def _cut_to_budget(self, array: Tensor | np.ndarray[Any, Any]) -> Tensor | np.ndarray[Any, Any]:
+        """Return all of an array if it fits, else its first row, or no row once the bytes are used up."""
+        is_too_large = array.nbytes > self._bytes_left or isinstance(array, np.memmap)
+        if array.ndim and is_too_large:
+            array = array[:1] if self._bytes_left > 0 else array[:0]
+        self._bytes_left -= array.nbytes
+        return array
 
     def _data_set_parts(self, data: Any) -> Iterator[object]:
         """Yield the class, the length and three samples. Attributes are left out, as reading may change them."""
@@ -207,9 +218,9 @@ class Hasher:
         with suppress(TypeError):  # it has no length, or is a `ChainDataset` with a part that has none
             size = len(data)
         yield from (type(data), size)
-        self._sets_left -= 1
-        if size and self._sets_left >= 0:
-            generators = RandomStates(data)
+        self._data_sets_left -= 1
+        if size and self._data_sets_left >= 0:
+            generators = RandomStates(data)  # random transforms must give the same samples in every process
             samples = []
             with suppress_unless_bug(), generators.borrow():  # the run explains a sample that cannot be read
                 generators.seed(0)
@@ -227,7 +238,7 @@ def _bytes_of(tensor: Tensor) -> memoryview:
     return flat.view(torch.uint8).numpy().data
 
 
-def _is_indexed(value: object) -> bool:
+def _is_sequence_of_samples(value: object) -> bool:
     """Return whether an object is a sequence of samples, rather than one sample with named fields."""
     return (
         is_collection(value)
@@ -257,21 +268,8 @@ def _written_members(cls: type) -> dict[str, object]:
     """Return the members of a class without those that Python adds, such as `__slotnames__` and `_abc_impl`."""
     members = {}
     for name, member in list(vars(cls).items()):
-        if name in ANNOTATING:
+        if name in ANNOTATION_FUNCTIONS:
             continue
         if isroutine(member) or not name.endswith(("__", "_impl")):
             members[name] = member
     return members
-
-
-def global_names_in(code: CodeType) -> Iterator[str]:
-    """Yield the global and built-in names that a code object reads."""
-    return (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
-
-
-def walk_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield the code of a function, and that of the functions and classes which it defines."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from walk_code(constant)

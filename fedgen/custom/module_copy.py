@@ -32,19 +32,24 @@ def deep_copy(module: nn.Module, prepared_copies: Mapping[int, object] | None = 
 
     `prepared_copies` are the copies of some tensors, by the ids of the originals.
     """
-    attributes: list[Any] = []
-    for layer in module.modules():
-        attributes += [*vars(layer).values(), *layer.buffers(recurse=False)]
-    # `deepcopy` takes what it finds in `copies`, and adds all that it copies. It refuses tensors that are not leaves.
-    computed = (value for value in attributes if isinstance(value, Tensor) and not value.is_leaf)
-    copies: dict[int, Any] = {id(value): value.detach().clone() for value in computed}
-    # Each layer has a dozen empty tables of hooks, on which `deepcopy` would spend most of its time.
-    copies |= {id(value): type(value)() for value in attributes if type(value) in (OrderedDict, set) and not value}
+    copies = _copy_special_attributes(module)
     copies.update(prepared_copies or {})
-    copy = deepcopy(module, copies)
+    copy = deepcopy(module, copies)  # which takes what it finds in `copies`, and adds all that it copies
     _copy_gradient_hooks(module, copies)
     _rebind_closures(copy, copies)
     return copy
+
+
+def _copy_special_attributes(module: nn.Module) -> dict[int, Any]:
+    """Return the `copies` of what `deepcopy` refuses, or would spend most of its time on."""
+    copies: dict[int, Any] = {}
+    for layer in module.modules():
+        for value in [*vars(layer).values(), *layer.buffers(recurse=False)]:
+            if isinstance(value, Tensor) and not value.is_leaf:  # a computed tensor
+                copies[id(value)] = value.detach().clone()
+            elif type(value) in (OrderedDict, set) and not value:  # each layer has a dozen empty tables of hooks
+                copies[id(value)] = type(value)()
+    return copies
 
 
 def _copy_gradient_hooks(module: nn.Module, copies: dict[int, Any]) -> None:
@@ -62,13 +67,13 @@ def _rebind_closures(copy: nn.Module, copies: dict[int, Any]) -> None:
         for table in tables:
             for key, value in table.items():
                 if isinstance(value, FunctionType) and value.__closure__:
-                    table[key] = _rebound(value, copies)
+                    table[key] = _rebind_function(value, copies)
 
 
-def _rebound(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
+def _rebind_function(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
     """Return the function with copies, by id, in place of the variables of its closure."""
     old_cells = function.__closure__ or ()
-    cells = tuple(_rebound_cell(cell, copies) for cell in old_cells)
+    cells = tuple(_rebind_cell(cell, copies) for cell in old_cells)
     if all(new is old for new, old in zip(cells, old_cells, strict=True)):
         return function
     rebound = FunctionType(function.__code__, function.__globals__, function.__name__, function.__defaults__, cells)
@@ -77,7 +82,7 @@ def _rebound(function: FunctionType, copies: dict[int, Any]) -> FunctionType:
     return rebound
 
 
-def _rebound_cell(cell: CellType, copies: dict[int, Any]) -> CellType:
+def _rebind_cell(cell: CellType, copies: dict[int, Any]) -> CellType:
     is_assigned = cell != CellType()
     if is_assigned and id(cell.cell_contents) in copies:
         return CellType(copies[id(cell.cell_contents)])
@@ -95,7 +100,7 @@ def unshared(make: Callable[[], object]) -> object:
         module = make()
     if not isinstance(module, nn.Module) or _parameter_ids(module) <= new_ids:
         return module
-    # Cloned layers are new without being registered. Only a second call shows whether parameters are reused.
+    # The hook also misses new parameters from `deepcopy`. Only a second call shows whether parameters are reused.
     with own_global_generators():
         second = make()
     is_shared = isinstance(second, nn.Module) and _parameter_ids(second) & _parameter_ids(module)
@@ -112,16 +117,17 @@ def snapshot(module: nn.Module) -> nn.Module:
     refuse_exported(module)
     copy = _copy_to_host(module)
     if is_hugging_face(module):
-        remember_gpu_weights(module)
+        remember_gpu_weights(module)  # so that training can share their memory, if they are frozen
     return copy if copy.training else copy.train()
 
 
 def _copy_to_host(module: nn.Module) -> nn.Module:
     try:
-        weights = [*module.parameters()] if contains_hugging_face(module) else []  # a GPU may lack room for a copy
-        on_host = converted_weights(module, weights, lambda weight: weight.to("cpu", copy=True))
+        # `deepcopy` would duplicate the weights on their GPU, which may lack the room for those of a large model.
+        large_weights = [*module.parameters()] if contains_hugging_face(module) else []
+        on_host = converted_weights(module, large_weights, convert=lambda weight: weight.to("cpu", copy=True))
         with torch.no_grad():  # TorchScript would attach the copies of its weights to the originals
-            return deep_copy(module, on_host).cpu()
+            return deep_copy(module, prepared_copies=on_host).cpu()
     except Exception as error:
         name = type(module).__name__
         raise SettingError(

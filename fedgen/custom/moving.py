@@ -41,11 +41,9 @@ def to_device(value: Any, device: torch.device, depth: int = MAX_DEPTH) -> Any:
     if callable(getattr(value, "to", None)):
         options = {"non_blocking": True} if device != HOST and _takes_non_blocking(value.to) else {}
         return copy(value).to(device, **options)  # some, such as a `BatchEncoding`, move in place
-    old_items = _items_of(value)
-    old_attributes = _attributes_of(value)
-    items = _move_members(old_items, device, depth - 1)
-    attributes = _move_members(old_attributes, device, depth - 1)
-    return _with_members(value, items, attributes) if items or attributes else value
+    moved_items = _move_members(_items_of(value), device, depth - 1)
+    moved_attributes = _move_members(_attributes_of(value), device, depth - 1)
+    return _with_members(value, moved_items, moved_attributes) if moved_items or moved_attributes else value
 
 
 def _move_members(members: Mapping[Any, object], device: torch.device, depth: int) -> dict[Any, object]:
@@ -76,20 +74,22 @@ def _items_of(value: object) -> Mapping[Any, object]:
 
 
 def _attributes_of(value: object) -> dict[str, object]:
-    slots = (name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ()))
-    names = (*getattr(value, "__dict__", ()), *(name for name in slots if not name.startswith("__")))
+    names = list(getattr(value, "__dict__", ()))
+    for base in type(value).__mro__:
+        names += [slot for slot in vars(base).get("__slots__", ()) if not slot.startswith("__")]
     return {name: getattr(value, name, None) for name in names}
 
 
 def _with_members(container: Any, items: Mapping[Any, object], attributes: Mapping[str, object]) -> Any:
     """Return a copy of a container in which these items and attributes are replaced."""
-    kind: Any = type(container)
+    container_class: Any = type(container)
     if isinstance(container, tuple):
         values = [items.get(index, each) for index, each in enumerate(container)]
         is_named_tuple = hasattr(container, "_fields")
-        return kind(*values) if is_named_tuple else kind(values)
-    if isinstance(container, Mapping) and not isinstance(container, MutableMapping) and not attributes:
-        return kind({**container, **items})
+        return container_class(*values) if is_named_tuple else container_class(values)
+    is_read_only_mapping = isinstance(container, Mapping) and not isinstance(container, MutableMapping)
+    if is_read_only_mapping and not attributes:
+        return container_class({**container, **items})
     result = copy(container)
     for name, value in attributes.items():
         if name in getattr(result, "__dict__", ()):

@@ -23,7 +23,7 @@ from fedgen.errors import SettingError
 
 REFERENCE = re.compile(r"object:\w+-[0-9a-f]{12}")
 
-_USE_COUNTER = count()
+_PRIORITIES = count()
 
 
 @dataclass(eq=False)
@@ -34,15 +34,15 @@ class HeldObject:
         reference: Its name in the settings.
         value: The object.
         modules: The Python modules whose code it uses.
-        shared: Whether it is the user's own function or object, which may still change; false for a copy and for data.
-        last_use: A counter that decides between records with the same reference. The highest wins.
+        may_change: Whether it is the user's own function or callable object, rather than a copy or data.
+        priority: Of several records with the same reference, `lookup` returns the one with the highest priority.
     """
 
     reference: str
     value: Any = field(repr=False)
     modules: frozenset[str] = frozenset()
-    shared: bool = False
-    last_use: int = 0
+    may_change: bool = False
+    priority: int = 0
 
     def __post_init__(self) -> None:
         prefer([self])
@@ -50,9 +50,9 @@ class HeldObject:
 
     @cached_property
     def maker(self) -> Callable[..., Any]:
-        """A plain function that calls the object, or returns it if it is data or a module.
+        """A function with which the object is built like a component: it calls a factory, and returns anything else.
 
-        The function is pickled by its reference, and does not keep the object alive.
+        The function holds only the reference, so it neither keeps the object alive nor pickles it.
         """
         reference, value = self.reference, self.value
         is_factory = callable(value) and not is_module(value) and not is_collection(value)
@@ -61,7 +61,7 @@ class HeldObject:
             return get(reference)(**keywords) if is_factory else get(reference)
 
         make.__qualname__ = reference  # pickle looks this up, through the `__getattr__` of this module
-        make.__name__ = reference.removeprefix("object:").rpartition("-")[0]
+        make.__name__ = reference.removeprefix("object:").rpartition("-")[0]  # such as "Net"
         vars(make)["__signature__"] = inspect.signature(value) if is_factory else inspect.Signature()
         return make
 
@@ -69,7 +69,7 @@ class HeldObject:
         return self
 
     def __reduce__(self) -> tuple[type[None], tuple[()]]:
-        """Pickle it as None, as `receive` gives a process the objects."""
+        """Become None in a pickled experiment. The objects travel separately, and arrive through `receive`."""
         return type(None), ()
 
 
@@ -102,7 +102,7 @@ def references_in(value: object, key: str = "") -> Iterator[tuple[str, str]]:
 def prefer(objects: Iterable[HeldObject]) -> None:
     """Let `lookup` choose these. Two data sets may have one reference, as only a few samples are hashed."""
     for held in objects:
-        held.last_use = next(_USE_COUNTER)
+        held.priority = next(_PRIORITIES)
 
 
 def forget(objects: Iterable[HeldObject]) -> None:
@@ -113,7 +113,7 @@ def forget(objects: Iterable[HeldObject]) -> None:
 def lookup(reference: str) -> HeldObject | None:
     """Return the most recently preferred object with this reference, if any."""
     matches = [held for held in _HELD if held.reference == reference]
-    return max(matches, key=lambda held: held.last_use, default=None)
+    return max(matches, key=lambda held: held.priority, default=None)
 
 
 def find_held_objects(tables: Callable[[], object]) -> tuple[HeldObject, ...]:
@@ -142,8 +142,11 @@ def _raise_absent(reference: str) -> NoReturn:
 
 def absent(reference: str) -> type:
     """Return a class in place of a missing object, with which settings can be read. Calling it raises SettingError."""
-    members = {"accepts_any_parameter": True, "__init__": lambda *_, **__: _raise_absent(reference)}
-    return type("Absent", (), members)
+
+    def refuse(*arguments: object, **keywords: object) -> NoReturn:
+        _raise_absent(reference)
+
+    return type("Absent", (), {"accepts_any_parameter": True, "__init__": refuse})
 
 
 def receive(pickled: Mapping[str, bytes]) -> None:
@@ -151,7 +154,11 @@ def receive(pickled: Mapping[str, bytes]) -> None:
     received = {}
     for reference, contents in pickled.items():
         key = hash(contents)  # an object that is sent again is not unpickled again
-        received[key] = _RECEIVED.get(key) or HeldObject(reference, *pickle.loads(contents))
+        if key in _RECEIVED:
+            received[key] = _RECEIVED[key]
+        else:
+            value, modules = pickle.loads(contents)
+            received[key] = HeldObject(reference, value, modules)
     _RECEIVED.clear()
     _RECEIVED.update(received)
     prefer(received.values())
@@ -160,7 +167,7 @@ def receive(pickled: Mapping[str, bytes]) -> None:
 @contextmanager
 def standing_in(reference: str, value: object) -> Iterator[None]:
     """Let a reference mean another object for a while."""
-    held = HeldObject(reference, value)
+    held = HeldObject(reference, value)  # a new record registers itself, with the highest priority
     try:
         yield
     finally:
@@ -178,7 +185,7 @@ def is_graph(value: object) -> bool:
 
 
 def is_collection(value: object) -> bool:
-    """Return whether a value is a collection of samples or of data sets."""
+    """Return whether a value can be indexed or iterated, and is no text, class or torch module."""
     has_items = hasattr(type(value), "__getitem__") or hasattr(type(value), "__iter__")
     return has_items and not (isinstance(value, str | bytes | type) or is_module(value))
 

@@ -9,7 +9,7 @@ from dataclasses import is_dataclass
 from types import CodeType, SimpleNamespace
 from typing import Any
 
-from fedgen.custom.fingerprint import walk_code
+from fedgen.custom.bytecode import walk_code
 
 
 def fields_read(code: CodeType, name: str, options: Any) -> dict[str, object]:

@@ -18,7 +18,7 @@ def declares_path(annotation: object) -> bool:
     return "str" not in names and not {"Path", "PurePath", "PosixPath", "PathLike"}.isdisjoint(names)
 
 
-def with_paths(settings: Mapping[str, object], accepted: Mapping[str, Parameter]) -> dict[str, object]:
+def convert_declared_paths(settings: Mapping[str, object], accepted: Mapping[str, Parameter]) -> dict[str, object]:
     """Convert the settings whose parameters declare a path, or a list of paths."""
     converted = dict(settings)
     for name, value in settings.items():

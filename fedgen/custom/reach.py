@@ -1,26 +1,20 @@
-"""Finds the modules and module variables that custom code can reach, without reading arrays or samples.
+"""Finds the modules and module variables that custom code can reach, which a worker needs in order to run that code.
 
-`_Walker` reuses the traversal of two classes. `Hasher` (`fingerprint.py`) breaks any object into its `_parts`, and
-calls `digest` on each. `VariableReader` (`variables.py`) adds a work list: its `read` visits every variable in
-`_variables`, and visiting a function adds the globals that it reads. The walker overrides their hooks to record
-what they visit. The code is never run, so the result may include more than it uses.
+The code is never run, so the result may include more than it uses. No arrays or samples are read.
 """
 
 from __future__ import annotations
 
-import dis
 import re
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from fedgen.custom.fingerprint import global_names_in, walk_code
-from fedgen.custom.variables import READS_ANY_ATTRIBUTE, VariableReader, is_user_module
+from fedgen.custom.bytecode import global_names_in, walk_code, written_globals
+from fedgen.custom.variables import VariableReader, is_user_module
 
-FILLING_METHODS = ("append", "add", "setdefault")
 DYNAMIC_IMPORTS = {"import_module", "__import__"}
 
 
@@ -54,48 +48,81 @@ def find_reach(roots: Iterable[object], user_modules: Iterable[str] = (), string
 
     That code may import `user_modules` inside its functions, also by names among its own or the given `strings`.
     """
-    walker = _Walker({str(index): root for index, root in enumerate(roots)}, frozenset(user_modules))
-    walker.reach.strings.update(strings)
-    return walker.walk()
-
-
-class _Everything:
-    """A container of all names."""
-
-    def __contains__(self, name: object) -> bool:
-        return True
+    return _Walker(roots, user_modules, strings).walk()
 
 
 class _Walker(VariableReader):
-    """Visits the objects that its base class would hash, and also the attributes of data sets.
+    """Records in `reach` the objects that `VariableReader` would hash.
 
-    It uses only the traversal: `digest` records an object in `reach`, and returns no hash.
+    It inherits the traversal: `read` calls `digest` on each variable of `_work_list`, and that recurses into an
+    object's `_parts`. A function on the way adds its globals to the work list, and its bytecode to `_scan`.
     """
 
-    def __init__(self, roots: dict[str, object], user_modules: frozenset[str]) -> None:
-        super().__init__(roots, user_modules, moved=None, whole=_Everything())
-        self.reach = Reach()
-        self._postponed_code: list[tuple[CodeType, str]] = []
+    def __init__(self, roots: Iterable[object], user_modules: Iterable[str], strings: Iterable[str]) -> None:
+        super().__init__({str(index): root for index, root in enumerate(roots)}, user_modules)
+        self.reach = Reach(strings=set(strings))
+        self._functions_with_unscanned_imports: list[FunctionType] = []
         self._has_dynamic_imports = False
 
     def walk(self) -> Reach:
-        # 1. Follow the roots. `_follow_imports` only queues the imports inside functions, which may never run.
-        self.read()
+        # 1. Follow the roots, but not the imports inside functions, which may never run.
+        self._visit_work_list()
         self.reach.required = set(self.reach.modules)
 
         # 2. Follow these imports, and the modules that strings name, until nothing new is reached.
-        previous_count = -1
-        while self._postponed_code or len(self._variables) > previous_count:
-            previous_count = len(self._variables)
-            while self._postponed_code:
-                super()._follow_imports(*self._postponed_code.pop())
-            self._follow_named_modules()
-            self.read()
-        self.reach.unimported = self._late_imports - sys.modules.keys()
+        is_complete = False
+        while not is_complete:
+            variable_count = len(self._work_list)
+            while self._functions_with_unscanned_imports:
+                self._scan.scan_imports(self._functions_with_unscanned_imports.pop())
+            self._follow_strings()
+            self._visit_work_list()
+            is_complete = len(self._work_list) == variable_count and not self._functions_with_unscanned_imports
+        self.reach.unimported = self._scan.imported_in_functions - sys.modules.keys()
         return self.reach
 
+    def _visit_work_list(self) -> None:
+        """Visit all variables found so far, and record those that the code may read as `module.name`."""
+        self.read()
+        for module_name, module in self._scan.accessible_modules.items():
+            self.reach.modules.add(module_name)
+            self.reach.variables.update((module_name, name) for name in self._scan.attributes_read_from(module))
+
+    def _follow_strings(self) -> None:
+        """Reach what a string names as in "lab.nets.Dense", and the modules whose names the code may compute."""
+        imported = (self._scan.user_modules - {"__main__"}) & sys.modules.keys()
+        for string in self.reach.strings:
+            module, _, name = string.replace(":", ".").rpartition(".")
+            if module in imported and name in vars(sys.modules[module]):
+                self._add_variables(module, [name])
+        if self._has_dynamic_imports:
+            for module in _modules_with_computable_names(imported, self.reach.strings):
+                self._add_variables(module, vars(sys.modules[module]))
+
+    def _add_variables(self, module: str, names: Iterable[str]) -> None:
+        """Record these variables of a module, and add them to the work list."""
+        self.reach.modules.add(module)
+        for name in names:
+            if not name.startswith("__"):
+                self.reach.variables.add((module, name))
+                self._work_list[f"{module}.{name}"] = vars(sys.modules[module])[name]
+
+    def _record_function(self, function: FunctionType, module: str) -> None:
+        """Record a function of the user's, and the globals that it reads and writes."""
+        self.reach.modules.add(module)
+        self.reach.functions.append(function)
+        self.reach.variables.update((module, name) for name in self._globals_of(function))
+        self.reach.written.update((module, name) for name in written_globals(function))
+        for code in walk_code(function.__code__):
+            if DYNAMIC_IMPORTS.intersection(code.co_names):
+                self._has_dynamic_imports = True
+            if module != "__main__" and "globals" in global_names_in(code):  # `globals()` reaches all of the module
+                self._add_variables(module, vars(sys.modules[module]))
+
+    # The remaining methods override steps of the traversal.
+
     def digest(self, value: object) -> bytes:
-        """Record an object, and visit its parts."""
+        """Record an object, and visit its parts. No hash is needed, so each is b""."""
         if isinstance(value, str):
             self.reach.strings.add(value)
         elif not isinstance(value, int | float | bytes | None) and id(value) not in self._visited:
@@ -106,18 +133,23 @@ class _Walker(VariableReader):
         return b""
 
     def _parts(self, value: Any) -> Iterable[object]:
-        """Leave out the names of variables, attributes and modules, which are not among the code's strings."""
+        """Return what an object refers to, without mere names, which would end up in `reach.strings`."""
         if isinstance(value, CodeType):
             return value.co_consts
         if isinstance(value, dict):
             keys = [key for key in value if not (isinstance(key, str) and key.isidentifier())]
             return type(value), *keys, *value.values()
-        parts = super()._parts(value)
+        parts = super()._parts(value)  # which also hands a module to `_scan`; its only part is its name
         return () if isinstance(value, ModuleType) else parts
 
-    def _follow_imports(self, code: CodeType, package: str) -> None:
-        """Postpone the imports inside a function to the second step of `walk`."""
-        self._postponed_code.append((code, package))
+    def _scan_function(self, function: FunctionType) -> None:
+        """Leave the imports inside a function to the second step of `walk`."""
+        self._scan.scan_names(function)
+        self._functions_with_unscanned_imports.append(function)
+
+    def _is_kept_whole(self, variable: str) -> bool:
+        """Visit all fields of options such as `args`, and not only those that are read."""
+        return True
 
     def _array_parts(self, value: Any) -> Iterator[object]:
         """Skip the values of an array."""
@@ -137,71 +169,26 @@ class _Walker(VariableReader):
                 self.reach.variables.add((value.__module__, name))
         return super()._definition_parts(value)
 
-    def _variables_of(self, function: FunctionType) -> object:
-        """Record a function of the user's, and the globals that it reads and writes."""
+    def _visit_function(self, function: FunctionType) -> object:
+        """Record a function, and return the objects to visit next."""
         module = function.__globals__.get("__name__", "")
         if is_user_module(sys.modules.get(module)):
-            self.reach.modules.add(module)
-            self.reach.functions.append(function)
-            self.reach.variables.update((module, name) for name in self._globals_of(function))
-            self.reach.written.update((module, name) for name in _written_globals(function))
-            for code in walk_code(function.__code__):
-                self._has_dynamic_imports |= not DYNAMIC_IMPORTS.isdisjoint(code.co_names)
-                if module != "__main__" and "globals" in global_names_in(code):  # `globals()` reaches all of the module
-                    self._add_members(module, vars(sys.modules[module]))
-        # Functions that were sent by value have globals of their own, although their names are equal.
-        return super()._variables_of(function), self._globals_of(function)
+            self._record_function(function, module)
+        attributes = super()._visit_function(function)
+        # The work list has one value per name, but each unpickled function may have its own copy of a global.
+        return attributes, self._globals_of(function)
 
-    def _follow_named_modules(self) -> None:
-        """Reach what a string names as in "lab.nets.Dense", and the modules whose names the code may compute."""
-        imported = (self._importable_modules - {"__main__"}) & sys.modules.keys()
-        for string in self.reach.strings:
-            module, _, name = string.replace(":", ".").rpartition(".")
-            if module in imported and name in vars(sys.modules[module]):
-                self._add_members(module, [name])
-        if self._has_dynamic_imports:
-            # The code may build a name from a prefix, as in f"nets.{kind}", or from the words of its strings.
-            words = _words_in(" ".join(self.reach.strings))
-            prefixes = tuple(string for string in self.reach.strings if string.endswith((".", "_")))
-            for module in imported:
-                if module.startswith(prefixes) or _words_in(module.rpartition(".")[2]) <= words:
-                    self._add_members(module, vars(sys.modules[module]))
 
-    def _add_members(self, module: str, names: Iterable[str]) -> None:
-        """Record these variables of a module, and add them to the work list."""
-        self.reach.modules.add(module)
-        for name in names:
-            if not name.startswith("__"):
-                self.reach.variables.add((module, name))
-                self._variables[f"{module}.{name}"] = vars(sys.modules[module])[name]
-
-    def _add_attributes(self) -> None:
-        """Record the variables that the code may read as `module.name`."""
-        super()._add_attributes()
-        reads_all = bool(self._names_in_code & READS_ANY_ATTRIBUTE)
-        for name, module in self._user_modules.items():
-            self.reach.modules.add(name)
-            self.reach.variables.update(
-                (name, each) for each in vars(module) if reads_all or each in self._names_in_code
-            )
+def _modules_with_computable_names(modules: Iterable[str], strings: set[str]) -> Iterator[str]:
+    """Yield the modules whose names can be built from a prefix, as in f"nets.{kind}", or from the strings' words."""
+    words = _words_in(" ".join(strings))
+    prefixes = tuple(string for string in strings if string.endswith((".", "_")))
+    for module in modules:
+        last_name = module.rpartition(".")[2]
+        if module.startswith(prefixes) or _words_in(last_name) <= words:
+            yield module
 
 
 def _words_in(text: str) -> set[str]:
+    """Return the runs of letters in lower case: "Res_Net18" gives "res" and "net"."""
     return set(re.findall(r"[^\W\d_]+", text.lower()))
-
-
-def _written_globals(function: FunctionType) -> Iterator[str]:
-    """Yield the globals that a function assigns, or fills as in `NAME[key] = value` and `NAME.append(value)`."""
-    for code in walk_code(function.__code__):
-        instructions = [*dis.get_instructions(code)]
-        # The assignment `NAME[key] = value` begins at the same source position as its load of NAME.
-        item_assignments = {_start_of(current) for current in instructions if current.opname == "STORE_SUBSCR"}
-        for current, following in pairwise(instructions):
-            is_filled = _start_of(current) in item_assignments or following.argval in FILLING_METHODS
-            if current.opname == "STORE_GLOBAL" or (current.opname == "LOAD_GLOBAL" and is_filled):
-                yield current.argval
-
-
-def _start_of(instruction: dis.Instruction) -> object:
-    """Return the line and column at which an instruction's expression begins."""
-    return instruction.positions and (instruction.positions.lineno, instruction.positions.col_offset)

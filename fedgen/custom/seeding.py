@@ -55,6 +55,10 @@ HOOKS = {
 """Kind of component -> the methods that are seeded. Its constructor is seeded too."""
 
 WRAPPED_KINDS = {"wrapper": "method", "rule_wrapper": "rule"}
+"""A wrapper has the hooks of the kind that it wraps."""
+
+IDENTIFYING_FIELDS = ("round", "clients", "client", "purpose", "aggregates")
+"""The fields of a hook's arguments, such as its context, that enter its seed."""
 
 HOOKS_RETURNING_FUNCTIONS = ("state_evaluator", "gram_weights", "forger")
 """Hooks whose results fedgen calls later."""
@@ -65,19 +69,19 @@ MAY_ADD_NOISE = ("prepare_samples", "client_update", "client_sum", "sent", "comb
 
 @dataclass(frozen=True)
 class _Call:
-    """A running seeded call. `chunk_functions` numbers the functions that it passes to `Rows.map`."""
+    """A running seeded call. It numbers its chunk functions, so that each gets another seed."""
 
     kind: str
     seed: int
-    chunk_functions: Iterator[int] = field(default_factory=count)
+    chunk_function_numbers: Iterator[int] = field(default_factory=count)
 
 
-_ACTIVE: ContextVar[_Call | None] = ContextVar("seeded_call", default=None)
+_ACTIVE_CALL: ContextVar[_Call | None] = ContextVar("seeded_call", default=None)
 
 
 def is_seeded() -> bool:
     """Return whether the caller runs inside `seeded`."""
-    return _ACTIVE.get() is not None
+    return _ACTIVE_CALL.get() is not None
 
 
 @contextmanager
@@ -86,22 +90,22 @@ def seeded(kind: str, *key: object) -> Iterator[None]:
 
     Inside a call of the same kind, such as that of a wrapper, the random numbers continue instead of repeating.
     """
-    active = _ACTIVE.get()
+    active = _ACTIVE_CALL.get()
     if active is not None and active.kind == kind:
         yield
         return
-    description = repr([kind, *map(_identify, key)])
+    description = repr([kind, *map(_seed_material, key)])
     seed = int.from_bytes(sha256(description.encode()).digest()[:8], "little")
-    token = _ACTIVE.set(_Call(kind, seed))
+    token = _ACTIVE_CALL.set(_Call(kind, seed))
     try:
         with own_global_generators():
             seed_global_generators(seed)
             yield
     finally:
-        _ACTIVE.reset(token)
+        _ACTIVE_CALL.reset(token)
 
 
-def _identify(argument: Any) -> object:
+def _seed_material(argument: Any) -> object:
     """Return the numbers that distinguish one call of a hook from another, such as the round and the clients."""
     match argument:
         case int() | np.integer():
@@ -111,10 +115,10 @@ def _identify(argument: Any) -> object:
         case np.random.Generator():
             return argument.bit_generator.state
         case AttackContext():
-            return argument.receiver, _identify(argument.context)
+            return argument.receiver, _seed_material(argument.context)
     fields = getattr(argument, "__dict__", {})
-    known = [fields[name] for name in ("round", "clients", "client", "purpose", "aggregates") if name in fields]
-    return [each.tolist() if isinstance(each, Tensor) else _identify(each) for each in known]
+    known = [fields[name] for name in IDENTIFYING_FIELDS if name in fields]
+    return [each.tolist() if isinstance(each, Tensor) else _seed_material(each) for each in known]
 
 
 @dataclass(frozen=True)
@@ -143,19 +147,21 @@ class SeededHook:
     @property
     def __wrapped__(self) -> Any:
         """The class's own method, bound to the component."""
+        # `getattr(component, name)` would find this hook, so the method is taken from the class and bound by hand.
         member = inspect.getattr_static(type(self._component), self._name)
         return member.__get__(self._component, type(self._component)) if hasattr(member, "__get__") else member
 
     def __call__(self, *arguments: object, **keywords: object) -> Any:
-        result = self._seed_function(self.__wrapped__)(*arguments, **keywords)
+        seeded_method = self._seed_function(self.__wrapped__)
+        result = seeded_method(*arguments, **keywords)
         if self._name not in HOOKS_RETURNING_FUNCTIONS or result is None:
             return result
-        if isinstance(result, Evaluator):
+        if isinstance(result, Evaluator):  # a record with the function, from `state_evaluator`
             return replace(result, evaluate=self._seed_function(result.evaluate))
         return self._seed_function(result)
 
     def _seed_function(self, function: Callable[..., Any]) -> SeededFunction:
-        return SeededFunction(function, self._kind, (self._seed, self._name))
+        return SeededFunction(function, self._kind, key=(self._seed, self._name))
 
 
 def seed_hooks(kind: str, component: T, run_info: RunInfo | None) -> T:
@@ -195,10 +201,11 @@ class SeededChunks:
 
 def seed_chunks(function: Callable[[Tensor, slice], Tensor]) -> Callable[[Tensor, slice], Tensor]:
     """Seed a custom function that a hook passes to `Rows.map`, which calls it after the hook has returned."""
-    active = _ACTIVE.get()
+    active = _ACTIVE_CALL.get()
     if active is None:
         return function
-    parts = function, *getattr(function, "__dict__", {}).values()  # a built-in object may wrap a custom function
-    if not any(callable(component) and is_custom(component) for component in parts):
+    attributes = getattr(function, "__dict__", {}).values()  # a built-in object may wrap a custom function
+    has_custom_code = any(callable(each) and is_custom(each) for each in (function, *attributes))
+    if not has_custom_code:
         return function
-    return SeededChunks(function, (active.seed, next(active.chunk_functions)))
+    return SeededChunks(function, key=(active.seed, next(active.chunk_function_numbers)))

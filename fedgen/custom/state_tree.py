@@ -1,7 +1,12 @@
 """Stores the nested dictionaries of custom code without pickle: as tensors with a row per client, or as bytes.
 
 Both forms split such a *tree* into its tensors and its *structure*. The structure is JSON in which each container is
-tagged with its type, and each tensor is replaced by a note of where it is stored.
+tagged with its type, and each tensor is replaced by a note of where it is stored:
+
+    {"steps": [3, tensor]}  ->  {"dict": [["steps", {"list": [3, {"tensor": LOCATION}]}]]}
+
+For `write_trees` and `read_tree`, the location is a key of the client state. For `encode_tree` and `decode_tree`, it
+is [dtype, offset in the bytes, *shape]. `where` is always the path of a value for messages, such as "state['steps']".
 """
 
 from __future__ import annotations
@@ -74,7 +79,7 @@ def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: tor
 def encode_tree(tree: object, where: str, device: torch.device = HOST) -> bytes:
     """Encode a dictionary as a line of JSON and the bytes of its tensors, or as b"" if it is empty.
 
-    `where` names it in errors. Tensors that are not on the training `device` remember where they are.
+    `device` is the training device. A tensor that is kept on the CPU during GPU training stays there, and vice versa.
 
     >>> decode_tree(encode_tree({"sums": {3: torch.ones(2)}, "count": 2}, "context.send"))
     {'sums': {3: tensor([1., 1.])}, 'count': 2}
@@ -96,7 +101,7 @@ def encode_tree(tree: object, where: str, device: torch.device = HOST) -> bytes:
 
 
 def decode_tree(data: bytes, device: torch.device = HOST) -> dict[Any, Any]:
-    """Return a new copy of what `encode_tree` was given, with the tensors of the sender's device on this one."""
+    """Invert `encode_tree`. Tensors that were on the sender's training device are put on `device`."""
     if not data:
         return {}
     structure, _, payload = data.partition(b"\n")
@@ -134,7 +139,7 @@ def _to_structure(node: Any, where: str, store: Callable[[Tensor, str], object],
             return entry
         case Tensor():
             raise FedgenError(f"{where} is a sparse tensor; store its indices and values, or call to_dense()")
-        case np.ndarray() if node.dtype.kind in "biuf":
+        case np.ndarray() if node.dtype.kind in "biuf":  # booleans, integers and floats
             return {"array": {"tensor": store(torch.from_numpy(node.copy()), where)}}
         case np.number() | np.bool_():
             return convert(node.item(), where)
@@ -163,10 +168,13 @@ def _checked_key(key: object, where: str) -> str | int:
 def _from_structure(node: Any, load_tensor: Callable[[Any], Tensor]) -> Any:
     """Invert `_to_structure`."""
     match node:
-        case {"tensor": name, "on_host": on_host}:
-            return load_tensor(name).to(HOST if on_host else device_of(device_name("auto")))
-        case {"tensor": name}:
-            return load_tensor(name)
+        case {"tensor": location, "on_host": True}:
+            return load_tensor(location).to(HOST)
+        case {"tensor": location, "on_host": False}:
+            gpu_if_available = device_of(device_name("auto"))
+            return load_tensor(location).to(gpu_if_available)
+        case {"tensor": location}:
+            return load_tensor(location)
         case {"array": tensor}:
             return _from_structure(tensor, load_tensor).cpu().numpy()
         case {"dict": items}:

@@ -47,16 +47,20 @@ class Trace:
     def of(cls, error: BaseException) -> Trace:
         if isinstance(stored := getattr(error, TRACE, None), Trace):
             return stored
-        places = _user_frames(error)
+        places = _user_places(error)
         summary = TracebackException.from_exception(error)
         origin = f"{type(error).__name__} {places or summary.stack[-1:]}"
         full = "".join(summary.format())
-        # Keep only the user's frames, in the exception and in its chain of causes.
-        chained: TracebackException | None = summary
-        while chained is not None:
-            chained.stack[:] = [frame for frame in chained.stack if is_user_code(frame.filename)]
-            chained = chained.__cause__ or chained.__context__
-        return cls(places, origin, "".join(summary.format()) if places else "", full)
+        _remove_library_frames(summary)
+        user = "".join(summary.format()) if places else ""
+        return cls(places, origin, user, full)
+
+
+def _remove_library_frames(summary: TracebackException | None) -> None:
+    """Keep only the user's frames, in an exception's summary and in those of its causes."""
+    while summary is not None:
+        summary.stack[:] = [frame for frame in summary.stack if is_user_code(frame.filename)]
+        summary = summary.__cause__ or summary.__context__
 
 
 _RECENT_DESCRIPTIONS: deque[ExceptionText] = deque(maxlen=64)
@@ -112,20 +116,21 @@ def describe_exception(error: BaseException) -> ExceptionText:
 
 
 def format_exception(error: BaseException) -> str:
-    """Describe an error that the caller handles. Debug mode raises it instead, unless fedgen's message says more."""
-    if place_of(error) or not isinstance(error, FedgenError | ImportError):
+    """Return `describe_exception` for an error that the caller handles. Debug mode raises the error instead."""
+    is_self_explanatory = isinstance(error, FedgenError | ImportError) and not place_of(error)
+    if not is_self_explanatory:
         raise_if_debugging(error)
     return describe_exception(error)
 
 
 def place_of(error: BaseException) -> str:
     """Return the outermost and the innermost line in user code, as either may be wrong: ``fit.py:8 -> net.py:3``."""
-    places = _user_frames(error)
+    places = _user_places(error)
     first_and_last = dict.fromkeys(places[:1] + places[-1:])
     return " -> ".join(f"{cell_of(file) or Path(file).name}:{line}" for file, line in first_and_last)
 
 
-def _user_frames(error: BaseException) -> tuple[tuple[str, int], ...]:
+def _user_places(error: BaseException) -> tuple[tuple[str, int], ...]:
     if isinstance(stored := getattr(error, TRACE, None), Trace):
         return stored.places
     places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__)]
@@ -153,7 +158,7 @@ def trace_of(error: BaseException) -> Trace | None:
 
 def _find_user_error(error: BaseException | None) -> BaseException | None:
     """Return the first exception with frames in user code, among an error and its causes."""
-    while error is not None and not _user_frames(error):
+    while error is not None and not _user_places(error):
         error = error.__cause__
     return error
 
@@ -188,13 +193,14 @@ def sendable(error: Exception) -> Exception:
 
 @contextmanager
 def showing_user_frames() -> Iterator[None]:
-    """Give an error the user's frames: for notebooks, and as a note if Python would not print them as its cause."""
+    """Make a FedgenError that leaves the block show the user's lines that led to it."""
     try:
         yield
     except FedgenError as error:
         trace = trace_of(error)
         if trace and trace.user:
-            error.user_traceback = trace.user
-            if _find_user_error(error) is None:
+            error.user_traceback = trace.user  # which notebooks display
+            is_printed_as_cause = _find_user_error(error) is not None
+            if not is_printed_as_cause:
                 keep_trace(error)
         raise

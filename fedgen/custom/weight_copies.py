@@ -19,7 +19,7 @@ from fedgen.errors import SettingError
 
 Convert = Callable[[Tensor], Tensor]
 
-_ON_GPU: WeakValueDictionary[tuple[object, ...], Tensor] = WeakValueDictionary()
+_USERS_GPU_WEIGHTS: WeakValueDictionary[tuple[object, ...], Tensor] = WeakValueDictionary()
 """The weights that the user's own modules have on a GPU, by `_key_of`."""
 
 
@@ -33,7 +33,7 @@ def is_hugging_face(module: object) -> bool:
 
 
 def has_layer_from_package(package: str, module: nn.Module) -> bool:
-    return any(is_from_package(package, part) for part in module.modules())
+    return any(is_from_package(package, layer) for layer in module.modules())
 
 
 def contains_hugging_face(module: object) -> bool:
@@ -43,15 +43,16 @@ def contains_hugging_face(module: object) -> bool:
 def check_supported(module: nn.Module) -> None:
     """Raise SettingError for a module that is spread over several devices, or whose weights cannot be saved."""
     kind = type(module).__name__
-    for part in module.modules():
-        devices = sorted({str(device) for device in vars(part).get("hf_device_map", {}).values()})
+    for layer in module.modules():
+        devices = sorted({str(device) for device in vars(layer).get("hf_device_map", {}).values()})
         if len(devices) > 1 or devices == ["disk"]:
             raise SettingError(
                 f"device_map has spread the {kind} over the devices {', '.join(devices)}, and a client trains on one "
                 'device; leave device_map out or set it to {"": 0}, and load the model in 4 bits if it does not fit'
             )
     for name, weight in module.named_parameters():
-        if type(weight).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+        overrides_operators = type(weight).__torch_dispatch__ is not Tensor.__torch_dispatch__  # as in torchao
+        if overrides_operators:
             raise SettingError(
                 f"the weight {name!r} of the {kind} is a {type(weight).__name__}, which safetensors cannot store; "
                 "use plain tensors, or quantise the model with bitsandbytes"
@@ -86,16 +87,16 @@ def _convert_scales(layer: Any, copies: dict[int, Any], convert: Convert) -> Non
     """
     weight = copies[id(layer.weight)]
     if hasattr(weight, "quant_state"):
-        weight.module = None  # the original layer
+        weight.module = None  # it would still refer to the original layer
         weight.quant_state = copy_quant_state(layer.weight.quant_state, convert)
         copies[id(layer.weight.quant_state)] = weight.quant_state
     elif weight.dtype == torch.int8:
-        # The first forward pass moves the scales from the weight to the layer. A copy begins before that.
+        # The first forward pass moves the scales from the weight to the layer. The copy is set back to before it.
         weight.CB = weight.data
         weight.SCB = convert(layer.state.SCB if weight.SCB is None else weight.SCB)
         state = copy(layer.state)
-        state.reset_grads()
-        state.idx = None
+        state.reset_grads()  # despite its name, this drops the layer's codes and scales
+        state.idx = None  # the outlier columns of the last input
         copies[id(layer.state)] = state
 
 
@@ -126,13 +127,13 @@ def load_4_bit_weights(module: nn.Module, tensors: dict[str, Tensor]) -> dict[st
 
 def remember_gpu_weights(module: nn.Module) -> None:
     """Let `to_device_once` find the weights of the user's own module, for as long as that lives."""
-    _ON_GPU.update({_key_of(weight): weight for weight in module.parameters() if weight.is_cuda})
+    _USERS_GPU_WEIGHTS.update({_key_of(weight): weight for weight in module.parameters() if weight.is_cuda})
 
 
 def to_device_once(tensor: Tensor, device: torch.device) -> Tensor:
     """Move a tensor that is only read. If the user's module has an equal one on that GPU, share its memory."""
     moved = tensor.to(device)
-    known = _ON_GPU.get(_key_of(moved)) if _ON_GPU and moved.is_cuda else None
+    known = _USERS_GPU_WEIGHTS.get(_key_of(moved)) if _USERS_GPU_WEIGHTS and moved.is_cuda else None
     return known.data if known is not None and torch.equal(known.data, moved) else moved
 
 

@@ -117,7 +117,7 @@ class CurrentVariables:
             imported = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
             modules = {*imported, *own_sources.modules_of(own_sources.custom_modules({"": names}))}
             moved = (str(move.new), str(move.old)) if move else None
-            self._known[names, move, whole] = variables_read_by(roots, modules, moved, whole)
+            self._known[names, move, whole] = variables_read_by(roots, modules, moved_folder=moved, hashed_whole=whole)
         return self._known[names, move, whole]
 
 

@@ -44,7 +44,7 @@ class _StructureHasher(VariableReader):
     """Hashes a module with its code and attributes, but only the shapes of its parameters and buffers."""
 
     def __init__(self, module: nn.Module) -> None:
-        super().__init__({}, frozenset(), None, ())
+        super().__init__(roots={})
         tensors: list[Any] = [*module.parameters(), *module.buffers()]
         for layer in module.modules():  # spectral and weight normalisation keep the weight that they have computed
             tensors += [getattr(layer, getattr(hook, "name", ""), None) for hook in layer._forward_pre_hooks.values()]

@@ -1,0 +1,40 @@
+"""Reads from the bytecode of a function which globals it uses, without running it."""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Iterator
+from itertools import pairwise
+from types import CodeType, FunctionType
+
+FILLING_METHODS = ("append", "add", "setdefault")
+
+
+def walk_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code of a function, and that of the functions and classes which it defines."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from walk_code(constant)
+
+
+def global_names_in(code: CodeType) -> Iterator[str]:
+    """Yield the global and built-in names that a code object reads."""
+    return (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
+
+
+def written_globals(function: FunctionType) -> Iterator[str]:
+    """Yield the globals that a function assigns, or fills as in `NAME[key] = value` and `NAME.append(value)`."""
+    for code in walk_code(function.__code__):
+        instructions = [*dis.get_instructions(code)]
+        # The assignment `NAME[key] = value` begins at the same source position as its load of NAME.
+        item_assignments = {_start_of(current) for current in instructions if current.opname == "STORE_SUBSCR"}
+        for current, following in pairwise(instructions):
+            is_filled = _start_of(current) in item_assignments or following.argval in FILLING_METHODS
+            if current.opname == "STORE_GLOBAL" or (current.opname == "LOAD_GLOBAL" and is_filled):
+                yield current.argval
+
+
+def _start_of(instruction: dis.Instruction) -> object:
+    """Return the line and column at which an instruction's expression begins."""
+    return instruction.positions and (instruction.positions.lineno, instruction.positions.col_offset)
