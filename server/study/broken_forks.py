@@ -19,13 +19,13 @@ class ForkExaminer:
     def __init__(self) -> None:
         self._tried: set[str] = set()
 
-    def is_stuck(self, watch: ForkWatch, experiment: Experiment, has_begun: bool, interrupt: Interrupt) -> bool:
-        """Return whether a silent fork will never answer. A run `has_begun` once it has loaded its data."""
+    def is_stuck(self, watch: ForkWatch, experiment: Experiment, has_loaded_data: bool, interrupt: Interrupt) -> bool:
+        """Return whether a silent fork will never answer."""
         watch.look()
         if watch.is_deadlocked:
             BROKEN_FORKS.symptom = f"a forked process was deadlocked, probably as {CAUSE}"
             return True
-        return not has_begun and watch.is_suspect and self.cannot_load(experiment, interrupt)
+        return not has_loaded_data and watch.is_suspect and self.cannot_load(experiment, interrupt)
 
     def cannot_load(self, experiment: Experiment, interrupt: Interrupt) -> bool:
         """Return whether forks are known to be broken, or fail at loading the data, which this process can do."""

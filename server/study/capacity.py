@@ -39,17 +39,19 @@ class RunSize:
     """What one run takes of the cluster at `address`.
 
     Attributes:
-        workers, cpus, per_gpu: The number of its workers, the CPUs of each, and how many share a GPU (0 on CPUs).
-        node_bytes: Its memory on all nodes together.
-        max_runs: The number of runs for which the head has memory.
+        workers: The number of its workers.
+        cpus: The CPUs of each worker.
+        workers_per_gpu: How many workers share a GPU; 0 if they train on CPUs.
+        bytes_on_nodes: Its memory on all nodes together.
+        max_runs_on_head: The number of runs for which the head has memory.
     """
 
     address: str | None
     workers: int
     cpus: int
-    per_gpu: int
-    node_bytes: int
-    max_runs: int
+    workers_per_gpu: int
+    bytes_on_nodes: int
+    max_runs_on_head: int
 
 
 def measure_run(experiment: Experiment) -> RunSize | None:
@@ -60,21 +62,21 @@ def measure_run(experiment: Experiment) -> RunSize | None:
     runtime = experiment.runtime
     if runtime.workers == "auto" and runtime.is_collective:  # its updates may need the memory of all GPUs
         return None
-    connection = connect(runtime.address, 1)
+    connection = connect(runtime.address, workers=1)
     try:
         experiment = resolve_device(experiment, int(connection.ray.cluster_resources().get("GPU", 0)))
-        nodes = _worker_nodes(connection.ray) or [Node.of(connection.ray.nodes()[0], 1)]
+        nodes = _worker_nodes(connection.ray) or [Node.of(connection.ray.nodes()[0], workers=1)]
     finally:
         disconnect(connection)
-    head_bytes, node_bytes = _bytes_of_run(experiment, nodes[0])
+    head_bytes, bytes_on_nodes = _bytes_of_run(experiment, nodes[0])
     free_bytes = available_bytes() or nodes[0].memory_bytes
     return RunSize(
         address=runtime.address,
         workers=1 if runtime.workers == "auto" else runtime.workers,
         cpus=experiment.training.threads,
-        per_gpu=workers_per_gpu(experiment),
-        node_bytes=node_bytes,
-        max_runs=max(1, int(USABLE_MEMORY_SHARE * free_bytes / head_bytes)),
+        workers_per_gpu=workers_per_gpu(experiment),
+        bytes_on_nodes=bytes_on_nodes,
+        max_runs_on_head=max(1, int(USABLE_MEMORY_SHARE * free_bytes / head_bytes)),
     )
 
 
@@ -91,7 +93,7 @@ class Capacity:
     requested: int
 
 
-_REQUESTS: list[Any] = []
+_PLACEMENT_GROUPS: list[Any] = []
 """The pending placement groups of this process, one for each requested run."""
 
 
@@ -100,48 +102,53 @@ def follow_cluster(size: RunSize, unfinished: int) -> Capacity:
 
     Autoscalers add nodes for pending placement groups. Unlike `request_resources`, these end with this process.
     """
-    connection = connect(size.address, 1)
+    connection = connect(size.address, workers=1)
     try:
         ray = connection.ray
-        limit_by_workers = max(1, WorkerPlaces(ray, size.cpus, size.per_gpu).places(0) // size.workers)
+        fitting_workers = WorkerPlaces(ray, size.cpus, size.workers_per_gpu).places(workers=0)
+        limit_by_workers = max(1, fitting_workers // size.workers)
         cluster_bytes = sum(node.memory_bytes + node.store_bytes for node in _worker_nodes(ray))
-        limit_by_memory = max(1, int(USABLE_MEMORY_SHARE * cluster_bytes / size.node_bytes))
-        wanted = min(unfinished, size.max_runs)
+        limit_by_memory = max(1, int(USABLE_MEMORY_SHARE * cluster_bytes / size.bytes_on_nodes))
+        wanted = min(unfinished, size.max_runs_on_head)
         is_short_of_memory = limit_by_memory < limit_by_workers  # then some workers are idle already
         requested = 0 if is_short_of_memory else max(0, wanted - limit_by_workers)
         _request_room(ray, size, requested)
-        return Capacity(min(wanted, limit_by_workers, limit_by_memory), requested)
+        return Capacity(fitting=min(wanted, limit_by_workers, limit_by_memory), requested=requested)
     finally:
         disconnect(connection)
 
 
 def _request_room(ray: ModuleType, size: RunSize, runs: int) -> None:
     """Keep one placement group pending for each of so many runs. The groups only signal demand, and are never used."""
-    granted = [group for group in _REQUESTS if ray.util.placement_group_table(group).get("state") == "CREATED"]
+    granted = [group for group in _PLACEMENT_GROUPS if ray.util.placement_group_table(group).get("state") == "CREATED"]
     # A granted group blocks the resources that it was meant to attract, and must be removed. Pending groups would
     # take these resources at once, so all are removed until the next call.
     count = 0 if granted else runs
-    while len(_REQUESTS) > count:
-        ray.util.remove_placement_group(_REQUESTS.pop())
-    bundle = {"CPU": size.cpus, "GPU": 1 / size.per_gpu} if size.per_gpu else {"CPU": size.cpus}
-    while len(_REQUESTS) < count:
-        _REQUESTS.append(ray.util.placement_group([bundle] * size.workers))
+    while len(_PLACEMENT_GROUPS) > count:
+        ray.util.remove_placement_group(_PLACEMENT_GROUPS.pop())
+    bundle = {"CPU": size.cpus, "GPU": 1 / size.workers_per_gpu} if size.workers_per_gpu else {"CPU": size.cpus}
+    while len(_PLACEMENT_GROUPS) < count:
+        _PLACEMENT_GROUPS.append(ray.util.placement_group([bundle] * size.workers))
 
 
 def _worker_nodes(ray: ModuleType) -> list[Node]:
-    return [Node.of(entry, 1) for entry in ray.nodes() if entry["Alive"] and entry["Resources"].get("CPU")]
+    return [Node.of(entry, workers=1) for entry in ray.nodes() if entry["Alive"] and entry["Resources"].get("CPU")]
 
 
 def _bytes_of_run(experiment: Experiment, node: Node) -> tuple[int, int]:
     """Estimate the memory of a run's coordinator, and of its share of the cluster if it has one worker."""
+    # Only sizes are needed, so skip the trial forward pass of a custom model, which may need a GPU.
     probe = ProbeResult.without_trial("") if custom_model_keys(experiment) else None
     federation = Federation(experiment, probe=probe, on_host=True)
-    if federation.method_traits.own_server:  # whose data and model are unknown
+    if federation.method_traits.own_server:  # a Flower app, whose data and model are unknown
         return PROCESS_BYTES, PROCESS_BYTES
     state = loop_of(experiment).initial_handles(federation)
     layout = federation.method.layout
-    client_bytes = ceil(kept_rows(federation) * experiment.data.clients * layout.size * layout.dtype.itemsize)
+    models_per_client = kept_rows(federation)  # the size of the state that a client keeps between rounds
+    client_bytes = ceil(models_per_client * experiment.data.clients * layout.size * layout.dtype.itemsize)
     state_bytes = sum(value.nbytes for value in state.values())
     on_head = PROCESS_BYTES + federation.data.dataset_bytes + STATE_COPIES * state_bytes + client_bytes
-    needs = needs_of(federation, state, -federation.method.setup_rounds, [node])
-    return on_head, max(1, needs.per_worker + needs.per_node + needs.spread)
+    first_round = -federation.method.setup_rounds  # setup rounds have negative numbers
+    needs = needs_of(federation, state, first_round, [node])
+    in_object_store = needs.per_node + needs.spread
+    return on_head, max(1, needs.per_worker + in_object_store)

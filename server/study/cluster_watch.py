@@ -8,7 +8,8 @@ from time import monotonic
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.study.capacity import Capacity, RunSize, follow_cluster
-from fedgen.server.study.processes import PoolProcess, ProcessCall
+from fedgen.server.study.pool_process import PoolProcess
+from fedgen.server.study.processes import ProcessCall
 
 INTERVAL_S = 1.0
 

@@ -6,9 +6,7 @@ from collections.abc import Mapping
 
 from fedgen.server.compare.differences import as_hashable, result_affecting_settings
 from fedgen.server.compare.runs import changed_settings
-from fedgen.server.study.matching import (
-    nest_settings,
-)
+from fedgen.server.study.stored_settings import nest_settings
 from fedgen.settings import completion
 from fedgen.settings.experiment import Experiment
 

@@ -27,9 +27,13 @@ Tables = Mapping[str, object]
 NO_TABLES: Tables = MappingProxyType({})
 
 
-def matches(point: Point, case: Point, common: Tables = NO_TABLES) -> bool:
-    """Return whether a run has the settings of `case`. A list matches any item; a name matches a component."""
-    for key, wanted in case.items():
+def matches(point: Point, condition: Point, common: Tables = NO_TABLES) -> bool:
+    """Return whether a run meets a condition. A list matches any of its items, and a name matches a component.
+
+    >>> matches({"aggregation.rule": {"name": "flag", "rank": 2}}, {"aggregation.rule": ["flag", "krum"]})
+    True
+    """
+    for key, wanted in condition.items():
         value = _look_up(point, common, key)
         alternatives = wanted if isinstance(wanted, list) else [wanted]
         if not any(_is_match(value, alternative) for alternative in alternatives):
@@ -57,12 +61,13 @@ def _look_up(point: Point, common: Tables, key: str) -> object:
 
 def check_conditions(sweep: Sweep, common: Tables, experiments: Iterable[Experiment], source: str) -> None:
     """Refuse a condition on a setting that no run has, which would never hold."""
-    conditions = [("when", rule.case) for rule in sweep.when] + [("skip", case) for case in sweep.skip]
+    conditions = [("when", entry.case) for entry in sweep.when]
+    conditions += [("skip", condition) for condition in sweep.skip]
     if not conditions:
         return
     tables = [common, *(experiment.model_dump() for experiment in experiments)]
-    for name, case in conditions:
-        for key in case:
+    for name, condition in conditions:
+        for key in condition:
             is_varied = any(_look_up(point, NO_TABLES, key) is not ABSENT for point in _varied_points(sweep))
             is_in_a_run = any(get(table, key, ABSENT) is not ABSENT for table in tables)
             if not is_varied and not is_in_a_run:
@@ -80,7 +85,7 @@ def check_labels(sweep: Sweep, common: Tables, experiments: Iterable[Experiment]
         names = path.split(".")
         suffixes.update(".".join(names[start:]) for start in range(len(names)))
     for label_path in sweep.labels:
-        key = label_path.partition(VALUES_SEPARATOR)[0]
+        key = label_path.partition(VALUES_SEPARATOR)[0]  # "rule.values.krum" labels a value of "rule"
         if key not in suffixes:
             raise _unknown_setting(f"{source}: sweep.labels", key, suffixes)
 
@@ -95,7 +100,8 @@ def _varied_points(sweep: Sweep) -> Iterator[Point]:
     """Yield every assignment that the sweep makes, each as a point by itself."""
     for table in (sweep.grid, *sweep.zip):
         yield from ({key: value} for key, values in table.items() for value in values)
-    yield from (*sweep.list, *(rule.set for rule in sweep.when))
+    yield from sweep.list
+    yield from (entry.set for entry in sweep.when)
 
 
 def _dotted_keys(table: Tables, prefix: str = "") -> Iterator[str]:

@@ -14,11 +14,8 @@ from pathlib import Path
 from fedgen import registry
 from fedgen.aggregation.function import FunctionRule
 from fedgen.attacks.function import FunctionAttack
-from fedgen.basics.json_types import Table
 from fedgen.custom.origin import names_custom_code
-from fedgen.data.hub_datasets import dataset_revision
 from fedgen.errors import SettingError
-from fedgen.federation.pretrained import DATASETS, hub_dataset, list_hub_models, pin_revisions
 from fedgen.files.keys import get
 from fedgen.server.store import file_names
 from fedgen.server.store.run_folder import read_object
@@ -31,6 +28,7 @@ USE_ANOTHER_FOLDER = "name another folder with --out (out= in Python)"
 
 
 def begun_folders(index: Index) -> list[Path]:
+    """Return the folders of the runs that have begun. A run writes its resolved settings when it begins."""
     return [folder for folder in index.folders if (folder / file_names.RESOLVED).is_file()]
 
 
@@ -44,15 +42,14 @@ def is_done(folder: Path, run: PlannedRun) -> bool:
     if state not in ("completed", "degraded"):
         return False
     has_original_rounds = run.name.endswith(run.id)
-    return has_original_rounds or _planned_rounds(run_folder) >= run.experiment.federation.rounds
+    return has_original_rounds or _read_round_count(run_folder) >= run.experiment.federation.rounds
 
 
 def was_continued(folder: Path, run: PlannedRun) -> bool:
-    """Return whether a run was selected and continued beyond the requested rounds, and so has completed them."""
+    """Return whether `sweep.select.rounds` has extended a run, which has therefore completed the requested rounds."""
     run_folder = folder / file_names.RUNS / run.name
-    return (run_folder / file_names.RESOLVED).is_file() and _planned_rounds(
-        run_folder
-    ) > run.experiment.federation.rounds
+    has_begun = (run_folder / file_names.RESOLVED).is_file()
+    return has_begun and _read_round_count(run_folder) > run.experiment.federation.rounds
 
 
 def legacy_notes(folder: Path, runs: Sequence[PlannedRun]) -> list[str]:
@@ -90,36 +87,6 @@ def with_rounds(run: PlannedRun, rounds: int) -> PlannedRun:
     return replace(run, id=compute_run_id(experiment, rounds), experiment=experiment)
 
 
-def _planned_rounds(folder: Path) -> int:
+def _read_round_count(folder: Path) -> int:
     planned: int = tomllib.loads((folder / file_names.RESOLVED).read_text("utf-8"))["federation"]["rounds"]
     return planned
-
-
-def choose_hub_revisions(index: Index, runs: Sequence[PlannedRun], resizings: dict[str, Table]) -> dict[str, str]:
-    """Return {model or data set of the Hub: commit} for all runs of a study, keeping those with which it began.
-
-    `resizings` is the cache of `pin_revisions`.
-    """
-    revisions = _read_revisions(index)
-    for run in runs:  # the others get the newest commit
-        source = hub_dataset(run.experiment)
-        if source and not source.params.get("revision") and f"{DATASETS}{source.name}" not in revisions:
-            revisions[f"{DATASETS}{source.name}"] = dataset_revision(source.name, None)
-        is_pinned = run.experiment.model.params.get("revision") or run.experiment.data.dataset.params.get("revision")
-        if not is_pinned:
-            for model in list_hub_models(pin_revisions(run.experiment, revisions, resizings)):
-                revisions.setdefault(model.name, model.revision)
-    return revisions
-
-
-def _read_revisions(index: Index) -> dict[str, str]:
-    """Return the commits that the stored runs have used."""
-    revisions: dict[str, str] = {}
-    for folder in begun_folders(index):
-        environment = read_object(folder / file_names.ENVIRONMENT)
-        for model in get(environment, "pretrained.models", []):
-            revisions[model["name"]] = model["revision"]
-        dataset_name = get(environment, "hub_dataset.name")
-        if dataset_name:
-            revisions[f"{DATASETS}{dataset_name}"] = get(environment, "hub_dataset.revision")
-    return revisions

@@ -1,12 +1,14 @@
 """Builds a study's index, which lists the runs of this command and of earlier ones in the same folder.
 
-The index is stored as study.json. These of its fields describe the runs:
+The index is stored as study.json. Besides the display options of [sweep], it has these fields:
 
-- `base`: the *decisive* settings of the first run, which are all that may affect a result.
+- `base`: all settings of the first run that may affect a result.
 - `runs`: each run's *point*, the settings that the sweep gives it.
 - `unlike`: all settings in which a run differs from `base`, including defaults.
+- `axes`: the keys that vary, in groups that vary together.
 - `asked`: the runs that the last command has asked for.
 - `longer`: the runs that were continued for more rounds, by their new ids.
+- `other_labels`: the labels of the duplicates that were merged into a run.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ def _index_of_runs(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> In
     """Build the index of this command's runs alone."""
     settings = {run.name: result_affecting_settings(run.experiment.model_dump(mode="json")) for run in runs}
     base: Table = settings[runs[0].name]
-    points: dict[str, Any] = {run.name: strict(dict(run.point)) for run in runs}
+    points: dict[str, Any] = {run.name: strict(dict(run.point)) for run in runs}  # as strict JSON, without NaN
     return Index(
         folder=folder,
         name=runs[0].experiment.experiment.name,
@@ -68,14 +70,15 @@ def _index_of_runs(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> In
 
 def _check_common_settings(stored: Index, new: Index, experiment: Experiment) -> None:
     """Raise SettingError if a setting has changed that varies in neither index."""
-    varying_keys = {"data.dataset.reading"}  # its default changes between versions; the samples are compared instead
+    # The version of the data reader may differ too, as a study compares the samples that it gives instead.
+    varying_keys = {"data.dataset.reading"}
     for point in (*stored.runs.values(), *new.runs.values()):
         varying_keys.update(point)
     changes = []
-    for key, values in changed_common_settings(stored.base, experiment).items():
+    for key, (old_value, new_value) in changed_common_settings(stored.base, experiment).items():
         varies = any(is_within(key, varying) for varying in varying_keys)
-        if not varies and not _has_more_rounds(key, *values):
-            before, now = format_distinctly(values)
+        if not varies and not _has_more_rounds(key, old_value, new_value):
+            before, now = format_distinctly([old_value, new_value])
             changes.append(f"{key} was {before}, is {now}")
     if changes:
         raise SettingError(
@@ -96,9 +99,11 @@ def _merge(stored: Index, new: Index, runs: Sequence[PlannedRun]) -> Index:
     points = dict(stored.runs)
     for name, point in new.runs.items():
         points[name] = {**points.get(name, {}), **point}
-    earlier_differences = {}  # from the new base
+    # `base` may have changed, so the earlier runs are compared with the new one.
+    earlier_differences = {}
     for name, differences in stored.unlike.items():
-        earlier_differences[name] = changed_settings(new.base, {**stored.base, **differences})
+        settings = {**stored.base, **differences}
+        earlier_differences[name] = changed_settings(new.base, settings)
     earlier_labels = {name: labels for name, labels in stored.other_labels.items() if name not in new.runs}
     # A run that is continued for more rounds has a new id, but keeps its folder.
     names_by_new_id = {run.id: run.name for run in runs if not run.name.endswith(run.id)}

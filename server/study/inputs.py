@@ -23,7 +23,7 @@ CHECKPOINTS = 4
 def read_tables(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
     """Return the tables of an experiment or its file, its name in messages, and the folders of the user's modules."""
     if isinstance(experiment, Experiment):
-        register_objects(experiment)
+        register_objects(experiment)  # the tables have only the names of its Python objects
         return _explicit_tables(experiment), "experiment", [*experiment.search_path]
     path = Path(experiment)
     return tables_of(read_text(path), str(path)), str(path), [module_folder_of(path)]
@@ -36,11 +36,12 @@ def _explicit_tables(experiment: Experiment) -> Table:
     """
     defaults = Experiment(model={"name": experiment.model.name}).model_dump()
     tables = deepcopy(experiment.model_dump())
-    explicit = {}
-    for name, table in tables.items():
-        explicit[name] = {
-            key: value for key, value in table.items() if key == "name" or value != defaults[name].get(key)
-        }
+    explicit: Table = {}
+    for section, table in tables.items():
+        explicit[section] = {}
+        for key, value in table.items():
+            if key == "name" or value != defaults[section].get(key):  # `defaults` has this model's name too
+                explicit[section][key] = value
     # An explicit "cpu" equals the default, but turns off the warning about an idle GPU.
     if "device" in experiment.training.model_fields_set:
         explicit["training"]["device"] = experiment.training.device
@@ -52,16 +53,16 @@ def _explicit_tables(experiment: Experiment) -> Table:
 
 
 def with_study_defaults(tables: Table) -> Table:
-    """Add defaults for many short runs: fewer checkpoints, and reports without report items."""
+    """Add the defaults that make many short runs cheaper: fewer checkpoints, and no work on reports during a run."""
     rounds = tables.get("federation", {}).get("rounds", Experiment().federation.rounds)
     runtime = tables.get("runtime", {})
-    every = int(Experiment().runtime.checkpoint_every)
+    checkpoint_every = int(Experiment().runtime.checkpoint_every)
     if isinstance(rounds, int):  # anything else is refused later
-        every = max(every, rounds // CHECKPOINTS)
+        checkpoint_every = max(checkpoint_every, rounds // CHECKPOINTS)
     return {
         **tables,
         "tracking": {"report": False, **tables.get("tracking", {})},
-        "runtime": {"checkpoint_every": every, **runtime},
+        "runtime": {"checkpoint_every": checkpoint_every, **runtime},
     }
 
 
@@ -89,7 +90,8 @@ def _check_data_sets_differ(key: str, data_sets: Sequence[object], names: Sequen
     """Raise SettingError if two objects have the same name, which hashes only some of their samples."""
     for position, name in enumerate(names):
         first_position = names.index(name)
-        if any(references_in(name)) and data_sets[first_position] is not data_sets[position]:
+        names_an_object = any(references_in(name))
+        if names_an_object and data_sets[first_position] is not data_sets[position]:
             raise SettingError(
                 f"sweep: {key}: the data sets number {first_position} and {position} agree in their lengths and in the "
                 "samples that were compared; pass a function that creates each, or vary one of its arguments"

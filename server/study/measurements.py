@@ -14,7 +14,7 @@ from fedgen.server.store.stored_run import StoredRun
 
 def _upload_mb(run: Run) -> float:
     """Return the total upload of all clients, in MB."""
-    totals = run.costs.totals["upload"]
+    totals = run.costs.totals["upload"]  # cumulative, by round
     return float(totals[-1]) if len(totals) else 0.0
 
 
@@ -27,7 +27,8 @@ def _memory_mb(run: Run) -> float:
     from fedgen.server.run.recorded import Recorded
 
     with restoring_torch_settings(), without_loading_large_models():
-        plan = memory_plan(Federation(Recorded.read(run.folder).experiment({}), on_host=True))
+        experiment = Recorded.read(run.folder).experiment({})  # as it is stored, without overrides
+        plan = memory_plan(Federation(experiment, on_host=True))
     if plan is None or plan.step_bytes is None:
         raise SettingError("only a pretrained model that runs on the meta device has a memory plan")
     return (plan.frozen_bytes + plan.trained_bytes + plan.step_bytes) / 1e6
@@ -36,7 +37,8 @@ def _memory_mb(run: Run) -> float:
 def _membership_auc(run: Run) -> float:
     """Return the AUC of the best membership attack of `fedgen audit` on what the run publishes."""
     findings = registry.plugin("audit")(run.folder).findings
-    return float(max(each.members for each in findings if each.attack == "membership" and each.published))
+    attacks = [finding for finding in findings if finding.attack == "membership" and finding.published]
+    return float(max(attack.members for attack in attacks))  # for this attack, the field `members` is the AUC
 
 
 MEASURED_AFTER_RUNS: Mapping[str, Callable[[Run], float]] = {
@@ -62,5 +64,6 @@ def measure_runs(runs: Iterable[Run], metrics: Sequence[str]) -> list[str]:
             except SettingError as error:
                 failures.append(f"sweep.metrics: {name} was not measured: {error}")
             else:
+                # The number of round records shows later whether the run has continued since.
                 write_json(run.folder / MEASUREMENTS, {"records": len(stored.records), "values": values})
     return list(dict.fromkeys(failures))

@@ -1,6 +1,12 @@
-"""Reads and changes the table [sweep] as it was written, before it is validated.
+"""Reads and changes the table [sweep] as it was written, before it is validated. For example:
 
-Keys may still have deprecated names here, so they are compared through `to_current_key`, which gives the current name.
+    [sweep]
+    grid = { training.optimizer.lr = [0.01, 0.1], training.epochs = [1, 2] }
+    select = { over = ["training.optimizer.lr"] }
+    rows = "lr"
+
+`--set training.optimizer.lr=0.5` fixes that setting, so it leaves the grid, and `select` and `rows` are removed.
+Keys may still have deprecated names here, so they are compared by their current ones.
 """
 
 from __future__ import annotations
@@ -16,14 +22,14 @@ from fedgen.settings.experiment import parts_first, set_in
 from fedgen.settings.old_keys import check_old_and_new_keys_agree, to_current_key
 
 VARYING = ("grid", "zip", "list", "random")
-"""The keys of [sweep] whose tables define what varies."""
+"""The keys of [sweep] whose tables define what varies. Each has one table of settings, or a list of such tables."""
 
 
 def keys_named_in_sweep(sweep: Mapping[str, object]) -> Iterator[str]:
     """Yield the dotted keys, as written, of all settings that a file's table [sweep] names."""
     yield from _keys_in(sweep, [*VARYING, "skip"])
-    for rule in _as_tables(sweep.get("when")):
-        yield from _keys_in(rule, ["case", "set"])
+    for conditional in _as_tables(sweep.get("when")):  # the runs that match its "case" also get its "set"
+        yield from _keys_in(conditional, ["case", "set"])
     yield from _keys_in(sweep, ["labels"])
 
 
@@ -35,52 +41,59 @@ def override_sweep(
     `values` is {dotted key: its values}. A key with one value is fixed, and one with several joins the grid. A key of
     [sweep] itself, such as sweep.metrics, takes several values as a list.
     """
-    changed = deepcopy({"sweep": {}, **tables})
+    result = deepcopy({"sweep": {}, **tables})
     overrides = {}
     for key, choices in values.items():
         if key.startswith("sweep."):
-            set_in(changed, key, choices[0] if len(choices) == 1 else list(choices))
+            set_in(result, key, choices[0] if len(choices) == 1 else list(choices))
         else:
             overrides[key] = choices
     check_old_and_new_keys_agree(overrides)
     fixed = {key: choices[0] for key, choices in overrides.items() if len(choices) == 1}
 
     # An override takes the place of the values that the file lists for its setting.
-    sweep = dict(changed.pop("sweep"))
+    sweep = {key: value for key, value in dict(result.pop("sweep")).items() if value is not None}
     _stop_varying(sweep, set(map(to_current_key, overrides)))
     _stop_comparing(sweep, set(map(to_current_key, fixed)))
-    sweep = {key: value for key, value in sweep.items() if value is not None}
-
-    # If training.optimizer varies, each of its values would overwrite a fixed training.optimizer.lr. Such a parameter
-    # therefore joins the grid too, with its single value.
-    varying_prefixes = tuple(f"{to_current_key(key)}." for key in _keys_in(sweep, VARYING))
-    grid = {}
-    for key, choices in overrides.items():
-        if len(choices) > 1 or to_current_key(key).startswith(varying_prefixes):
-            grid[key] = list(choices)
-    sweep["grid"] = {**sweep.get("grid", {}), **grid}
+    added_to_grid = _select_for_grid(overrides, sweep)
+    sweep["grid"] = {**sweep.get("grid", {}), **added_to_grid}
     if seeds is not None:
         sweep["seeds"] = seeds
-    for key, value in parts_first(fixed).items():
-        if key not in grid:
-            set_in(changed, key, value)
-    return {**changed, "sweep": sweep}
+
+    components_before_parameters = parts_first(fixed)  # setting a component would discard its parameters
+    for key, value in components_before_parameters.items():
+        if key not in added_to_grid:
+            set_in(result, key, value)
+    return {**result, "sweep": sweep}
+
+
+def _select_for_grid(overrides: Mapping[str, Sequence[object]], sweep: Table) -> dict[str, list[object]]:
+    """Return the overrides that have several values, or that set a parameter of a component that varies.
+
+    If training.optimizer varies, each of its values would overwrite a training.optimizer.lr outside the grid.
+    """
+    varying_prefixes = tuple(f"{to_current_key(key)}." for key in _keys_in(sweep, VARYING))
+    return {
+        key: list(choices)
+        for key, choices in overrides.items()
+        if len(choices) > 1 or to_current_key(key).startswith(varying_prefixes)
+    }
 
 
 def _stop_varying(sweep: Table, keys: Collection[str]) -> None:
-    """Remove these dotted keys from what varies, in place. A single table that has no setting left becomes None."""
+    """Remove these dotted keys from what varies, in place, and drop the tables that have no setting left."""
     for name in VARYING:
         tables = [_without_keys(table, keys) for table in _as_tables(sweep.get(name))]
         if not tables:
             continue
         non_empty = [table for table in tables if _has_settings(table)]
-        is_single_table = not isinstance(sweep[name], list)
-        if is_single_table:
-            sweep[name] = non_empty[0] if non_empty else None
-        elif name == "list" and non_empty:
-            sweep[name] = tables  # in sweep.list, an empty table is still a run
+        if isinstance(sweep[name], list):
+            keeps_empty_tables = name == "list" and non_empty  # in sweep.list, an empty table is still a run
+            sweep[name] = tables if keeps_empty_tables else non_empty
+        elif non_empty:
+            sweep[name] = non_empty[0]
         else:
-            sweep[name] = non_empty
+            del sweep[name]
 
 
 def _without_keys(table: Mapping[str, object], keys: Collection[str]) -> Table:
@@ -93,15 +106,18 @@ def _has_settings(table: Table) -> bool:
 
 
 def _stop_comparing(sweep: Table, keys: Collection[str]) -> None:
-    """Remove these dotted keys from select, rows and columns, in place. What has lost its purpose becomes None."""
+    """Remove these dotted keys, in place, from the hyperparameter selection and from the sides of the heat maps."""
     select = sweep.get("select")
     if isinstance(select, Mapping) and isinstance(select.get("over"), list):
-        over = [key for key in select["over"] if to_current_key(key) not in keys]
-        sweep["select"] = {**select, "over": over} if over else None
+        remaining = [key for key in select["over"] if to_current_key(key) not in keys]
+        if remaining:
+            sweep["select"] = {**select, "over": remaining}
+        else:
+            del sweep["select"]
     for side in ("rows", "columns"):  # these name settings by the ends of their keys, as in "lr+epochs"
-        for suffix in str(sweep.get(side) or "").split("+"):
-            if any(ends_in(key, to_current_key(suffix.strip())) for key in keys):
-                sweep[side] = None
+        suffixes = [to_current_key(word.strip()) for word in str(sweep.get(side) or "").split("+")]
+        if any(ends_in(key, suffix) for key in keys for suffix in suffixes):
+            sweep.pop(side, None)
 
 
 def _keys_in(parent: Mapping[str, object], names: Sequence[str]) -> Iterator[str]:

@@ -40,7 +40,7 @@ def select_part(
         runs_per_part[division[key]] += 1
     for key in keys:
         if key not in division:
-            division[key] = min(runs_per_part, key=runs_per_part.__getitem__)
+            division[key] = min(runs_per_part, key=lambda part: runs_per_part[part])
             runs_per_part[division[key]] += 1
     own_runs = [run for run, key in zip(runs, keys, strict=True) if division[key] == number]
     if not own_runs:
@@ -53,7 +53,7 @@ def select_part(
 
 def _keys_of(runs: Sequence[PlannedRun]) -> list[str]:
     """Return an id for each run that stays the same when all runs get more rounds."""
-    if len({run.experiment.federation.rounds for run in runs}) > 1:
+    if len({run.experiment.federation.rounds for run in runs}) > 1:  # some runs may differ in nothing else
         return [run.id for run in runs]
     return [compute_run_id(run.experiment, rounds=0) for run in runs]
 

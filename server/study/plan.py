@@ -10,7 +10,6 @@ import hashlib
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import TypeVar
@@ -47,7 +46,7 @@ class PlannedRun:
     experiment: Experiment
     other_labels: tuple[str, ...] = ()
 
-    def with_label(self) -> PlannedRun:
+    def named_by_label(self) -> PlannedRun:
         """Return the same run with a short name of its label and seed."""
         section = self.experiment.experiment
         prefix = _folder_prefix(f"{section.label}, seed={section.seed}")
@@ -61,15 +60,21 @@ def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[P
     all_points = list(enumerate_points(sweep, common))
     for name, point, experiment in _build_runs(tables, all_points, sweep, source, make=experiment_of):
         run_id = compute_run_id(experiment, experiment.federation.rounds)
-        run = runs.setdefault(run_id, PlannedRun(run_id, _folder_prefix(name) + run_id, point, experiment))
-        label = experiment.experiment.label
-        if label != run.experiment.experiment.label and label not in run.other_labels:  # an equal run came earlier
-            runs[run_id] = replace(run, other_labels=(*run.other_labels, label))
+        if run_id in runs:
+            runs[run_id] = _with_other_label(runs[run_id], experiment.experiment.label)
+        else:
+            runs[run_id] = PlannedRun(run_id, _folder_prefix(name) + run_id, point, experiment)
     check_conditions(sweep, common, (run.experiment for run in runs.values()), source)
     check_labels(sweep, common, (run.experiment for run in runs.values()), source)
     if not runs:
         raise _nothing_left(source)
     return list(runs.values())
+
+
+def _with_other_label(run: PlannedRun, label: str) -> PlannedRun:
+    if label == run.experiment.experiment.label or label in run.other_labels:
+        return run
+    return replace(run, other_labels=(*run.other_labels, label))
 
 
 def precheck_sweep(tables: Tables, source: str) -> None:
@@ -78,14 +83,23 @@ def precheck_sweep(tables: Tables, source: str) -> None:
         return
     base = {name: table for name, table in tables.items() if name != "sweep"}
     sweep = parse_sweep(tables.get("sweep", {}), source)
-    if sweep.when or sweep.skip:
-        # Conditions may refer to defaults, which only the components know. So the runs are checked here only if the
-        # experiment is invalid without the sweep, in which case `plan_runs` uses no defaults either.
-        with suppress(SettingError):
-            with_overrides(deepcopy(base), source)
-            return
+    has_conditions = sweep.when or sweep.skip
+    if has_conditions and _has_valid_names(base, source):
+        return  # which runs exist then depends on the defaults of components, and these need torch
     without_seeds = sweep.model_copy(update={"seeds": None})
-    _build_runs(base, list(enumerate_points(without_seeds, base)), without_seeds, source, with_overrides)
+    _build_runs(base, list(enumerate_points(without_seeds, base)), without_seeds, source, make=_check_names)
+
+
+def _check_names(tables: Table, source: str, point: Point) -> None:
+    with_overrides(tables, source, point)  # before torch is imported, this raises SettingError for unknown names
+
+
+def _has_valid_names(tables: Table, source: str) -> bool:
+    try:
+        _check_names(deepcopy(tables), source, point={})
+    except SettingError:
+        return False
+    return True
 
 
 def _build_runs(
@@ -100,12 +114,14 @@ def _build_runs(
     runs_by_error: dict[str, list[str]] = {}
     for point, name in zip(all_points, names, strict=True):
         try:
-            runs.append((name, point, make(deepcopy(dict(tables)), source, deepcopy(point))))
+            result = make(deepcopy(dict(tables)), source, deepcopy(point))  # it changes its arguments
+            runs.append((name, point, result))
         except SettingError as error:
             for line in dict.fromkeys(str(error).removeprefix(f"{source}: ").splitlines()):
                 runs_by_error.setdefault(line, []).append(name)
     if runs_by_error:
-        raise SettingError(f"{source}: {_describe_errors(runs_by_error, len(all_points), bool(runs))}")
+        errors = _describe_errors(runs_by_error, run_count=len(all_points), has_valid_runs=bool(runs))
+        raise SettingError(f"{source}: {errors}")
     return runs
 
 
@@ -153,6 +169,7 @@ def compute_run_id(experiment: Experiment, rounds: int) -> str:
 
 
 def short_id(identity: str, rounds: int) -> str:
+    """Return a run's id, given the hash of all of its settings other than the number of rounds."""
     return hashlib.sha256(f"{identity} {rounds}".encode()).hexdigest()[:10]
 
 

@@ -21,7 +21,7 @@ class StudyProject:
     """Takes the snapshot of a study before its first run, and adds the variables once a process needs them.
 
     Attributes:
-        first: The snapshot from the beginning.
+        initial_snapshot: The snapshot from the beginning.
         sources: The hashes of the modules' files at that time.
     """
 
@@ -31,22 +31,26 @@ class StudyProject:
         self._objects: dict[str, bytes] = {}
         self._verified_code = {""}  # "" stands for an experiment without custom code
         for_cluster = any(map(uses_cluster, experiments))
-        self.first = take_snapshot(experiments, search_path, for_cluster, for_forks=not for_cluster)
+        self.initial_snapshot = take_snapshot(experiments, search_path, for_cluster, for_forks=not for_cluster)
         self.sources = hash_modules(experiments)
 
     @lazy_property
-    def _complete(self) -> ProjectSnapshot:
-        if not self.first.is_for_forks:
-            return self.first
+    def _snapshot_with_variables(self) -> ProjectSnapshot:
+        if not self.initial_snapshot.is_for_forks:
+            return self.initial_snapshot
         snapshot = take_snapshot(self._experiments, self._search_path, for_cluster=False)
-        return replace(snapshot, files={**snapshot.files, **self.first.files}, inputs=self.first.inputs)
+        return replace(
+            snapshot, files={**snapshot.files, **self.initial_snapshot.files}, inputs=self.initial_snapshot.inputs
+        )
 
     def pickle_objects(self, experiments: Sequence[Experiment]) -> None:
         """Pickle the objects of these runs, each of which gets its own copy. Raises SettingError if that fails."""
         self._objects |= pickle_objects(experiments, known=self._objects)
 
-    def snapshot_for(self, experiment: Experiment, only_forks: bool) -> ProjectSnapshot:
-        snapshot = for_experiment(self.first if only_forks else self._complete, experiment)
+    def snapshot_for(self, experiment: Experiment, inherits_variables: bool) -> ProjectSnapshot:
+        snapshot = for_experiment(
+            self.initial_snapshot if inherits_variables else self._snapshot_with_variables, experiment
+        )
         objects = {held.reference: self._objects[held.reference] for held in experiment.objects}
         return replace(snapshot, main=by_value(named_in_main(experiment)), objects=objects)
 
@@ -57,4 +61,4 @@ class StudyProject:
             return ""
         self._verified_code.add(code)
         await_preloading()
-        return Verification(experiment, interrupt).compare(try_there, self._complete)
+        return Verification(experiment, interrupt).compare(try_there, self._snapshot_with_variables)

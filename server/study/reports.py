@@ -15,6 +15,9 @@ from fedgen.tracking.record import RoundRecord
 PROGRESS_INTERVAL_S = 0.5
 """Seconds between reports of a run's progress."""
 
+TOPICS_OF_ALL_RUNS = (Topic.PROJECT, Topic.COMMON)
+"""The topics of the notes that every run would repeat, such as those on the user's code. A study shows each once."""
+
 
 @dataclass(frozen=True)
 class Progress:
@@ -74,18 +77,20 @@ class Reporter(Observer):
         self.rounds = 0
         self._sent_at = 0.0
         self._has_started = False
-        self._leading = ""
+        self._leading_metric = ""
 
     def start(self, plan: Plan) -> None:
         self.rounds = plan.rounds
-        self._leading = plan.leading
-        self.connection.send(Progress(self.name, max(plan.first_round, 0), plan.rounds))
+        self._leading_metric = plan.leading
+        done = max(plan.first_round, 0)  # setup rounds have negative numbers
+        self.connection.send(Progress(self.name, done, plan.rounds))
 
     def doing(self, what: str) -> None:
+        """Take the first activity that a run announces as the end of its introductory notes."""
         self._has_started = True
 
     def note(self, message: str) -> None:
-        if topic_of(message) in (Topic.WAITING, Topic.PROJECT, Topic.COMMON):
+        if topic_of(message) in (Topic.WAITING, *TOPICS_OF_ALL_RUNS):
             self.connection.send(TerminalMessage(self.name, message, is_note=True))
         elif self._has_started and not isinstance(message, WarningNote):
             self.connection.send(RunEvent(self.name, message))
@@ -95,6 +100,7 @@ class Reporter(Observer):
             self.connection.send(RunWarning(self.name, warning))
 
     def on_preparation(self, activity: str) -> None:
+        """Of the steps before the first round, report only those in which the run has to wait."""
         if topic_of(activity) == Topic.WAITING:
             self.note(activity)
 
@@ -104,13 +110,13 @@ class Reporter(Observer):
     def round(self, record: RoundRecord) -> None:
         if time.monotonic() - self._sent_at >= PROGRESS_INTERVAL_S:
             self._sent_at = time.monotonic()
-            metric = format_leading_metric(record.metrics, self.hides_test, self._leading)
+            metric = format_leading_metric(record.metrics, self.hides_test, self._leading_metric)
             self.connection.send(Progress(self.name, record.round + 1, self.rounds, metric))
 
 
 def format_leading_metric(metrics: object, hides_test: bool = False, preferred: str = "") -> str:
     """Format the leading metric, such as "accuracy 97.50 %"."""
-    known = measures(metrics)
-    shown = [name for name in known if not (hides_test and MetricName.of(name).split == "test")]
+    values_by_name = measures(metrics)
+    shown = [name for name in values_by_name if not (hides_test and MetricName.of(name).split == "test")]
     name = leading_metric(shown, preferred)
-    return "" if name is None else format_metric(name, known[name])
+    return "" if name is None else format_metric(name, values_by_name[name])

@@ -6,10 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fedgen.basics.json_types import Table
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.notes import Topic, WarningNote, reworded, topic_of
-from fedgen.federation.pretrained import pin_revisions
 from fedgen.files.atomic import write_json
 from fedgen.files.reading_day import reading_day
 from fedgen.machine.device import chosen_gpu, device_name
@@ -26,11 +24,11 @@ from fedgen.server.store.stored_run import Index
 from fedgen.server.study.concurrency import AtOnce, count_concurrent_runs, gpus_to_divide, names_cluster, size_of_job
 from fedgen.server.study.earlier_runs import (
     begun_folders,
-    choose_hub_revisions,
     is_done,
     was_continued,
     with_rounds,
 )
+from fedgen.server.study.hub_revisions import HubRevisions
 from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_expected
 from fedgen.server.study.measurements import MEASURED_AFTER_RUNS, measure_runs
 from fedgen.server.study.plan import PlannedRun
@@ -91,9 +89,7 @@ class StudyRunner:
         self.refused: dict[str, str] = {}
         self.experiments = {run.name: run.experiment for run in runs}
         self._warnings = LiveWarnings(len(runs))
-        # All runs use the same commits of the Hub's models, and the image sizes that are read from them.
-        self._resizings: dict[str, Table] = {}
-        self._revisions = choose_hub_revisions(index, runs, self._resizings)
+        self._hub_revisions = HubRevisions(index, runs)
 
     @lazy_property
     def _project(self) -> StudyProject:
@@ -102,26 +98,27 @@ class StudyRunner:
 
     @lazy_property
     def _reading_day(self) -> str:
-        """The day on which the study's first run began. Dates in a table are read relative to it, alike in all runs."""
+        """The day on which the first run began. All runs read the dates in tabular data relative to this day."""
         begun = begun_folders(self.index)
         days = (reading_day_of(run_folder.read_object(folder / file_names.ENVIRONMENT)) for folder in begun)
         return min(days, default=reading_day().isoformat())
 
     def run_study(self, name: str, selection: SelectSection | None) -> None:
-        """Execute the runs that are not done, continue the selected ones if requested, and update the index."""
+        """Execute the runs that are not done. Then extend the best ones on validation data to `selection.rounds`."""
         index = self.index
         folder = index.folder
         index.write()
         pending = [run for run in self.runs if not is_done(folder, run) and not was_continued(folder, run)]
         self._execute(name, self.runs, pending)
         if selection and selection.rounds and not self.interrupt.requested:
-            chosen = _continued_runs(Study.open(folder), self.runs, selection)
+            chosen = _extend_selected_runs(Study.open(folder), self.runs, selection)
             self._execute("chosen runs", chosen, pending=[run for run in chosen if not is_done(folder, run)])
+        # This command has tried the runs in `index.asked` again, so their earlier refusals no longer hold.
         refused_earlier = {run: reason for run, reason in index.refused.items() if run not in index.asked}
         replace(index, refused=refused_earlier | self.refused).write()
 
     def measure(self, metrics: Sequence[str]) -> None:
-        """Compute the requested `MEASURED_AFTER_RUNS` for the selected runs, and report any that fail."""
+        """Compute those of the metrics that no run records by itself, such as memory_MB, and report any that fail."""
         if MEASURED_AFTER_RUNS.keys().isdisjoint(metrics):
             return
         for note in measure_runs(Study.open(self.index.folder).selected, metrics):
@@ -151,21 +148,24 @@ class StudyRunner:
                 pool.fill_cluster(max(jobs, key=size_of_job), self.interrupt)
                 at_once = pool.at_once
             # The view may start a thread, so it begins after the processes.
-            self.view.begin(title, str(self.index.folder), len(runs), len(runs) - len(pending), at_once)
-            with importing_in_background():
+            done_count = len(runs) - len(pending)
+            self.view.begin(title, str(self.index.folder), len(runs), done_count, at_once)
+            with importing_in_background():  # the plotting libraries, which the results need
                 pool.run(self.interrupt)
 
     def _receive(self, report: Report) -> None:
-        if not isinstance(report, RunWarning):
+        if isinstance(report, RunWarning):
+            settings = self.experiments[report.name].model_dump()
+            if not self.options.is_expected(settings, report.warning):
+                self._warnings.add(report.name, report.warning)
+        else:
             _on_report(self.view, self.refused, report)
-        elif not self.options.is_expected(self.experiments[report.name].model_dump(), report.warning):
-            self._warnings.add(report.name, report.warning)
         self._warnings.log_if_due()
 
     def warn_of_changed_files(self) -> None:
-        """Name the files that have changed, unless a run has noticed that when it began."""
+        """Name the user's files that were edited during the study, unless a run has warned of them already."""
         study = Study.open(self.index.folder)
-        for warning in changed_file_warnings(self._project.first):
+        for warning in changed_file_warnings(self._project.initial_snapshot):
             if not any(warning in run.warnings for run in study.asked):
                 print_notes([warning])
                 _store_warning(study.folder, warning)
@@ -174,7 +174,7 @@ class StudyRunner:
         self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked])
 
     def _build_job(self, run: PlannedRun) -> RunJob:
-        experiment = pin_revisions(run.experiment, self._revisions, self._resizings)
+        experiment = self._hub_revisions.pin(run.experiment)
         gpu = chosen_gpu(device_name(experiment.training.device))
         if gpu is not None and not names_cluster(experiment):  # other processes do not inherit the current GPU
             experiment = experiment.replace(training={"device": f"cuda:{gpu}"})
@@ -194,7 +194,7 @@ class StudyRunner:
         )
 
 
-def _continued_runs(study: Study, runs: Sequence[PlannedRun], select: SelectSection) -> list[PlannedRun]:
+def _extend_selected_runs(study: Study, runs: Sequence[PlannedRun], select: SelectSection) -> list[PlannedRun]:
     """Return the selected runs, extended to `select.rounds`."""
     assert select.rounds is not None
     rounds = select.rounds
@@ -222,7 +222,7 @@ def _show_message(view: StudyView, message: TerminalMessage) -> None:
     if message.is_note:
         show = view.note if topic_of(message.text) == Topic.COMMON else view.alert
     for line in message.text.splitlines():
-        show(reworded(message.text, f"{message.name}: {line}"))
+        show(reworded(message.text, f"{message.name}: {line}"))  # which keeps a note's topic and level
 
 
 def _store_warning(folder: Path, warning: str) -> None:
@@ -237,6 +237,7 @@ def _record_search_cost(study: Study) -> None:
         return
     for run in evaluated:
         if run.privacy and run.state != "running":
-            search = privacy_cost_of_search(run.privacy, [each.privacy for each in evaluated if each is not run])
+            privacy_of_others = [other.privacy for other in evaluated if other is not run]
+            search = privacy_cost_of_search(run.privacy, privacy_of_others)
             path = run.folder / file_names.PRIVACY
             write_json(path, {**run_folder.read_object(path), SEARCH: search})

@@ -41,6 +41,7 @@ from fedgen.server.study.stress_runs import CaseRunner, is_provoked
 from fedgen.server.study.stress_scoring import build_result
 from fedgen.server.study.stress_start import read_tables_of_finished_run
 from fedgen.server.study.stress_suite import (
+    NO_RULE,
     QUICK_ROUNDS,
     Case,
     Split,
@@ -94,7 +95,16 @@ def stress(
         SettingError: An argument is invalid, or the folder holds runs with other settings, code or data.
         StudyStopped: Ctrl-C or SIGTERM stopped the test. The same call continues it.
     """
-    request = StressRequest(_as_list(rules), _as_list(attacks), seeds, split, quick, overrides or {}, out, metric)
+    request = StressRequest(
+        rules=_as_list(rules),
+        attacks=_as_list(attacks),
+        seeds=seeds,
+        split=split,
+        quick=quick,
+        overrides=overrides or {},
+        out=out,
+        metric=metric,
+    )
     with study_view(progress) as view:
         result = run_stress(experiment, request, runs_at_once, accept_code, view)
         view.end(f"{result.state}, see {result.page}")
@@ -113,7 +123,7 @@ def run_stress(
     view: StudyView,
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
-    keep_fork_server()  # before the model is tried
+    keep_fork_server()  # it must start before a custom model uses a GPU, after which this process cannot fork
     held: list[
         HeldObject
     ] = []  # keeps the user's objects alive, which `replace_objects_by_names` replaces by references
@@ -131,16 +141,17 @@ def run_stress(
     runner = CaseRunner(tables, source, seeds, folder, options, view)
 
     schedule = None
-    if _is_app(experiment):
+    if _is_flower_app(experiment):
         split_attacks(request.attacks)  # refuses an unknown name before the first run
         schedule = CohortSchedule.of(runner.run_attack_free_app(), experiment)
     # A test that an earlier version began keeps f = 0 as its default, so that its runs are reused.
-    keeps_zero_f = not StoredRuns(folder).with_defaults(experiment, {}).aggregation.has_default_f
-    cases = plan_cases(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f)
-    study, runs = runner.run(cases.settings, hides_test=request.split == "validation", is_expected=is_provoked)
-    result = build_result(study, runs, cases, request, describe_conditions(experiment, cases, request, seeds))
+    as_begun = StoredRuns(folder).with_earlier_defaults(experiment, swept={})
+    keeps_zero_f = not as_begun.aggregation.has_default_f
+    plan = plan_cases(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f)
+    study, runs = runner.run(plan.settings, hides_test=request.split == "validation", is_expected=is_provoked)
+    result = build_result(study, runs, plan, request, describe_conditions(experiment, plan, request, seeds))
     result.write()
-    write_for_paper(result, _runs_by_column(runs))
+    write_for_paper(result, _runs_by_cell(runs))
     return result
 
 
@@ -151,7 +162,7 @@ def _read_experiment(given: Experiment | str | Path) -> tuple[Table, str, list[s
     return read_tables(given)
 
 
-def _is_app(experiment: Experiment) -> bool:
+def _is_flower_app(experiment: Experiment) -> bool:
     """Return whether the method chooses its own cohorts and rounds, as a Flower app does."""
     return bool(registry.declared_class("method", experiment.training.method.name).traits.own_server)
 
@@ -160,7 +171,7 @@ def _apply_request(tables: Table, source: str, request: StressRequest) -> Experi
     """Write the overrides, and the rounds of a quick test, into `tables`. Return their experiment."""
     experiment = experiment_of(deepcopy(with_overrides(tables, source, request.overrides)), source)
     _check_request(experiment, request)
-    if _is_app(experiment):
+    if _is_flower_app(experiment):
         return experiment
     if request.quick and experiment.federation.rounds > QUICK_ROUNDS:
         shortened = with_overrides(tables, source, {"federation.rounds": QUICK_ROUNDS})
@@ -178,12 +189,12 @@ def _list_seeds(request: StressRequest, experiment: Experiment, source: str) -> 
     return list(dict.fromkeys(seeds))
 
 
-def _runs_by_column(runs: Mapping[Case, Sequence[Run]]) -> dict[Case, Sequence[Run]]:
+def _runs_by_cell(runs: Mapping[Case, Sequence[Run]]) -> dict[Case, Sequence[Run]]:
     """Key the runs by the columns and rows of the result's table."""
     by_cell = {}
     for (rule, attack), case_runs in runs.items():
-        column = rule or UNDEFENDED
-        row = NO_ATTACK if attack == ATTACK_FREE else attack
+        column = UNDEFENDED if rule == NO_RULE else rule
+        row = NO_ATTACK if attack == ATTACK_FREE else attack  # that baseline is the undefended mean without an attack
         by_cell[column, row] = case_runs
     return by_cell
 

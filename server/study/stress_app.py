@@ -21,14 +21,14 @@ from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
 
 
-def _events(folder: Path) -> list[Mapping[str, Any]]:
+def _read_events(folder: Path) -> list[Mapping[str, Any]]:
     return list(read_lines(folder / EVENTS))
 
 
 def find_note_about(subject: str, runs: Sequence[Run]) -> str:
     """Return the last note about `subject`, from the first of these runs that has such a note, or ""."""
     for run in runs:
-        for event in reversed(_events(run.folder)):
+        for event in reversed(_read_events(run.folder)):
             if event.get("about") == subject:
                 return str(event["reason"])
     return ""
@@ -36,8 +36,16 @@ def find_note_about(subject: str, runs: Sequence[Run]) -> str:
 
 def find_failure_reason(run: Run, kind: str) -> str:
     """Return the reason of a failed run's last event of this kind ("refused" or "failed"), or ""."""
-    events = _events(run.folder) if run.state == "failed" else []
+    events = _read_events(run.folder) if run.state == "failed" else []
     return next((str(event["reason"]) for event in reversed(events) if event["event"] == kind), "")
+
+
+def _is_training_round(event: Mapping[str, Any]) -> bool:
+    """Return whether an event reports a round in which clients have replied with trained models.
+
+    An app may send different models to different clients. "models", if present, has the number of replies to each.
+    """
+    return event["event"] == "admitted" and bool(event["clients"]) and event.get("models") != []
 
 
 @dataclass(frozen=True)
@@ -62,9 +70,7 @@ class CohortSchedule:
         cohorts = {}
         training_events = []
         for run in runs:
-            # Each round logs the "clients" that have replied, and under "models" the number of replies to each model.
-            admitted = [event for event in _events(run.folder) if event["event"] == "admitted"]
-            trained = [event for event in admitted if event["clients"] and event.get("models") != []]
+            trained = [event for event in _read_events(run.folder) if _is_training_round(event)]
             cohorts[run.seed] = {event["round"]: event["clients"] for event in trained}
             training_events += trained
         if not training_events:  # raise the error that any attack on this app would get
@@ -100,22 +106,28 @@ class CohortSchedule:
             )
         return max(max_by_seed)
 
-    def bound_for(self, label: str, experiment: Experiment, attackers: int) -> int:
-        """Return `aggregation.f` if it is set, else the f nearest to `attackers` with which no round is skipped."""
+    def choose_f(self, label: str, experiment: Experiment, attackers: int) -> int:
+        """Return the number f of attackers that the rule named `label` is told to tolerate. Raises SettingError.
+
+        It is `aggregation.f` if that is set, or else the largest f up to `attackers` for which every round has the
+        minimum number of updates that the rule needs.
+        """
         rule = build_on_host(experiment).rule
         section = experiment.aggregation
         is_unset = section.has_default_f or (section.rule.name == "auto" and not section.f)
-        bounds = range(attackers, 0, -1) if is_unset else [section.f]
-        for f in bounds:
+        candidates = range(attackers, 0, -1) if is_unset else [section.f]
+        for f in candidates:
             if rule.minimum(f) <= self.min_replies:
                 return f
+        f = candidates[-1]  # the smallest
         raise SettingError(
-            f"{label} needs {rule.minimum(bounds[-1])} updates for f = {bounds[-1]}, but the app has a cohort of only "
+            f"{label} needs {rule.minimum(f)} updates for f = {f}, but the app has a cohort of only "
             f"{self.min_replies} for a model in a round; let it sample more clients, lower aggregation.f "
             "or choose another rule"
         )
 
 
 def build_on_host(experiment: Experiment) -> Federation:
+    """Build an experiment's components on the CPU, to inspect them without training."""
     with restoring_torch_settings():
         return Federation(experiment, on_host=True)

@@ -3,7 +3,7 @@
 - (rule, attack) and (rule, NO_ATTACK): each tested rule, or *defence*, under each attack and without any.
 - (NO_RULE, attack): the undefended mean, which shows whether the attack does harm at all.
 - (NO_RULE, ATTACK_FREE) and (NO_RULE, HONEST_ONLY): the *baselines*, a mean of all clients and of the honest ones.
-- (UNATTACKED, attack): for an attack with a goal of its own, how often a clean model meets that goal.
+- (UNATTACKED, attack): how often a clean model meets the goal of an attack such as a targeted label flip.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
 from fedgen.server.study.stress_app import CohortSchedule
+from fedgen.server.study.stress_applicability import inapplicable_attacks
 from fedgen.server.study.stress_attacks import (
     attack_table,
     baseline_trigger,
     check_triggers,
-    inapplicable_attacks,
     needs_own_baseline,
     split_attacks,
 )
@@ -55,9 +55,9 @@ def plan_cases(
         schedule: For a Flower app, the cohorts that it chooses.
         keeps_zero_f: Whether the test began before version 0.5, with f = 0 as the default.
     """
-    names, custom = split_attacks(attacks)
+    names, custom = split_attacks(attacks)  # those of the standard suite, and all others
     check_triggers(experiment, custom)
-    threat = Threat.of(experiment, schedule)
+    threat = Threat.of(experiment, schedule)  # which clients attack, and how many in a round
     defences = settings_by_rule(experiment, rules, threat, schedule, keeps_zero_f)
     tables = {name: attack_table(entry, experiment, threat) for name, entry in {**SUITE, **custom}.items()}
     inapplicable = inapplicable_attacks(experiment, tables, schedule)
@@ -71,7 +71,7 @@ def plan_cases(
     applicable = {name: tables[name] for name in wanted if name not in inapplicable}
 
     no_attack: Table = {"byzantine.attack": "none", "byzantine.clients": 0}
-    allows_backdoors = "model_replacement" not in inapplicable
+    allows_backdoors = "model_replacement" not in inapplicable  # one of the suite's backdoors
     if allows_backdoors:
         # A backdoor without attackers measures the success rate that the trigger has on a clean model.
         no_attack["byzantine.attack"] = {"name": "backdoor", **baseline_trigger(experiment)}
@@ -101,13 +101,14 @@ def _settings_by_case(
     rejected_attackers = {"byzantine.attack": {"name": "garbage", "kind": "nan"}, **threat.settings}
     settings = {(NO_RULE, ATTACK_FREE): mean | no_attack, (NO_RULE, HONEST_ONLY): mean | rejected_attackers}
 
-    undefended = mean | {
+    undefended = mean | {  # without the experiment's own limits on updates, which are a defence too
         "aggregation.norm_limit": defaults.norm_limit,
         "aggregation.statistics_limit": defaults.statistics_limit,
         "aggregation.f": experiment.aggregation.f,  # so that it shares its runs with the rule "mean"
     }
     attackers = threat.settings
-    if experiment.merges_models:  # not with SPSA, whose flooded messages would then cancel each other
+    # In gossip, attackers tailor their model to each neighbour. SPSA floods messages instead, which must be equal.
+    if experiment.merges_models:
         attackers["byzantine.per_neighbour"] = True
     for rule, defence in {**defences, NO_RULE: undefended}.items():
         if rule != NO_RULE:

@@ -29,7 +29,7 @@ def settings_by_rule(
     `keeps_zero_f` continues a test from before version 0.5, which derived no f in gossip or for a wrapped mean.
     """
     section = experiment.aggregation
-    labelled_rules = [_rule_settings(rule) for rule in rules] or [_settings_of_experiments_rule(section)]
+    labelled_rules = [_parse_rule(rule) for rule in rules] or [_settings_of_experiments_rule(section)]
     app_attackers = 0
     if schedule is not None:
         app_attackers = schedule.max_attackers(experiment.replace(byzantine={"clients": threat.clients}))
@@ -39,28 +39,40 @@ def settings_by_rule(
         if label in (*defences, UNDEFENDED, UNATTACKED, NO_RULE):
             raise SettingError(f'rules: {label!r} is given twice, reserved or empty; name the rule with label = "..."')
         settings = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": [], **labelled}
-        name = _name(settings["aggregation.rule"])
-        is_plain_mean = name == "mean" and not settings["aggregation.wrappers"]
-        f = settings.get("aggregation.f", section.model_dump()["f"])
-        if schedule is not None and not is_plain_mean:
-            f = _bound_for_app(experiment, label, settings, app_attackers, schedule)
-        elif f == "auto":
-            had_no_derived_f = keeps_zero_f and (experiment.merges_models or name == "mean")
-            rule_chooses_f = name == "auto" and not experiment.merges_models
-            if is_plain_mean or had_no_derived_f:
-                f = 0
-            elif not rule_chooses_f:
-                f = _derive_bound(experiment, label, settings, threat)
+        if schedule is not None and not _is_plain_mean(settings):
+            f: int | str = _choose_f_for_app(experiment, label, settings, app_attackers, schedule)
+        else:
+            f = _choose_f(experiment, label, settings, threat, keeps_zero_f)
         settings.pop("aggregation.f", None)
         defences[label] = {"aggregation.f": f, **settings}
     return defences
 
 
-def _derive_bound(experiment: Experiment, label: str, settings: Table, threat: Threat) -> int:
+def _is_plain_mean(settings: Table) -> bool:
+    return _name(settings["aggregation.rule"]) == "mean" and not settings["aggregation.wrappers"]
+
+
+def _choose_f(experiment: Experiment, label: str, settings: Table, threat: Threat, keeps_zero_f: bool) -> int | str:
+    """Return the f that the user has set for this rule or for the experiment, or else one that fits the threat."""
+    requested: int | str = settings.get("aggregation.f", experiment.aggregation.model_dump()["f"])
+    if requested != "auto":
+        return requested
+    if _is_plain_mean(settings):
+        return 0
+    rule = _name(settings["aggregation.rule"])
+    is_gossip = experiment.merges_models
+    if keeps_zero_f and (is_gossip or rule == "mean"):
+        return 0
+    if rule == "auto" and not is_gossip:  # this rule chooses its own f
+        return "auto"
+    return _derive_f(experiment, label, settings, threat)
+
+
+def _derive_f(experiment: Experiment, label: str, settings: Table, threat: Threat) -> int:
     """Return the f that an attacked run derives, so that the rule's run without an attack can have it too."""
-    attacked = {**settings, **threat.settings, "byzantine.attack": "none"}
+    attacked = {**settings, **threat.settings, "byzantine.attack": "none"}  # only the number of attackers matters
     try:
-        federation = build_on_host(experiment_of(experiment.model_dump(), f"rule {label}", deepcopy(attacked)))
+        federation = build_on_host(_with_settings(experiment, label, attacked))
     except SettingError:  # the study reports why it refuses these runs
         return threat.per_round
     return federation.experiment.aggregation.f
@@ -73,16 +85,16 @@ def _settings_of_experiments_rule(section: AggregationSection) -> Table:
     }
 
 
-def _rule_settings(rule: Any) -> Table:
+def _parse_rule(rule: Any) -> Table:
     """Convert a rule as `stress` accepts it to dotted settings with a "label".
 
-    >>> _rule_settings("nnm+median")
+    >>> _parse_rule("nnm+median")
     {'label': 'nnm+median', 'aggregation.rule': 'median', 'aggregation.wrappers': ['nnm']}
-    >>> _rule_settings({"name": "flag", "iterations": 1})["label"]
+    >>> _parse_rule({"name": "flag", "iterations": 1})["label"]
     'flag(iterations=1)'
     """
     if isinstance(rule, str):
-        *wrappers, name = (part.strip() for part in rule.split("+"))
+        *wrappers, name = (part.strip() for part in rule.split("+"))  # outermost first, unlike the setting
         return {"label": _name(rule), "aggregation.rule": name, "aggregation.wrappers": wrappers[::-1]}
     if not isinstance(rule, Mapping):
         raise SettingError(f"rules: expected a name, a class, a function or a table, got {rule!r}")
@@ -92,18 +104,21 @@ def _rule_settings(rule: Any) -> Table:
             raise SettingError(f"rules: {dict(rule)!r} needs a rule's name, or a label if it is a table of settings")
         return {"label": rule["label"], **dict(dotted_items(table))}
     label = rule.get("label", default_label(table))
-    named = _rule_settings(str(table["name"]))
+    named = _parse_rule(str(table["name"]))  # this name may include wrappers too
     return {**named, "label": label, "aggregation.rule": {**table, "name": named["aggregation.rule"]}}
 
 
-def _bound_for_app(
+def _choose_f_for_app(
     experiment: Experiment, label: str, settings: Table, attackers: int, schedule: CohortSchedule
 ) -> int:
     """Return the f of a rule for an app that samples at most this many `attackers` in a round."""
-    if _name(settings["aggregation.rule"]) == "auto":
+    if _name(settings["aggregation.rule"]) == "auto":  # this rule aims to tolerate just under a quarter of the updates
         attackers = max(attackers, (schedule.min_replies - 1) // 4)
-    defended = experiment_of(experiment.model_dump(), f"rule {label}", deepcopy(settings))
-    return schedule.bound_for(label, defended, attackers)
+    return schedule.choose_f(label, _with_settings(experiment, label, settings), attackers)
+
+
+def _with_settings(experiment: Experiment, label: str, settings: Table) -> Experiment:
+    return experiment_of(experiment.model_dump(), source=f"rule {label}", overrides=deepcopy(settings))
 
 
 def default_label(table: Mapping[str, object]) -> str:

@@ -52,7 +52,10 @@ class CaseRunner:
     def run(
         self, cases: Mapping[Case, Table], hides_test: bool, is_expected: IsExpected
     ) -> tuple[Study, dict[Case, list[Run]]]:
-        """Return the study and the runs of each case. Cases with equal settings share their runs."""
+        """Return the study and the runs of each case, given its dotted settings. Equal cases share their runs.
+
+        The study shows no test metrics if `hides_test`, and no warnings for which `is_expected` is true.
+        """
         stored = StoredRuns(self.folder)
         ids = {case: self._run_ids(case, settings, stored) for case, settings in cases.items()}
         points = [{"label": _label(*case), **settings} for case, settings in cases.items()]
@@ -76,17 +79,22 @@ class CaseRunner:
         return runs[case]
 
     def _run_ids(self, case: Case, settings: Table, stored: StoredRuns) -> list[str]:
+        """Return the id that the study will give the case's run for each seed, by which that run is found later."""
         rule, _ = case
         where = self.source if rule == NO_RULE else f"{self.source}, rule {rule}"
         ids = []
         for seed in self.seeds:
             experiment = experiment_of(deepcopy(self.tables), where, deepcopy({**settings, SEED: seed}))
-            ids.append(compute_run_id(stored.with_defaults(experiment, settings), experiment.federation.rounds))
+            as_stored = stored.with_earlier_defaults(experiment, swept=settings)
+            ids.append(compute_run_id(as_stored, experiment.federation.rounds))
         return ids
 
 
 def _label(rule: str, attack: str) -> str:
-    return attack if attack in (ATTACK_FREE, HONEST_ONLY) else f"{rule or UNDEFENDED}, {attack}"
+    is_baseline = attack in (ATTACK_FREE, HONEST_ONLY)
+    if is_baseline:
+        return attack
+    return f"{UNDEFENDED if rule == NO_RULE else rule}, {attack}"
 
 
 def _runs_by_id(study: Study) -> dict[str, Run]:
@@ -103,7 +111,7 @@ def _runs_by_id(study: Study) -> dict[str, Run]:
 def is_provoked(config: Mapping[str, object], warning: WarningNote) -> bool:
     """Return whether a warning is about what the test does on purpose, or about the harm that its table shows."""
     if get(config, "byzantine.clients"):
-        is_attacked = get(config, LABEL) != HONEST_ONLY
+        is_attacked = get(config, LABEL) != HONEST_ONLY  # in that baseline, all updates of attackers are discarded
         return warning.topic == Topic.UNDEFENDED or (is_attacked and warning.topic in BAD_OUTCOME_TOPICS)
     return _is_about_trigger(config, warning)
 

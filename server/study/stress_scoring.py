@@ -1,14 +1,16 @@
 """Turns the runs of a stress test into its result.
 
-A *case* is a pair (rule, attack), and has one run per seed; `stress_cases.py` lists the cases. Its `Score` collects the
-final metric of these runs. The score also names any *obstacle*: a reason why the runs say nothing about the rule, such
-as a crash of the attack. The whole test is *inconclusive* if even the honest clients alone learn too little.
+A *case* is a pair (rule, attack), and has one run per seed. `NO_RULE` is the plain mean, which runs under each attack
+and in two baselines: `ATTACK_FREE` with all clients honest, and `HONEST_ONLY` without the attackers' updates.
+
+A case's `Score` collects the final metric of its runs. It also names any *obstacle*: a reason why the runs say nothing
+about the rule, such as a crash of the attack. A test is *inconclusive* if the honest clients alone learn too little.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -53,7 +55,7 @@ USER_CODE_ERROR = r"byzantine\.attack |[^:(]+:\d+: "
 
 
 def build_result(
-    study: Study, runs: Mapping[Case, Sequence[Run]], cases: StressPlan, request: StressRequest, conditions: str
+    study: Study, runs: Mapping[Case, Sequence[Run]], plan: StressPlan, request: StressRequest, conditions: str
 ) -> StressResult:
     """Collect the scores of a finished study, given the runs of each case."""
     attack_free = runs[NO_RULE, ATTACK_FREE][0]
@@ -65,33 +67,38 @@ def build_result(
     for (rule, attack), case_runs in runs.items():
         if rule != NO_RULE or attack in baselines:  # the undefended mean may fail under an attack
             required_runs += case_runs
-    if MetricName.of(success_metric([attack_free], request.split)).statistic == "client":
-        conditions += " Success rates are those of the honest clients' own models."
-    coverage = ""
-    if cases.schedule is not None:  # a Flower app
-        coverage = describe_coverage(runs)
-        origin_of_metric = find_note_about(metric, [attack_free])
-        if origin_of_metric:
-            conditions += f" The {origin_of_metric}."
+    is_flower_app = plan.schedule is not None
+    has_whole_suite = not request.attacks or WHOLE_SUITE in request.attacks
+    weaknesses = [weakness for case_runs in runs.values() for weakness in weaknesses_of(case_runs)]
     return StressResult(
         folder=study.folder,
         name=study.index.name,
         version=VERSION,
         metric=metric,
         lower_is_better=is_lower_better(metric, attack_free, request),
-        conditions=conditions,
+        conditions=" ".join([conditions, *_explain_metrics(attack_free, metric, request.split, is_flower_app)]),
         baselines=baselines,
         scores=scores,
-        skipped=cases.skipped,
-        partial=request.quick or (bool(request.attacks) and WHOLE_SUITE not in request.attacks),
+        skipped=plan.skipped,
+        partial=request.quick or not has_whole_suite,
         state="completed" if all(run.is_usable for run in required_runs) else "failed",
         inconclusive=_why_inconclusive(runs[NO_RULE, HONEST_ONLY], metric),
         undefended=undefended,
-        coverage=coverage,
-        weaknesses=tuple(dict.fromkeys(clause for case_runs in runs.values() for clause in weaknesses_of(case_runs))),
+        coverage=describe_coverage(runs) if is_flower_app else "",
+        weaknesses=tuple(dict.fromkeys(weaknesses)),
         warnings=describe_warnings([without_expected(run, is_provoked) for run in study.asked]),
         auto_rules=_describe_auto_rules(runs, tested_rules=scores),
     )
+
+
+def _explain_metrics(run: Run, metric: str, split: Split, is_flower_app: bool) -> Iterator[str]:
+    """Yield a sentence for each metric that is not simply measured on the global model."""
+    attack_success = MetricName.of(success_metric([run], split))
+    if attack_success.statistic == "client":
+        yield "Success rates are those of the honest clients' own models."
+    origin_of_metric = find_note_about(metric, [run]) if is_flower_app else ""
+    if origin_of_metric:
+        yield f"The {origin_of_metric}."
 
 
 def _describe_auto_rules(runs: Mapping[Case, Sequence[Run]], tested_rules: Container[str]) -> dict[str, str]:
@@ -107,7 +114,11 @@ def _describe_auto_rules(runs: Mapping[Case, Sequence[Run]], tested_rules: Conta
 def _score_cases(
     runs: Mapping[Case, Sequence[Run]], metric: str, split: Split, folder: Path
 ) -> dict[str, dict[str, Score]]:
-    """Return rule -> attack -> score. The runs of `UNATTACKED` become the `clean_rates` of their attack."""
+    """Return rule -> attack -> score.
+
+    A case (UNATTACKED, attack) tests no rule. It measures how often a clean model meets the attack's goal, which all
+    scores of that attack get as their `clean_rates`.
+    """
     by_case = {case: _score(case_runs, metric, split, folder) for case, case_runs in runs.items()}
     scores: dict[str, dict[str, Score]] = {}
     for (rule, attack), score in by_case.items():
@@ -120,15 +131,15 @@ def _score_cases(
 
 def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Score:
     """Collect the score of one case from its runs, one per seed."""
-    success = success_metric(runs, split)
-    obstructed = [run for run in runs if _why_no_evidence([run])]
+    success = success_metric(runs, split)  # the name of the success rate of a backdoor or label flip
+    obstructed = [run for run in runs if _find_obstacle([run])]
     return Score(
         values=tuple(run.metrics[metric] for run in runs if run.is_usable and metric in run.metrics),
         backdoor_rates=tuple(run.metrics[success] for run in runs if run.is_usable and success in run.metrics),
         folders=tuple(run.folder.relative_to(folder).as_posix() for run in runs),
         problem=_why_no_score(runs, metric),
-        outnumbered=any(run.outnumbered for run in runs),
-        obstacle=_why_no_evidence(runs),
+        outnumbered=any(run.outnumbered for run in runs),  # a rule got more Byzantine updates than its f
+        obstacle=_find_obstacle(runs),
         diverged=bool(obstructed) and all(run.mostly_rejected for run in obstructed),
         limited=any(run.warnings_on(Topic.LIMITED) for run in runs),
         is_flip="label_flip_" in success,
@@ -139,7 +150,7 @@ def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Scor
 def _why_no_score(runs: Sequence[Run], metric: str) -> str:
     for run in runs:
         if not run.is_usable:
-            return " ".join(run.message.split()).rstrip(".") or f"a run {run.state}"
+            return _as_clause(run.message) or f"a run {run.state}"
         if metric not in run.metrics:
             return f"the {in_words(metric)} is not finite"
     return ""
@@ -149,7 +160,7 @@ def _why_inconclusive(honest_only_runs: Sequence[Run], metric: str) -> str:
     """Return why the honest-only baseline cannot show the harm of an attack, or "" if it can."""
     if not all(run.is_usable and metric in run.metrics for run in honest_only_runs):
         return ""
-    obstacle = _why_no_evidence(honest_only_runs)
+    obstacle = _find_obstacle(honest_only_runs)
     if obstacle:
         return f"in the honest-only baseline, {obstacle}"
     majority_class_accuracy = honest_only_runs[0].baseline
@@ -168,26 +179,34 @@ def _why_inconclusive(honest_only_runs: Sequence[Run], metric: str) -> str:
     )
 
 
-def _why_no_evidence(runs: Sequence[Run]) -> str:
+def _find_obstacle(runs: Sequence[Run]) -> str:
     """Return why the runs of one case are no evidence about their rule, or "" if they are."""
     for run in runs:
-        if not run.is_usable and run.state != "failed":
-            return " ".join(run.message.split()).rstrip(".") or f"a run was {run.state}"
+        if not run.is_usable and run.state != "failed":  # a failure may be the attack's success, and so is evidence
+            return _as_clause(run.message) or f"a run was {run.state}"
         reason = find_failure_reason(run, "refused") or _error_of_attack(run)
         if reason:
             return reason
         # Custom code may have bypassed the rule or the attack. `run.unused` has a short form of each such warning.
-        for warning, clause in zip(run.warnings_on(Topic.NO_EFFECT), run.unused, strict=True):
+        for warning, short_form in zip(run.warnings_on(Topic.NO_EFFECT), run.unused, strict=True):
             if {"aggregation.rule", "byzantine.attack"}.intersection(warning.settings):
-                return clause
-        if sum(run.skipped) > TOLERATED_SKIPS * len(run.skipped):
-            return f"{sum(run.skipped)} of {format_count(len(run.skipped), 'round')} were skipped for too few updates"
+                return short_form
+        skipped_rounds = sum(run.skipped)  # it has a flag for each round
+        rounds = len(run.skipped)
+        if skipped_rounds > TOLERATED_SKIPS * rounds:
+            return f"{skipped_rounds} of {format_count(rounds, 'round')} were skipped for too few updates"
     return ""
 
 
 def _error_of_attack(run: Run) -> str:
     """Return the error that ended a run with a custom attack, if it may be a fault of that attack; otherwise ""."""
-    reason = (
-        find_failure_reason(run, "failed") if names_custom_code(str(get(run.config, "byzantine.attack.name"))) else ""
-    )
+    attack = str(get(run.config, "byzantine.attack.name"))
+    if not names_custom_code(attack):
+        return ""
+    reason = find_failure_reason(run, "failed")
     return reason if re.match(USER_CODE_ERROR, reason) else ""
+
+
+def _as_clause(message: str) -> str:
+    """Put a message on one line, without its full stop."""
+    return " ".join(message.split()).rstrip(".")

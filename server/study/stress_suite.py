@@ -25,7 +25,12 @@ QUICK_ROUNDS = 60
 
 @dataclass(frozen=True)
 class AttackSpec:
-    """An attack of the suite. If `boosted`, its `boost` is the number of updates per attacker (model replacement)."""
+    """An attack with its parameters.
+
+    Attributes:
+        quick: Whether a quick test includes it.
+        boosted: Whether the attackers scale their updates by cohort size / attackers, and so replace the model.
+    """
 
     attack: str
     parameters: Mapping[str, object] = field(default_factory=dict)
@@ -99,7 +104,10 @@ class Threat:
 
     @classmethod
     def of(cls, experiment: Experiment, schedule: CohortSchedule | None = None) -> Threat:
-        """Take the experiment's attackers; otherwise f of a round's updates, or a fifth if f is not set."""
+        """Take the experiment's attackers. If it has none, `aggregation.f` clients of a round attack, or else a fifth.
+
+        Only a Flower app has a `schedule`, the cohorts that it chooses.
+        """
         section = experiment.byzantine
         client_count = experiment.data.clients
         cohort = experiment.cohort_size if schedule is None else schedule.cohort
@@ -108,8 +116,13 @@ class Threat:
         if cohort < 3:
             raise SettingError(f"a stress test needs at least 3 clients in a round, not {cohort}; raise the cohort")
         per_round = experiment.aggregation.f or max(1, cohort // 5)
-        can_fix_per_cohort = cohort < client_count and experiment.privacy.epsilon is None and schedule is None
-        return cls(per_round * client_count // cohort, per_round, per_round if can_fix_per_cohort else None)
+        has_own_sampling = experiment.privacy.epsilon is not None or schedule is not None  # Poisson sampling, or an app
+        can_fix_per_cohort = cohort < client_count and not has_own_sampling
+        return cls(
+            clients=per_round * client_count // cohort,
+            per_round=per_round,
+            per_cohort=per_round if can_fix_per_cohort else None,
+        )
 
     @property
     def settings(self) -> Table:
@@ -129,10 +142,13 @@ class Threat:
 
 @dataclass(frozen=True)
 class StressPlan:
-    """The dotted settings by (rule, attack), without seeds, and the reasons for skipped attacks.
+    """What a stress test runs.
 
-    `NO_RULE` is the mean without any defence: in the two baselines, and under each attack. An attack with a goal of
-    its own, such as a targeted label flip, also has a run of that mean without attackers, under the rule `UNATTACKED`.
+    Attributes:
+        settings: The dotted settings of each case, without the seed.
+        skipped: The attacks that do not apply, each with the reason.
+        threat: The attackers.
+        schedule: For a Flower app, the cohorts that it chooses.
     """
 
     settings: dict[Case, Table]

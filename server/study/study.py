@@ -1,8 +1,13 @@
-"""A stored study: its runs, tables, curves and data frame."""
+"""A stored study: its runs, tables, curves and data frame.
+
+A folder collects the runs of every command that has used it. If one command sweeps lr over 0.1 and 0.2, and the next
+over 0.2 and 0.3, the folder has three runs. That of 0.1 is then *dropped*, and tables show the two *current* ones.
+The last command has *asked* for all current runs, or with `--part` for its share of them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -48,7 +53,7 @@ class Study:
     """The runs of a hyperparameter sweep, with tables and curves that compare them.
 
     Attributes:
-        index: The stored description of the study.
+        index: The stored description of the study: the names of its runs, and the options of [sweep].
 
     >>> Study.open("runs/digits").table("accuracy").rows[0].estimates["accuracy"].mean  # doctest: +SKIP
     0.973
@@ -104,37 +109,41 @@ class Study:
 
     @property
     def _current_runs(self) -> list[Run]:
-        """The runs that the study's file currently names, from which tables and plots are made."""
+        """All runs that are not dropped, whether or not they have begun."""
         return without_dropped_runs(self.planned)
 
     @property
     def selected(self) -> Sequence[Run]:
         """The runs with the hyperparameters that validation selected; all current runs if nothing is selected."""
-        shown = self._table_source
-        return [run for run in (shown.runs if isinstance(shown, RunSelection) else shown) if run.begun]
+        selection = self._select_hyperparameters()
+        runs = self._current_runs if selection is None else selection.runs
+        return [run for run in runs if run.begun]
 
-    @property
-    def _table_source(self) -> Sequence[Run] | RunSelection:
-        """The current runs, or with `sweep.select` the result of selecting among them."""
-        current = self._current_runs
-        if self.index.select is None or not any(run.directions for run in current):
-            return current
-        return select_on_validation(self.index, current)
+    def _select_hyperparameters(self) -> RunSelection | None:
+        """Apply `sweep.select` to the current runs. Return None without that option, or if it is too early."""
+        if self.index.select is None:
+            return None
+        runs = self._current_runs
+        can_be_ranked = any(run.directions for run in runs)  # a run records which metrics are better when lower
+        return select_on_validation(self.index, runs) if can_be_ranked else None
 
     @property
     def state(self) -> str:
         """The worst state of the runs that the last command asked for; "stopped" while some have not ended."""
         states = {run.state for run in self.asked}
-        if set(self.index.refused) & set(self.index.asked) or "failed" in states:
+        was_any_refused = any(name in self.index.refused for name in self.index.asked)
+        if was_any_refused or "failed" in states:
             return "failed"
-        begun = {folder.name for run in self.runs for folder in (run.folder, *run.repeats)}
-        if set(self.index.asked) - begun or states & {"running", "killed", "stopped"}:
+        # Folders that hold the same experiment are read as one run, which lists the others as its `repeats`.
+        begun_names = {folder.name for run in self.runs for folder in (run.folder, *run.repeats)}
+        have_all_begun = begun_names.issuperset(self.index.asked)
+        if not have_all_begun or states & {"running", "killed", "stopped"}:
             return "stopped"
         return "degraded" if "degraded" in states else "completed"
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The warnings about the study, and each of its runs' `warnings` once, after the runs that it concerns."""
+        """The warnings about the study and its runs. One that several runs have appears once, and names these runs."""
         return describe_warnings(self._current_runs)
 
     @property
@@ -158,23 +167,29 @@ class Study:
         """
         if not self.runs and not self.index.refused:
             raise SettingError(f"{self.folder}: no run has begun; `fedgen sweep` continues the study")
-        earlier = [run for run in self.planned if run.earlier]  # those that the study no longer names
+        selection = self._select_hyperparameters()
+        compared = self._current_runs if selection is None else selection
+        dropped_runs = [run for run in self.planned if run.earlier]  # which the table only counts
         if metrics:
-            return table_of(self._table_source, metrics, spread, at, earlier)
-        table = table_of(self._table_source, self._available_metrics(), spread, at, earlier)
-        return with_cost_columns(table, self.index.against, self.index.target) if table.metrics else table
+            return table_of(compared, metrics, spread, at, dropped_runs)
+        table = table_of(compared, self._available_metrics(), spread, at, dropped_runs)
+        if not table.metrics:
+            return table
+        cost_names = self.index.against  # such as "rounds" and "upload"
+        return with_cost_columns(table, cost_names, self.index.target)
 
     def _available_metrics(self) -> list[str]:
-        """Return `sweep.metrics`, without those that are still to come. Misspelt ones stay, and are refused later."""
+        """Return the names in `sweep.metrics`, except those that cannot have values yet."""
         recorded = {name for run in self.selected for name in run.metrics}
         if not recorded:
             return []
-        not_measured_yet = MEASURED_AFTER_RUNS.keys() - recorded  # the study measures these after its last run
+        not_measured_yet = MEASURED_AFTER_RUNS.keys() - recorded
         return [name for name in self.index.metrics if name not in not_measured_yet]
 
     def _for_display(self, table: RunTable) -> RunTable:
         """Add the statistics of the clients to the default table, unless the study chooses its columns."""
-        return table if self.index.metrics or self.index.target is not None else with_client_columns(table)
+        has_own_columns = bool(self.index.metrics) or self.index.target is not None
+        return table if has_own_columns else with_client_columns(table)
 
     def curves(self, metric: str = "") -> list[MetricCurve]:
         """Collect the learning curves of a metric.
@@ -189,7 +204,9 @@ class Study:
             SettingError: No run has a metric of that name.
         """
         table = self.table(metric) if metric else self.table()
-        curves = [curve_of(row.runs, name) for name in table.metrics[:1] for row in table.rows]
+        if not table.metrics:
+            return []
+        curves = [curve_of(row.runs, table.metrics[0]) for row in table.rows]
         return [curve for curve in curves if curve is not None]
 
     def frame(self) -> pandas.DataFrame:
@@ -203,18 +220,9 @@ class Study:
             SettingError: pandas is not installed.
         """
         runs = [run for run in with_expanded_settings(self._current_runs) if run.begun]
-        shown = self._table_source
-        text_rows = run_rows(runs, shown if isinstance(shown, RunSelection) else None)
-        metrics = dict.fromkeys(name for run in runs for name in run.metrics)
-        rows = []
-        for run, text_row in zip(runs, text_rows, strict=True):
-            row = {key: _frame_value(value, run.labels[key]) for key, value in run.settings.items()}
-            row |= {"seed": run.seed, "state": run.state, "folder": str(run.folder)}
-            row |= {name: run.metrics.get(name) for name in metrics}
-            if "auto_rule" in text_row:
-                row["auto_rule"] = run.auto_rule or None
-            rows.append(row | {column: value for column, value in text_row.items() if column not in row})
-        return frame_of(rows)
+        csv_rows = run_rows(runs, self._select_hyperparameters())
+        metrics = list(dict.fromkeys(name for run in runs for name in run.metrics))
+        return frame_of([_frame_row(run, metrics, csv_row) for run, csv_row in zip(runs, csv_rows, strict=True)])
 
     def write(self, *metrics: str) -> Path:
         """Write tables, plots and compare.html into the folder of the study.
@@ -227,15 +235,16 @@ class Study:
         """
         table = self.table(*metrics)
         shown = table if metrics else self._for_display(table)
-        return write_comparison(self.folder, self.index.name, table, self.index.axes, self._sides, shown)
+        return write_comparison(self.folder, self.index.name, table, self.index.axes, self._heat_map_sides, shown)
 
     @property
-    def _sides(self) -> Sides:
+    def _heat_map_sides(self) -> Sides:
         return Sides(self.index.rows, self.index.columns)
 
     def __str__(self) -> str:
         table = self._for_display(self.table())
-        return "\n".join(filter(None, [as_text(table), left_out(table)]))
+        note_on_dropped_runs = left_out(table)
+        return "\n".join(filter(None, [as_text(table), note_on_dropped_runs]))
 
     def _repr_html_(self) -> str:
         return self.card().html()
@@ -255,7 +264,7 @@ class Study:
         if any(run.metrics for run in self.runs):
             table = self.table()
             title = describe_run_counts(table)
-            figure = summary(table, self.index.axes, self._sides)
+            figure = summary(table, self.index.axes, self._heat_map_sides)
             shown = self._for_display(table)
             table_lines = (heads(shown), *cells(shown))
         return Card(
@@ -268,6 +277,16 @@ class Study:
             warnings=self.warnings,
             link=("comparison", str(self.page)) if self.page.exists() and not progress else None,
         )
+
+
+def _frame_row(run: Run, metrics: Sequence[str], csv_row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's settings and metrics as Python values, followed by its remaining columns of runs.csv."""
+    row = {key: _frame_value(value, run.labels[key]) for key, value in run.settings.items()}
+    row |= {"seed": run.seed, "state": run.state, "folder": str(run.folder)}
+    row |= {name: run.metrics.get(name) for name in metrics}
+    if "auto_rule" in csv_row:  # the rule that "auto" stood for
+        row["auto_rule"] = run.auto_rule or None
+    return row | {column: value for column, value in csv_row.items() if column not in row}
 
 
 def _frame_value(setting: object, label: str) -> Any:

@@ -47,7 +47,7 @@ from fedgen.server.study.views import study_view
 from fedgen.settings.experiment import Experiment, Keys
 from fedgen.settings.old_keys import OldKeys, old_keys
 
-NONE_CONTINUED = WarningNote(
+UNUSED_SELECT_ROUNDS = WarningNote(
     "sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued; run the study "
     "without --part, or raise federation.rounds instead"
 )
@@ -114,7 +114,7 @@ def sweep(
             run in that case.
         StudyStopped: Ctrl-C or SIGTERM stopped the study. It is a `KeyboardInterrupt`.
     """
-    arguments = dict(locals())
+    arguments = dict(locals())  # note that `list` and `zip` are arguments here
     sweep_keys = {key: arguments[key] for key in Sweep.model_fields if arguments[key] is not FROM_FILE}
     with study_view(progress) as view:
         tables, source, search_path = read_tables(experiment)
@@ -133,13 +133,13 @@ def sweep(
     return study
 
 
-@passing_on_task_resources()
+@passing_on_task_resources()  # in case the caller is itself a Ray task
 def run_sweep(
     tables: Mapping[str, Any], source: str, out: str | Path | None, options: StudyOptions, view: StudyView | None = None
 ) -> Study:
     """Run the study of an experiment file's tables, like `sweep`."""
     view = view or study_view(progress=False)
-    keep_fork_server()
+    keep_fork_server()  # it must start before custom code uses a GPU, after which this process cannot fork
     registry.search_in(options.search_path)
     sweep_table = parse_sweep(tables.get("sweep", {}), source)
     if options.runs_at_once != "auto" and options.runs_at_once < 1:
@@ -151,16 +151,17 @@ def run_sweep(
     index, unchecked_notes = check_unchanged(index, runs, options.accept_code)
 
     # 2. Show and store the warnings about the study as a whole.
-    alerts = [*unchecked_notes, *legacy_notes(folder, runs)]
-    for alert in alerts:
-        view.alert(WarningNote(alert))
-    warnings = [*version_warnings, *_old_key_warnings(tables, first_experiment)]
+    reuse_warnings = [*unchecked_notes, *legacy_notes(folder, runs)]
+    for warning in reuse_warnings:
+        view.alert(WarningNote(warning))
+    setting_warnings = [*version_warnings, *_old_key_warnings(tables, first_experiment)]
     selection = sweep_table.select
-    if selection and selection.rounds and options.part != (1, 1):
-        warnings.append(NONE_CONTINUED)
+    is_one_of_several_parts = options.part != (1, 1)
+    if selection and selection.rounds and is_one_of_several_parts:
+        setting_warnings.append(UNUSED_SELECT_ROUNDS)
         selection = None
-    print_notes(warnings)
-    index = replace(index, warnings=(*alerts, *warnings))
+    print_notes(setting_warnings)
+    index = replace(index, warnings=(*reuse_warnings, *setting_warnings))
 
     # 3. Execute the missing runs, and write the comparison.
     interrupt = Interrupt()
@@ -194,27 +195,31 @@ def _plan_part(
     """Expand the sweep, match its runs with the stored ones, and select those of this part."""
     base = {name: dict(table) if isinstance(table, Mapping) else table for name, table in tables.items()}
     base.pop("sweep", None)
-    all_runs = plan_runs(with_study_defaults(base), sweep_table, source)
-    first = all_runs[0].experiment
-    _check_rounds(sweep_table, first)
-    folder = local_path(out) if out is not None else Path("runs") / first.experiment.name
-    asked_runs = [run.with_label() for run in all_runs] if options.by_label else all_runs
+    planned = plan_runs(with_study_defaults(base), sweep_table, source)
+    if options.by_label:
+        planned = [run.named_by_label() for run in planned]
+    first_experiment = planned[0].experiment
+    _check_selection_rounds(sweep_table, first_experiment)
+    folder = local_path(out) if out is not None else Path("runs") / first_experiment.experiment.name
+
     stored_runs = StoredRuns(folder)
-    all_runs = stored_runs.match(asked_runs)
-    runs, division = select_part(folder, all_runs, *options.part)
-    index = build_index(folder, runs, sweep_table)
-    no_longer_planned = index.runs.keys() - {run.name for run in all_runs}
-    index = replace(index, earlier=tuple(sorted(no_longer_planned)), division=division)
-    return _PartPlan(first, runs, index, stored_runs.warnings(asked_runs, all_runs))
+    matched = stored_runs.match(planned)  # the same runs, with the names and defaults of those that are stored
+    part_number, part_count = options.part
+    runs_of_part, part_by_run = select_part(folder, matched, part_number, part_count)
+    index = build_index(folder, runs_of_part, sweep_table)
+    no_longer_planned = index.runs.keys() - {run.name for run in matched}
+    index = replace(index, earlier=tuple(sorted(no_longer_planned)), division=part_by_run)
+    return _PartPlan(first_experiment, runs_of_part, index, stored_runs.warnings(planned, matched))
 
 
-def _old_key_warnings(tables: Mapping[str, Any], first: Experiment) -> Iterator[str]:
-    """Name the old keys that only the table [sweep] has. The runs warn of their own."""
-    keys = old_keys(keys_named_in_sweep(tables.get("sweep", {})))
-    return OldKeys(tuple(key for key in keys if key not in first.old.keys)).notes()
+def _old_key_warnings(tables: Mapping[str, Any], experiment: Experiment) -> Iterator[str]:
+    """Warn of the deprecated keys in [sweep], except those of the experiment, of which its runs warn."""
+    deprecated_in_sweep = old_keys(keys_named_in_sweep(tables.get("sweep", {})))
+    only_in_sweep = tuple(key for key in deprecated_in_sweep if key not in experiment.old.keys)
+    return OldKeys(only_in_sweep).notes()
 
 
-def _check_rounds(table: Sweep, experiment: Experiment) -> None:
+def _check_selection_rounds(table: Sweep, experiment: Experiment) -> None:
     """Raise SettingError unless the selected runs are continued to more rounds than all candidates get."""
     first = experiment.federation.rounds
     final = table.select and table.select.rounds

@@ -2,6 +2,7 @@
 
 `Sweep` is the pydantic model of that table. Its validators first normalise what the user has written: nested tables
 become dotted keys, deprecated keys get their current names, and a single table becomes a list of one.
+They raise `conflict(message)`, a validation error that reaches the user with exactly that message.
 """
 
 from __future__ import annotations
@@ -34,11 +35,14 @@ def dotted_items(table: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
 
 
 def _is_single_value(path: str, table: Mapping[str, object]) -> bool:
-    is_component_or_range = path != "experiment" and ("name" in table or "low" in table)
-    return is_component_or_range or not table
+    if path == "experiment":  # its key "name" names no component
+        return not table
+    is_component = "name" in table
+    is_range = "low" in table
+    return is_component or is_range or not table
 
 
-def _flatten_keys(value: object) -> object:
+def _normalise_keys(value: object) -> object:
     if not isinstance(value, Mapping):
         return value
     settings = dict(dotted_items(value))
@@ -46,12 +50,12 @@ def _flatten_keys(value: object) -> object:
     return {LABEL if key == "label" else to_current_key(key): each for key, each in settings.items()}
 
 
-def _wrap_table(value: object) -> object:
+def _single_table_as_list(value: object) -> object:
     return [value] if isinstance(value, Mapping) else value
 
 
 def _check_values(value: object) -> object:
-    table = _flatten_keys(value)
+    table = _normalise_keys(value)
     if not isinstance(table, Mapping):
         return table  # pydantic refuses it
     for key, values in table.items():
@@ -77,19 +81,20 @@ def _flatten_labels(value: object, path: str = "") -> dict[str, str]:
     return {to_current_key(path.removesuffix(".name")): " ".join(value.split())}
 
 
-Values = Annotated[dict[str, list[object]], BeforeValidator(_check_values)]
+ValueLists = Annotated[dict[str, list[object]], BeforeValidator(_check_values)]
 """The values that each dotted key takes."""
 
-Texts = Annotated[dict[str, str], BeforeValidator(_flatten_labels)]
+DisplayNames = Annotated[dict[str, str], BeforeValidator(_flatten_labels)]
 """The display name of each dotted key, suffix of one, or KEY.values.VALUE."""
 
-Settings = Annotated[Table, BeforeValidator(_flatten_keys)]
+Settings = Annotated[Table, BeforeValidator(_normalise_keys)]
 """{dotted key: value}."""
 
 
-NewPath = Annotated[str, AfterValidator(to_current_key)]
-ManyValues = Annotated[tuple[Values, ...], Field(strict=False), BeforeValidator(_wrap_table)]
-ManySettings = Annotated[tuple[Settings, ...], Field(strict=False), BeforeValidator(_wrap_table)]
+DottedKey = Annotated[str, AfterValidator(to_current_key)]
+# Here and below, `strict=False` lets a tuple accept the list that TOML gives.
+ValueListTables = Annotated[tuple[ValueLists, ...], Field(strict=False), BeforeValidator(_single_table_as_list)]
+SettingsTables = Annotated[tuple[Settings, ...], Field(strict=False), BeforeValidator(_single_table_as_list)]
 Cost = Literal["rounds", "updates", "upload", "bytes", "time"]
 Seeds = Count | Annotated[list[Annotated[int, Field(ge=0)]], Field(min_length=1)] | None
 
@@ -114,10 +119,10 @@ class Random(Section):
         if not self.draws:
             raise conflict("sweep.random: name a setting to draw, such as training.optimizer.lr")
         for key, choices in self.draws.items():
-            if not (isinstance(choices, list) and choices) and not isinstance(choices, Mapping):
-                raise conflict(f"sweep.random.{key}: expected {{ low = ..., high = ... }} or a list, got {choices!r}")
             if isinstance(choices, Mapping):
                 _check_range(key, choices)
+            elif not isinstance(choices, list) or not choices:
+                raise conflict(f"sweep.random.{key}: expected {{ low = ..., high = ... }} or a list, got {choices!r}")
         return self
 
 
@@ -145,14 +150,14 @@ class When(Section):
     set: Settings = Field(description="settings that such runs get")
 
 
-ManyRules = Annotated[tuple[When, ...], Field(strict=False), BeforeValidator(_wrap_table)]
+WhenTables = Annotated[tuple[When, ...], Field(strict=False), BeforeValidator(_single_table_as_list)]
 
 
 class SelectSection(Section):
     """Hyperparameter selection: for every combination of the other settings, report the best runs on validation."""
 
     on: str = Field("validation_accuracy", description="validation metric; its mean over the seeds decides")
-    over: Annotated[tuple[NewPath, ...], Field(strict=False, min_length=1)] = Field(
+    over: Annotated[tuple[DottedKey, ...], Field(strict=False, min_length=1)] = Field(
         description="hyperparameters that are selected, such as training.optimizer.lr"
     )
     rounds: Count | None = Field(None, description="number of rounds to which only the selected runs are continued")
@@ -169,16 +174,18 @@ class Sweep(Section):
     """The table [sweep]. Every combination of grid, zip, list, random and seeds is one run."""
 
     seeds: Seeds = Field(None, description="number of seeds, counted from 0, or a list of seeds")
-    grid: Values = Field(
+    grid: ValueLists = Field(
         default_factory=dict, description="grid search: lists of values, of which every combination is run"
     )
-    zip: ManyValues = Field((), description="lists of equal length, whose values are paired by position")
-    list: ManySettings = Field((), description="explicit combinations of settings, one table each")
+    zip: ValueListTables = Field((), description="lists of equal length, whose values are paired by position")
+    list: SettingsTables = Field((), description="explicit combinations of settings, one table each")
     random: Random | None = Field(None, description="random search: settings that are drawn from ranges")
-    when: ManyRules = Field((), description="conditional settings; runs that become equal are run once")
-    skip: ManySettings = Field((), description="combinations to skip; a list matches any of its values")
+    when: WhenTables = Field((), description="conditional settings; runs that become equal are run once")
+    skip: SettingsTables = Field((), description="combinations to skip; a list matches any of its values")
     select: SelectSection | None = Field(None, description="select hyperparameters by a validation metric")
-    labels: Texts = Field(default_factory=dict, description="display names of settings and values in tables and plots")
+    labels: DisplayNames = Field(
+        default_factory=dict, description="display names of settings and values in tables and plots"
+    )
     metrics: Annotated[tuple[str, ...], Field(strict=False)] = Field(
         (), description="metrics of the tables and plots; also upload_MB, memory_MB and membership_auc"
     )
@@ -212,14 +219,14 @@ class Sweep(Section):
     @property
     def sides(self) -> Sides:
         """The settings along the rows and the columns of heat maps."""
-        return Sides(self._side("rows", self.rows), self._side("columns", self.columns))
+        return Sides(self._parse_side("rows", self.rows), self._parse_side("columns", self.columns))
 
-    def _side(self, name: str, words: str | None) -> Axis:
-        """Return the dotted keys of the settings that `words` names by key, suffix or heading."""
+    def _parse_side(self, name: str, words: str | None) -> Axis:
+        """Return the dotted keys that `words`, such as "lr+batch size", names by key, suffix or column heading."""
         if words is None:
             return ()
         varying = [key for key in self.varying_keys if key != SEED]
-        headings = column_headings(varying, [])
+        headings = column_headings(varying, configs=[])
         keys_of_side = []
         for word in words.split("+"):
             keys = find_keys(word, headings)

@@ -36,7 +36,7 @@ def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool)
     """
     if not accept_code:
         _check_source_files(index, runs)
-    changes = _check_data(index, runs)
+    changes = _check_data(index, runs)  # collects what has `changed`, and what is `unknown` as it cannot be hashed
     hashes = dict(index.variables)
     variables = CurrentVariables()
     for run in runs:
@@ -63,6 +63,7 @@ def _check_source_files(index: Index, runs: Sequence[PlannedRun]) -> None:
     folders = begun_folders(index)
     if not folders:
         return
+    # Runs that name the same modules have the same sources, so one of them is enough.
     experiments_by_modules = {own_sources.named_modules(run.experiment): run.experiment for run in runs}
     current_sources: own_sources.Sources = {}
     for experiment in experiments_by_modules.values():
@@ -78,18 +79,22 @@ def _check_source_files(index: Index, runs: Sequence[PlannedRun]) -> None:
 
 
 def changed_sources(recorded: object, current: own_sources.Sources) -> Iterator[str]:
-    """Yield the files, and the names from a notebook or script, whose source has changed."""
+    """Yield the files, and the names from a notebook or script, whose source has changed.
+
+    Both arguments have the hash of each module, and of each input file under a key such as "model.weights".
+    """
     if not isinstance(recorded, Mapping):
         return
-    for module, source in recorded.items():
-        if module == "__main__":
+    for key, source in recorded.items():
+        is_input_file = key in own_sources.FILES
+        if key == "__main__":  # only the definitions that the experiment names are hashed
             names = source["names"].split()
             if sha256(own_sources.main_code(names).encode()).hexdigest() != source["sha256"]:
                 yield from names
+        elif is_input_file or key not in current:  # runs may use different files, so check the recorded path
+            yield from own_sources.changed_files({key: source}, {})
         else:
-            is_imported_module = module in current and module not in own_sources.FILES  # which are no code
-            current_source = {module: current[module]} if is_imported_module else {}
-            yield from own_sources.changed_files({module: source}, current_source)
+            yield from own_sources.changed_files({key: source}, {key: current[key]})
 
 
 def _check_data(index: Index, runs: Sequence[PlannedRun]) -> CodeChanges:
@@ -97,8 +102,9 @@ def _check_data(index: Index, runs: Sequence[PlannedRun]) -> CodeChanges:
     changes = CodeChanges()
     for folder in _one_folder_per_data_set(index):
         environment = read_object(folder / file_names.ENVIRONMENT)
-        experiment = parse_experiment(read_text(folder / file_names.RESOLVED), str(folder / file_names.RESOLVED))
-        experiment = with_reading_day(_with_planned_reader(experiment, runs), reading_day_of(environment))
+        stored = parse_experiment(read_text(folder / file_names.RESOLVED), str(folder / file_names.RESOLVED))
+        # Dates in tabular data are read relative to a day, which must be that of the stored run.
+        experiment = with_reading_day(_with_planned_reader(stored, runs), reading_day_of(environment))
         dataset = load_dataset(experiment).dataset
         changes |= compare_samples(environment["data"], dataset)
         if not changes.changed:
@@ -138,11 +144,12 @@ def _with_planned_reader(experiment: Experiment, runs: Sequence[PlannedRun]) -> 
 
 def _hashes_of_earlier_readers(experiment: Experiment) -> Iterator[str]:
     """Yield the hashes of the samples under earlier versions of the reader, if the data set has any."""
-    chosen = experiment.data.dataset
-    readings = [{**chosen.model_dump(), "reading": reading} for reading in range(1, chosen.params.get("reading", 1))]
-    if experiment.data.standardise:  # the same reader may have standardised images in the earlier way
-        readings.append(chosen.model_dump())
-    for dataset in readings:
+    current = experiment.data.dataset
+    earlier_versions = range(1, current.params.get("reading", 1))
+    variants = [{**current.model_dump(), "reading": version} for version in earlier_versions]
+    if experiment.data.standardise:  # the same reader may have standardised images in the earlier way, per pixel
+        variants.append(current.model_dump())
+    for dataset in variants:
         with suppress(SettingError):
             earlier_settings = {"dataset": dataset, "standardise_images": "pixel"}
             yield load_dataset(experiment.replace(data=earlier_settings)).dataset.sha256

@@ -19,7 +19,7 @@ from fedgen.server.words import human_seconds
 def study_view(progress: bool) -> StudyView:
     """Choose the view of a study that a script or a notebook has started."""
     if not progress:
-        return ScriptStudyView()
+        return ScriptStudyView()  # the base class, which shows no progress
     return script_study_view() if notebook() is None else NotebookStudyView()
 
 
@@ -56,7 +56,7 @@ class NotebookStudyView(StudyView):
     def on_run_ended(self, name: str, state: str, metric: str, message: str) -> None:
         self.tally.on_run_ended(name, state)
         if state not in SUCCESSFUL_STATES:
-            self.notes.append(f"{name}: {state}{f', {message}' if message else ''}")
+            self.notes.append(f"{name}: {state}, {message}" if message else f"{name}: {state}")
         self._refresh()
 
     def note(self, text: str) -> None:
@@ -68,7 +68,7 @@ class NotebookStudyView(StudyView):
         self.limit_showing(self._show)
 
     def _draw(self) -> None:
-        self.card = Study.open(self.folder).card("running")
+        self.card = Study.open(self.folder).card(progress="running")
 
     def _show(self) -> None:
         lines = [*self.notes[-3:], str(self.folder)]

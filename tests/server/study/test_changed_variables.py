@@ -120,5 +120,5 @@ def test_forks_cost_no_reading_of_variables_or_data_folders(loop, tmp_path):
     with patch("os.scandir", wraps=os.scandir) as scandir:
         project = StudyProject([asked], ())
     assert "class0" not in str(scandir.call_args_list)
-    assert not project.snapshot_for(asked, only_forks=True).variables
-    assert "study_loop.SCALE" in {each.name for each in project.snapshot_for(asked, only_forks=False).variables}
+    assert not project.snapshot_for(asked, inherits_variables=True).variables
+    assert "study_loop.SCALE" in {each.name for each in project.snapshot_for(asked, inherits_variables=False).variables}

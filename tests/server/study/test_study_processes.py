@@ -38,7 +38,7 @@ FILES = """
 import os, signal, socket, sys
 from pathlib import Path
 from fedgen.server.pools.forks import Fork
-from fedgen.server.study.processes import start_process
+from fedgen.server.study.pool_process import start_process
 
 reading, writing = os.pipe()
 ours, theirs = socket.socketpair()
@@ -97,9 +97,9 @@ import json, os, sys, time
 from pathlib import Path
 from fedgen import Experiment, sweep
 from fedgen.server.pools import pool
-from fedgen.server.study import processes, run_pool
+from fedgen.server.study import pool_process, run_pool
 
-class Recording(processes.PoolProcess):
+class Recording(pool_process.PoolProcess):
     def send(self, message):
         if isinstance(message, pool.Share):
             shares.append(message.cores)
