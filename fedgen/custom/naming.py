@@ -62,7 +62,8 @@ def replace_objects_by_names(value: Any, held: list[HeldObject], key: str = "") 
             name: replace_objects_by_names(item, held, f"{key}.{name}" if key else name) for name, item in value.items()
         }
     if isinstance(value, list | tuple):
-        return type(value)(replace_objects_by_names(item, held, key) for item in value)
+        items = [replace_objects_by_names(item, held, key) for item in value]
+        return items if isinstance(value, list) else tuple(items)
     if (isinstance(value, type) or is_function(value)) and is_importable(value):
         return f"{value.__module__}:{value.__qualname__}"
     if is_module(value):

@@ -83,7 +83,7 @@ def replace_objects_in_value_lists(table: object, held: list[HeldObject], key: s
     names = [replace_objects_by_names(value, held, key) for value in table]
     if key.startswith("data"):
         _check_data_sets_differ(key, table, names)
-    return type(table)(names)
+    return names if isinstance(table, list) else tuple(names)
 
 
 def _check_data_sets_differ(key: str, data_sets: Sequence[object], names: Sequence[object]) -> None:

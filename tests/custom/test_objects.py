@@ -8,6 +8,7 @@ import runpy
 import subprocess
 import sys
 import threading
+from collections import namedtuple
 from functools import partial
 
 import pytest
@@ -362,3 +363,11 @@ def test_sparse_gradients_train_like_dense_ones(optimizer, tmp_path):
         embedding = experiment(net, {"train": ids}, training=training, data={"standardise": False})
         weights.append(run(embedding, tmp_path / str(sparse)).model().weight)
     torch.testing.assert_close(*weights)
+
+
+def test_a_named_tuple_is_a_setting_like_any_tuple():
+    betas = namedtuple("Betas", "first second")(0.5, 0.9)
+    named, plain = (
+        Experiment(training={"optimizer": {"name": torch.optim.Adam, "betas": each}}) for each in (betas, (0.5, 0.9))
+    )
+    assert named.identity == plain.identity
