@@ -280,9 +280,17 @@ class RunPool:
             self._note_once(self.waiting[0], Note(DEMAND_NOTE, Topic.COMMON))
         self._cluster.update(unfinished=len(self.waiting) + len(self._busy_members()))
         self.at_once = self._cluster.capacity.fitting
+        self._remove_exited_members()
         while self._can_start_run():
             self.members.append(self._start(gpu=None))
             self._assign(self.members[-1], self.waiting.popleft())
+
+    def _remove_exited_members(self) -> None:
+        """Release the members that have exited for lack of room. An idle one's connection is ready only at its end."""
+        exited = [member for member in self.members if member.job is None and member.connection.poll()]
+        for member in exited:
+            member.end()
+            self.members.remove(member)
 
     def _stop_following_cluster(self) -> None:
         """End the process that watches the cluster, and with it the demand for nodes."""
