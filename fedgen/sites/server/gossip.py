@@ -87,7 +87,7 @@ class EncryptedGossip(Gossip):
             state,
             Broadcast(torch.empty(0), federation.method.layout),
             build_accounting_inbox(trained),
-            trained,
+            torch.arange(federation.experiment.data.clients),  # all were asked, and are charged for privacy
             reports,
             {"admitted": federation.experiment.data.clients - failed, "rejected": 0, "failed": failed},
             average_training_metrics(session, reports, weighted=False, trusted=False),

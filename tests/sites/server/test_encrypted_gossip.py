@@ -136,7 +136,7 @@ def test_a_changed_message_is_rejected_by_its_receivers(joined: Any, tmp_path: P
 
 
 def test_a_lost_peer_affects_only_its_neighbours(joined: Any, tmp_path: Path) -> None:
-    asked = experiment(**RING)
+    asked = experiment(**RING, privacy={"release": {"name": "local", "multiplier": 4.0}})
     transport = joined(sites.shared_out(asked, tmp_path))
     usual = transport.answered
 
@@ -149,6 +149,8 @@ def test_a_lost_peer_affects_only_its_neighbours(joined: Any, tmp_path: Path) ->
     assert found.state == "degraded"
     assert [record.messages for record in found.records] == [6, 4, 6]
     assert {each["name"] for each in events(tmp_path / "sites", "failed")} == {"bern"}
+    ((_, charged_rounds),) = checkpoint.load_newest(found.folder)[0].ledger.paid.values()
+    assert charged_rounds.tolist() == [3, 3, 3]
 
 
 @pytest.mark.extra
