@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import covering
 import networks
 import pretended
 import pytest
@@ -72,6 +73,23 @@ def is_in_short_form(item: pytest.Item) -> bool:
     return not (hasattr(item, "callspec") and any(marker.name == "slow" for marker in item.callspec.marks))
 
 
+def select_short_form(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the cases that --short keeps. Of a cross product, these are a covering set."""
+    selected = set(filter(is_in_short_form, items))
+    for cases in covering.cross_products(items):
+        allowed = {covering.values_of(item): item for item in cases if not item.get_closest_marker("exhaustive")}
+        required = [values for values, item in allowed.items() if is_required(item)]
+        selected.difference_update(cases)
+        selected.update(allowed[values] for values in covering.covering_set(allowed, required))
+    return [item for item in items if item in selected]
+
+
+def is_required(item: pytest.Item) -> bool:
+    """Whether a case of a cross product runs in any case: `make test` has it, or a `short` marker names it."""
+    is_quick = not any(map(item.get_closest_marker, ("extra", "slow")))
+    return is_quick or any(is_named(item, marker) for marker in item.iter_markers("short"))
+
+
 def is_named(item: pytest.Item, short: pytest.Mark) -> bool:
     return all(item.callspec.params[name] == value for name, value in short.kwargs.items())
 
@@ -105,7 +123,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     tiers.assign_tiers(items, json.loads(tiers.TABLE.read_text()))
     if config.option.short:
         check_short_markers(items)
-        items[:] = filter(is_in_short_form, items)
+        items[:] = select_short_form(items)
     for item in items:
         if "cluster" in getattr(item, "fixturenames", ()):
             item.add_marker("ray")

@@ -66,6 +66,7 @@ def test_exact_losses_are_those_of_gaussian_noise_where_it_is_fine() -> None:
     ("numbers", "names", "open", "digits"),
     [(2, 0, 0, 0), (1, 1, 0, 0), (2, 3, 1, 0), (0, 6, 0, 0), (10, 5, 0, 0), (30, 30, 3, 0), (2, 0, 2, 2), (6, 2, 0, 6)],
 )
+@pytest.mark.short  # CI runs every combination
 def test_all_exchanges_lose_no_more_than_the_ledger_says(
     numbers: int, names: int, open: int, digits: int, wanted: float
 ) -> None:

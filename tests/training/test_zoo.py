@@ -284,6 +284,7 @@ def task_of(specimen: Specimen, clients: tuple[int, ...] = (0, 1, 2)) -> Task:
 
 @pytest.mark.parametrize("engine", [name for name in registry.members("engine") if name != "reference"])
 @pytest.mark.parametrize("name", ZOO)
+@pytest.mark.short  # CI runs every combination
 def test_an_engine_agrees_with_the_reference_or_refuses(name: str, engine: str) -> None:
     specimen = ZOO[name]
     task = task_of(specimen)
