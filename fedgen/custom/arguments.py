@@ -5,10 +5,13 @@ of parameters:
 
 - `updates` is *leading*: every rule gets it, by position. All others are the *further* parameters.
 - `n_byz` is the *f parameter*: a rule's second parameter may receive the number f of Byzantine updates under any name.
-- `round` is *optional*: fedgen supplies it because the function names it.
+- `round` is *supplied*: fedgen *offers* several values of the run, and supplies those that the function names.
 - `tau` is a *setting*, whose value comes from the table.
 
 A `Convention` says what fedgen offers to one kind of function, and `bind` matches that with a function's signature.
+
+Runs that an earlier version began keep its *legacy* convention. It offers fewer arguments, overrides the keywords of a
+`functools.partial`, ignores the signature of a module's `forward`, and gives f to a second parameter like `steps=10`.
 """
 
 from __future__ import annotations
@@ -31,12 +34,13 @@ CHECKED_TYPES = {"float": (int, float), "int": (int,), "bool": (bool,), "str": (
 """Annotation of a parameter -> the types of the settings that it accepts. Other annotations accept any."""
 
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
+"""The kinds of parameters that can receive an argument by position, including `*args`."""
 
 NAME_LIKE_F = re.compile("^[fb]$|(?i:byz|mal|attack|advers|fault|corrupt|trim)")
 """Matches the names that stand for the number of Byzantine updates."""
 
-ORIGINAL_OPTIONAL = ("own", "round", "shapes", "memory")
-"""The optional arguments that earlier versions had, besides a rule's f. Their stored runs get no others."""
+ALWAYS_OFFERED = ("own", "round", "shapes", "memory")
+"""The arguments that every version has offered, besides a rule's f."""
 
 
 @dataclass(frozen=True)
@@ -46,40 +50,40 @@ class Convention:
     Attributes:
         key: The dotted key of the setting.
         leading: The arguments that every such function gets, by position.
-        optional: The arguments that it gets if it names them.
+        offered: The arguments that it gets if it names them.
         f_is_second: Whether a second parameter of another name may receive f.
         legacy: Whether to bind as earlier versions did, for `aggregation.legacy_arguments`.
-        settable: The optional arguments that a setting may replace.
+        settable: The offered arguments that a setting may replace.
     """
 
     key: str
     leading: tuple[str, ...]
-    optional: tuple[str, ...] = ()
+    offered: tuple[str, ...] = ()
     f_is_second: bool = False
     legacy: bool = False
     settable: tuple[str, ...] = ("f",)
 
     def as_legacy(self) -> Convention:
-        return replace(self, optional=self.original_optional, legacy=True)
+        return replace(self, offered=self.always_offered, legacy=True)
 
     @property
-    def original_optional(self) -> tuple[str, ...]:
-        """Those of the optional arguments that earlier versions offered too."""
-        return tuple(name for name in self.optional if name in ORIGINAL_OPTIONAL or (name == "f" and self.f_is_second))
+    def always_offered(self) -> tuple[str, ...]:
+        """The offered arguments that the legacy convention has too."""
+        return tuple(name for name in self.offered if name in ALWAYS_OFFERED or (name == "f" and self.f_is_second))
 
 
 CONVENTIONS = {
     "rule": Convention(
         "aggregation.rule",
         leading=("updates",),
-        optional=("f", "round", "shapes", "memory", "clients", "weights", "model"),
+        offered=("f", "round", "shapes", "memory", "clients", "weights", "model"),
         f_is_second=True,
         settable=("f", "model"),
     ),
     "attack": Convention(
-        "byzantine.attack", leading=("honest",), optional=("own", "round", "shapes", "memory", "f", "model")
+        "byzantine.attack", leading=("honest",), offered=("own", "round", "shapes", "memory", "f", "model")
     ),
-    "schedule": Convention("training.schedule", leading=("round",), optional=("planned_rounds",)),
+    "schedule": Convention("training.schedule", leading=("round",), offered=("planned_rounds",)),
 }
 """The kinds of components whose functions have settings."""
 
@@ -88,10 +92,17 @@ CONVENTIONS = {
 class Binding:
     """The arguments of one function, besides the leading ones.
 
+    The run's f reaches a function by position or by keyword, unless a setting takes its place:
+
+        signature                settings     f_parameter   supplied         receiver_of_f
+        rule(updates, n_byz)                  "n_byz"                        "n_byz"
+        rule(updates, n_byz)     n_byz = 2    "n_byz"                        ""
+        rule(updates, round, f)               ""            ("round", "f")   "f"
+
     Attributes:
         settings: The values from the function's table, by parameter.
-        supplied: The optional arguments that it gets by keyword.
-        f_parameter: The name of the f parameter, or "". It gets its setting, or else f, by position.
+        supplied: The offered arguments that it gets by keyword.
+        f_parameter: The name of the f parameter, which is passed by position, or "" if there is none.
         further: The function's parameters after the leading ones.
     """
 
@@ -108,7 +119,7 @@ class Binding:
         return "f" if "f" in self.supplied else ""
 
     def arguments(self, offered: Mapping[str, object]) -> tuple[list[object], dict[str, object]]:
-        """Return the further positional and the keyword arguments of a call, given the values of the optional ones."""
+        """Return the further positional and the keyword arguments of a call, given the values of the offered ones."""
         keywords = {name: offered[name] for name in self.supplied} | dict(self.settings)
         if not self.f_parameter:
             return [], keywords
@@ -135,7 +146,7 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
     already_bound = {f_parameter, *settings}
     if not convention.legacy:
         already_bound.update(fixed_keywords(function))  # by `functools.partial`
-    supplied = tuple(each for each in further if each in convention.optional and each not in already_bound)
+    supplied = tuple(each for each in further if each in convention.offered and each not in already_bound)
     binding = Binding(convert_declared_paths(values, further), supplied, f_parameter, further)
     try:
         _check_call(convention, signature, binding)
@@ -147,9 +158,11 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
 def _check_call(convention: Convention, signature: Signature, binding: Binding) -> None:
     """Raise TypeError if the arguments do not fit the signature. The function is not called."""
     first = next(iter(signature.parameters), "")
-    if first in convention.original_optional:  # `attack(own)` would silently get the honest updates
+    # `attack(own)` would silently get the honest updates. Names that were offered only later stay allowed here, as
+    # existing functions such as `rule(weights)` use them for the leading argument.
+    if first in convention.always_offered:
         raise TypeError(f"its first argument is named {first!r}")
-    placeholders = dict.fromkeys(convention.optional)
+    placeholders = dict.fromkeys(convention.offered)
     positional, keywords = binding.arguments(placeholders)
     signature.bind(*convention.leading, *positional, **keywords)
 
@@ -168,7 +181,7 @@ def check_settings(convention: Convention, function: Callable[..., Any], setting
         if name not in named and not takes_any_keyword:
             advice = suggest(name, named) if named else "add it as a keyword parameter"
             raise SettingError(f"{key}: the function has no such parameter; {advice}")
-        if name in convention.optional and name not in convention.settable:
+        if name in convention.offered and name not in convention.settable:
             raise SettingError(f"{key}: fedgen supplies this argument; to set a value, rename the parameter")
         if name in named and value is not None:
             _check_type(key, value, named[name].annotation)
@@ -213,8 +226,8 @@ def _signature_of(convention: Convention, function: Any) -> Signature | None:
 
 def _further_parameters(convention: Convention, signature: Signature) -> dict[str, Parameter]:
     """Return the parameters that do not receive a leading argument."""
-    by_position = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-    positional = [name for name, parameter in signature.parameters.items() if parameter.kind in by_position]
+    kinds_without_star_args = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+    positional = [name for name, parameter in signature.parameters.items() if parameter.kind in kinds_without_star_args]
     leading = positional[: len(convention.leading)]
     return {name: parameter for name, parameter in signature.parameters.items() if name not in leading}
 
@@ -226,7 +239,7 @@ def _find_f_parameter(convention: Convention, signature: Signature) -> str:
         return ""
     if second.kind == second.VAR_POSITIONAL or second.name == "f":
         return "f"
-    if second.name in convention.optional:
+    if second.name in convention.offered:
         return ""
     if second.default is second.empty:  # it needs a value, whatever its name
         return second.name
@@ -238,7 +251,7 @@ def _find_f_parameter(convention: Convention, signature: Signature) -> str:
 
 def _describe_usage(convention: Convention) -> str:
     usage = f"a function of ({', '.join(convention.leading)})"
-    if not convention.optional:
+    if not convention.offered:
         return usage
     noun = convention.key.rpartition(".")[2]
     names = list(convention.leading)
@@ -246,4 +259,4 @@ def _describe_usage(convention: Convention) -> str:
         names.append("f")
     arguments = ", ".join(names)
     backdoor = " (the first parameters of a backdoor are named x and y, or sample)" if noun == "attack" else ""
-    return f"called as {noun}({arguments}), and may take {', '.join(convention.optional)}{backdoor}"
+    return f"called as {noun}({arguments}), and may take {', '.join(convention.offered)}{backdoor}"

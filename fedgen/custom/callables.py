@@ -1,7 +1,12 @@
 """Calls a user's function or callable object, such as one of ByzFL, as a rule or an attack.
 
-The user may give a function, an object with `__call__`, or the class of such an object, which arrives here as a
-`Constructor`. A *row* is one client's flat update, and f is the number of Byzantine updates.
+A *row* is one client's flat update, and f is the number of Byzantine updates. The user may give:
+
+- A function, which is called as it is. It can keep state in its argument `memory`.
+- A class with `__call__`, which arrives here as a `Constructor`. Each call gets a new object. The attributes that the
+  call changes, such as `self.momentum`, are saved, and are restored in the next object.
+- An object of such a class. Each call gets a copy, whose attributes are saved in the same way. The exception is an
+  object that is called as `rule(updates, f)`: it is used like a function, and its attributes are not saved.
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.contracts import Context
-from fedgen.custom.arguments import CONVENTIONS, NAME_LIKE_F, bind
+from fedgen.custom.arguments import CONVENTIONS, NAME_LIKE_F, Binding, bind
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.state_tree import read_tree, write_trees
 from fedgen.custom.tracebacks import format_exception
@@ -55,7 +60,7 @@ class Constructor:
     parameters: Mapping[str, object]
 
     @property
-    def takes_f(self) -> bool:
+    def needs_run_f(self) -> bool:
         return "f" in inspect.signature(self.user_class).parameters and self.parameters.get("f") is None
 
     def build(self, f: int) -> Any:
@@ -65,7 +70,7 @@ class Constructor:
         for name, value in parameters.items():
             if type(value) is int and isinstance(defaults[name], float):
                 parameters[name] = float(value)
-        if self.takes_f:
+        if self.needs_run_f:
             parameters["f"] = f
         return self.user_class(**parameters)
 
@@ -77,11 +82,20 @@ def _takes_gradients(function: Any) -> bool:
     return bool(declared_by(function, attribute="takes_gradients", default=is_of_byzfl))
 
 
+def _has_attributes_to_save(given: object, binding: Binding) -> bool:
+    if isinstance(given, Constructor):
+        return True
+    if inspect.isroutine(given) or isinstance(given, partial):
+        return False
+    is_called_with_f = bool(binding.f_parameter)
+    return not is_called_with_f
+
+
 class CustomCallable:
     """A user's callable as a component of the `kind` "rule" or "attack", with the `settings` of its table.
 
-    Its random numbers are seeded. Its argument `memory`, and the attributes that an object changes in itself, are
-    returned as tensors. Each gossip peer therefore has its own, and checkpoints include them.
+    Its random numbers are seeded. Its *state*, which is its `memory` and its saved attributes, is returned as tensors.
+    Each gossip peer therefore has its own, and checkpoints include them.
 
     Attributes:
         key: The dotted key of the setting.
@@ -89,31 +103,35 @@ class CustomCallable:
         setup: What it needs from the run.
         binding: Which of its parameters get settings, and which get values of the run, such as f.
         takes_gradients: Whether updates are converted to gradients for it.
-        own_f: The bound on Byzantine updates that it was given in place of the run's, if any.
+        own_f: The f that the user has fixed, as in `Krum(f=2)`; None if it gets the run's f, or has none.
     """
 
     def __init__(self, kind: str, given: Any, settings: Mapping[str, object], setup: FunctionSetup | None) -> None:
         self.setup = setup or FunctionSetup()
         convention = CONVENTIONS[kind].as_legacy() if self.setup.legacy else CONVENTIONS[kind]
-        is_class = isinstance(given, Constructor)
-        label = getattr(given.user_class if is_class else given, "__name__", type(given).__name__)
+        if isinstance(given, Constructor):
+            label = given.user_class.__name__
+            function = given.build(f=1)  # only to inspect it, and to refuse invalid parameters before the run
+        else:
+            label = getattr(given, "__name__", type(given).__name__)
+            function = given
+            if self.setup.legacy and is_dataclass(given):
+                settings = {}  # stored runs list the defaults of the object's fields, which had no effect
         self.key = convention.key
         self.name = f"{convention.key} {label!r}"
-        self._given = given
-        function = given.build(f=1) if is_class else given  # which refuses invalid parameters before the run
-        if self.setup.legacy and not is_class and is_dataclass(given):
-            settings = {}  # stored runs list the defaults of the object's fields, which had no effect
         self.binding = bind(convention, label, function, settings)
         self.takes_gradients = not self.setup.legacy and _takes_gradients(function)
+        self._given: Any = given
+        self._saves_attributes = _has_attributes_to_save(given, self.binding)
         self.own_f = self._find_own_f(function)
-        is_function = inspect.isroutine(given) or isinstance(given, partial)
-        is_called_with_f = bool(self.binding.f_parameter)  # an object called as rule(updates, f) counts as a function
-        self._has_state = is_class or (not is_function and not is_called_with_f)
 
     def _find_own_f(self, function: Any) -> int | None:
-        """Return the f that the user has fixed by a setting, a partial, a constructor or an attribute, if any."""
+        """Return the f that the user has fixed, if any.
+
+        A setting overrides the keyword of a partial, which overrides a constructor's parameter or the attribute `f`.
+        """
         constructor = self._given if isinstance(self._given, Constructor) else None
-        gets_f_from_run = self.binding.receiver_of_f or (constructor and constructor.takes_f)
+        gets_f_from_run = self.binding.receiver_of_f or (constructor and constructor.needs_run_f)
         if gets_f_from_run:
             return None
         fixed: dict[str, object] = {}
@@ -139,27 +157,33 @@ class CustomCallable:
 
         Args:
             matrix: [n, d], the updates.
-            offered: The values of all optional arguments, of which it gets those that it names.
+            offered: The values of the run, such as f and the round, of which it gets those that it names.
             state: From the last call, {"memory": that argument, "attributes": those of an object}, encoded as tensors.
             seed: The seed of the global random generators during the call.
         """
-        old_state = read_tree(state, row=0)
-        old_attributes = old_state.get("attributes", {})
-        memory = old_state.get("memory", {})  # the function changes it in place
+        memory, old_attributes = self._decode_state(state)  # the function changes `memory` in place
         positional, keywords = self.binding.arguments({**offered, "memory": memory})
         try:
             with own_global_generators():
                 seed_global_generators(seed)
                 function = self._instantiate(old_attributes, offered["f"])
-                attributes = vars(function) if self._has_state and hasattr(function, "__dict__") else {}
-                before = _pickle_attributes(attributes)
+                before = _pickle_attributes(self._attributes_of(function))
                 result = function(matrix, *positional, **keywords)
         except Exception as error:
             raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
         # Store only the attributes that this or an earlier call has changed. A new object has the others already.
+        attributes = self._attributes_of(function)
         after = _pickle_attributes(attributes)
         changed = [name for name in after if name in old_attributes or after[name] != before.get(name)]
         return result, self._encode_state(memory, {name: attributes[name] for name in changed}, matrix.device)
+
+    def _attributes_of(self, function: object) -> dict[str, object]:
+        return vars(function) if self._saves_attributes and hasattr(function, "__dict__") else {}
+
+    def _decode_state(self, state: Tensors) -> tuple[object, Mapping[str, object]]:
+        """Return the memory and the attributes. They are stored like the state of a single client, number 0."""
+        tree = read_tree(state, 0)
+        return tree.get("memory", {}), tree.get("attributes", {})
 
     def _encode_state(self, memory: object, attributes: Mapping[str, object], device: torch.device) -> Tensors:
         """Encode the state in the format of client state, as if for a single client."""
@@ -186,7 +210,7 @@ class CustomCallable:
 
     def _instantiate(self, attributes: Mapping[str, object], f: int) -> Any:
         """Return the function, or a new object with the attributes that its earlier calls have changed."""
-        if not self._has_state:
+        if not self._saves_attributes:
             return self._given
         instance = deepcopy(self._given.build(f) if isinstance(self._given, Constructor) else self._given)
         for name, value in attributes.items():

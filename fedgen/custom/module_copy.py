@@ -1,4 +1,8 @@
-"""Copies of a user's module that share nothing with it.
+"""Copies a user's module, so that training does not change the original.
+
+`deepcopy` alone is not enough. After `self.head = lambda x: self.linear(x)`, for example, the copy would still call the
+original's layer. `deep_copy` corrects that. `snapshot` applies it to a module that the user passes as an object, and
+`unshared` to one that a function such as `lambda: net` returns again and again.
 
 `copies` is always the memo of `deepcopy`: the id of an original object -> its copy.
 """
@@ -31,6 +35,9 @@ def deep_copy(module: nn.Module, prepared_copies: Mapping[int, object] | None = 
     """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers.
 
     `prepared_copies` are the copies of some tensors, by the ids of the originals.
+
+    Only the closures of attributes and forward hooks are redirected to the copy; those of other hooks, and default
+    arguments, still refer to the original. Of a parameter's hooks, only those of `register_hook` are copied.
     """
     copies = _copy_special_attributes(module)
     copies.update(prepared_copies or {})
@@ -112,7 +119,10 @@ def _parameter_ids(module: nn.Module) -> set[int]:
 
 
 def snapshot(module: nn.Module) -> nn.Module:
-    """Copy a module to the host, without gradients and in training mode. Raises SettingError."""
+    """Copy a module to the host, without gradients. Raises SettingError.
+
+    The copy of a module in evaluation mode is put in training mode. Otherwise, each layer keeps its mode.
+    """
     check_supported(module)
     refuse_exported(module)
     copy = _copy_to_host(module)

@@ -4,6 +4,9 @@ A reference ends in a hash of the object, so it is the same in every process. Th
 
 Each experiment keeps a `HeldObject` for each of its objects. The registry here refers to these records weakly, so an
 object is freed with its last experiment. A worker has no such experiment, and keeps what it gets through `receive`.
+
+For `Experiment(model=net)`, `lookup(reference)` returns the record or None, and `get(reference)` returns the module in
+it or raises an error. A process that only reads the run's folder has no record, and uses `absent(reference)` instead.
 """
 
 from __future__ import annotations
@@ -50,7 +53,10 @@ class HeldObject:
 
     @cached_property
     def maker(self) -> Callable[..., Any]:
-        """A function with which the object is built like a component: it calls a factory, and returns anything else.
+        """A function that takes the place of a component's class, which fedgen calls with the component's parameters.
+
+        If the object is a factory, such as `lambda width: Net(width)`, then `maker(width=8)` calls it. If it is a
+        module or a data set, `maker()` returns it.
 
         The function holds only the reference, so it neither keeps the object alive nor pickles it.
         """

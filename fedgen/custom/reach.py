@@ -1,6 +1,16 @@
 """Finds the modules and module variables that custom code can reach, which a worker needs in order to run that code.
 
 The code is never run, so the result may include more than it uses. No arrays or samples are read.
+
+Take this function of the user's module `train`:
+
+    def fit(model, batches):
+        import plots
+        LOSSES.append(nets.step(model, batches))
+
+Its `Reach` has train and nets as `required` modules. A worker may never need plots, which is therefore only among the
+`modules`, or among the `unimported` ones if nothing has imported it yet. The `variables` include ("nets", "step") and
+("train", "LOSSES"), and the latter is also `written`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ neither on the process that makes the call nor on earlier calls.
 A *hook* is a method of a component that fedgen calls. `build_seeded` creates a component, and replaces each of its
 hooks by a `SeededHook`, which makes the call inside the context `seeded`. A *chunk function* is one that a rule or an
 attack passes to `Rows.map`, to be applied later to each range of columns of the updates.
+
+So a custom rule meets three wrappers: its method `aggregate` becomes a `SeededHook`, the function that its hook
+`gram_weights` returns becomes a `SeededFunction`, and each of its chunk functions becomes a `SeededChunks`.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ Python's tracebacks cannot be pickled, so a `Trace` keeps one as text. It travel
 - An exception that is sent to another process carries it as an attribute (`keep_trace`).
 - An exception that becomes part of a message is described by an `ExceptionText`. The process remembers its recent
   descriptions, so `trace_in` can find the trace for any longer message that quotes one.
+
+`Trace.of(error)` describes exactly that exception. `trace_of(error)` looks for the user's exception behind it: if
+fedgen raises "the rule failed (mine.py:3: KeyError: 'a')", it returns the trace of the KeyError.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """Reads what the runs of a study's earlier commands have finished, and with which versions they began.
 
-`folder` is that of the study. The name of a run's own folder ends in the id with which it was first planned. That id
-covers the number of rounds, so a run that is continued for more rounds has a name that does not end in its id.
+`folder` is that of the study. A run's id hashes its settings and its number of rounds, and its own folder is named
+after its first id. Take "lr=0.1-3fa9c1d2e4", which has completed 10 rounds:
+
+- If a command asks for 20 rounds, the run keeps that name but gets another id. It `is_done` once it has all 20.
+- If `sweep.select.rounds` has extended it to 20 and a command asks for 10 again, it `was_continued`.
 """
 
 from __future__ import annotations
@@ -42,14 +45,14 @@ def is_done(folder: Path, run: PlannedRun) -> bool:
     if state not in ("completed", "degraded"):
         return False
     has_original_rounds = run.name.endswith(run.id)
-    return has_original_rounds or _read_round_count(run_folder) >= run.experiment.federation.rounds
+    return has_original_rounds or _read_planned_rounds(run_folder) >= run.experiment.federation.rounds
 
 
 def was_continued(folder: Path, run: PlannedRun) -> bool:
     """Return whether `sweep.select.rounds` has extended a run, which has therefore completed the requested rounds."""
     run_folder = folder / file_names.RUNS / run.name
     has_begun = (run_folder / file_names.RESOLVED).is_file()
-    return has_begun and _read_round_count(run_folder) > run.experiment.federation.rounds
+    return has_begun and _read_planned_rounds(run_folder) > run.experiment.federation.rounds
 
 
 def legacy_notes(folder: Path, runs: Sequence[PlannedRun]) -> list[str]:
@@ -76,9 +79,9 @@ def _began_as_legacy(folder: Path, run: PlannedRun) -> bool:
     path = folder / file_names.RUNS / run.name / file_names.RESOLVED
     if run.experiment.aggregation.legacy_arguments or not path.is_file():
         return False
-    return bool(
-        get(tomllib.loads(path.read_text("utf-8")), LEGACY_ARGUMENTS_KEY, True)
-    )  # versions without the key behaved so
+    stored_settings = tomllib.loads(path.read_text("utf-8"))
+    # The versions that lacked this key always passed the legacy arguments.
+    return bool(get(stored_settings, LEGACY_ARGUMENTS_KEY, True))
 
 
 def with_rounds(run: PlannedRun, rounds: int) -> PlannedRun:
@@ -87,6 +90,7 @@ def with_rounds(run: PlannedRun, rounds: int) -> PlannedRun:
     return replace(run, id=compute_run_id(experiment, rounds), experiment=experiment)
 
 
-def _read_round_count(folder: Path) -> int:
-    planned: int = tomllib.loads((folder / file_names.RESOLVED).read_text("utf-8"))["federation"]["rounds"]
+def _read_planned_rounds(run_folder: Path) -> int:
+    """Return the number of rounds in a run's stored settings, whether or not it has completed them."""
+    planned: int = tomllib.loads((run_folder / file_names.RESOLVED).read_text("utf-8"))["federation"]["rounds"]
     return planned

@@ -9,6 +9,9 @@ The index is stored as study.json. Besides the display options of [sweep], it ha
 - `asked`: the runs that the last command has asked for.
 - `longer`: the runs that were continued for more rounds, by their new ids.
 - `other_labels`: the labels of the duplicates that were merged into a run.
+
+If a second command adds lr = 0.3 to a study of lr = 0.1 and 0.2, `build_index` makes the `new` index of that command,
+checks that the settings other than lr are those of the `stored` index, and merges the two.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ differ in their settings and defaults, so one experiment can have several ids. `
 1. The planned runs get the defaults with which the study began.
 2. The *candidates* of a planned run are the stored runs with an id that any version would give it.
 3. Old ids leave out the settings that were added later, so these are compared by their values.
+
+Suppose that a study began with `aggregation.f = 0` as the default, which is now "auto". Step 1 gives the planned runs
+f = 0, steps 2 and 3 find their folders, and `StoredRuns.warnings` says that the study keeps this value.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.plan import PlannedRun, compute_run_id, short_id
-from fedgen.server.study.stored_settings import StoredSettings, settings_with_history
+from fedgen.server.study.stored_settings import StoredSettings
 from fedgen.settings import completion
 from fedgen.settings.choice import format_value
 from fedgen.settings.experiment import Experiment
@@ -42,7 +45,8 @@ class StoredRuns:
         exists = (folder / file_names.STUDY).exists()
         self._index = Index.read(folder) if exists else Index(folder, name="", base={}, axes=(), runs={})
         self._stored = {name: StoredSettings.read(self._index, name) for name in self._index.runs}
-        self._earlier_defaults = {name for run in self._stored.values() for name in run.earlier_defaults}
+        self._earlier_defaults = {default for run in self._stored.values() for default in run.earlier_defaults}
+        # This has one set of keys for each version that has stored runs here: those which that version lacked.
         self._missing_keys_per_version = {run.keys_added_later for run in self._stored.values()}
         self._names_by_id = _group_names_by_id(self._index)
 
@@ -58,6 +62,7 @@ class StoredRuns:
         return [replace(run, name=names.get(position, run.name)) for position, run in enumerate(runs)]
 
     def _run_with_earlier_defaults(self, run: PlannedRun) -> PlannedRun:
+        """Apply `with_earlier_defaults` to a run's experiment, which may change its id and so its name."""
         experiment = self.with_earlier_defaults(run.experiment, swept=run.point)
         run_id = compute_run_id(experiment, experiment.federation.rounds)
         return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
@@ -103,7 +108,7 @@ class StoredRuns:
         return [round_count for round_count in round_counts if isinstance(round_count, int)]
 
     def _find_candidates(self, experiment: Experiment, round_counts: Sequence[int]) -> Iterator[str]:
-        """Yield the names of the stored runs with an id that any version gives the experiment, the longest first."""
+        """Yield the stored runs with an id that any version gives the experiment, those with most rounds first."""
         tables = experiment.model_dump()
         identities = {experiment.identity}  # an identity is the hash of the settings without the number of rounds
         for missing_keys in self._missing_keys_per_version:
@@ -135,14 +140,20 @@ class StoredRuns:
             return {}
         reported_elsewhere = {LEGACY_ARGUMENTS_KEY, *DATA_READER_KEYS}
         keys = stored.differing_keys(run.experiment) - reported_elsewhere
-        return {key: stored.version_dependent.get(key) for key in sorted(keys)}
+        return {key: stored.compared_values.get(key) for key in sorted(keys)}
 
 
 def _replaced_defaults(planned: PlannedRun, matched: PlannedRun) -> Table:
     """Return {dotted key: value} of the earlier defaults that step 1 has given a run."""
     if matched.id == planned.id:
         return {}
-    return changed_settings(settings_with_history(planned.experiment), settings_with_history(matched.experiment))
+    return changed_settings(_versioned_settings(planned.experiment), _versioned_settings(matched.experiment))
+
+
+def _versioned_settings(experiment: Experiment) -> dict[str, object]:
+    """Return {dotted key: value} of the settings that some version has added, or has given a new default."""
+    tables = completion.with_equivalent_defaults(experiment.model_dump())  # ignores new defaults that mean the same
+    return {setting.path: setting.value for setting in completion.declared_settings(tables)}
 
 
 def _group_names_by_id(index: Index) -> dict[str, list[str]]:

@@ -87,7 +87,11 @@ def _earlier_division(
 ) -> dict[str, int]:
     """Return {key: part} as the parts have recorded it, or else as their folders show it.
 
-    Earlier versions recorded no division, and may have given a run to several parts. One that finished it keeps it.
+    Earlier versions recorded no division, and may have given a run to several parts. A run therefore belongs to:
+
+    1. the part that a `recorded` division names;
+    2. or else the first part that has `finished` it;
+    3. or else the first part that has `listed` it among its planned runs.
     """
     finished: dict[str, int] = {}
     listed: dict[str, int] = {}
@@ -95,7 +99,8 @@ def _earlier_division(
     for part, index in indexes.items():
         valid_entries = {key: owner for key, owner in index.division.items() if owner <= count}
         recorded = valid_entries | recorded  # the record of a lower part takes precedence
-        for key, run in zip(keys, StoredRuns(index.folder).match(runs), strict=True):
+        runs_with_stored_names = StoredRuns(index.folder).match(runs)
+        for key, run in zip(keys, runs_with_stored_names, strict=True):
             if key not in recorded and run.name in index.runs:
                 listed.setdefault(key, part)
                 if is_done(index.folder, run):

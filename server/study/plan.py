@@ -58,7 +58,7 @@ def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[P
     common = _with_defaults(tables, source)
     runs: dict[str, PlannedRun] = {}
     all_points = list(enumerate_points(sweep, common))
-    for name, point, experiment in _build_runs(tables, all_points, sweep, source, make=experiment_of):
+    for name, point, experiment in _apply_to_points(tables, all_points, sweep, source, make=experiment_of):
         run_id = compute_run_id(experiment, experiment.federation.rounds)
         if run_id in runs:
             runs[run_id] = _with_other_label(runs[run_id], experiment.experiment.label)
@@ -83,11 +83,13 @@ def precheck_sweep(tables: Tables, source: str) -> None:
         return
     base = {name: table for name, table in tables.items() if name != "sweep"}
     sweep = parse_sweep(tables.get("sweep", {}), source)
+    # With conditions, a misspelt name may be in a run that is skipped, and deciding that needs torch. One in `base`
+    # concerns the runs whatever the conditions are, so the check continues to report it.
     has_conditions = sweep.when or sweep.skip
     if has_conditions and _has_valid_names(base, source):
-        return  # which runs exist then depends on the defaults of components, and these need torch
+        return
     without_seeds = sweep.model_copy(update={"seeds": None})
-    _build_runs(base, list(enumerate_points(without_seeds, base)), without_seeds, source, make=_check_names)
+    _apply_to_points(base, list(enumerate_points(without_seeds, base)), without_seeds, source, make=_check_names)
 
 
 def _check_names(tables: Table, source: str, point: Point) -> None:
@@ -102,7 +104,7 @@ def _has_valid_names(tables: Table, source: str) -> bool:
     return True
 
 
-def _build_runs(
+def _apply_to_points(
     tables: Tables, all_points: Sequence[Point], sweep: Sweep, source: str, make: Callable[[Table, str, Point], T]
 ) -> list[tuple[str, Point, T]]:
     """Call make(tables, source, point) for each point, and return (name, point, result) of each.
@@ -110,19 +112,19 @@ def _build_runs(
     Raises one SettingError with the errors of all points.
     """
     names = _name_points(all_points, short_names(sweep.varying_keys))
-    runs = []
+    results = []
     runs_by_error: dict[str, list[str]] = {}
     for point, name in zip(all_points, names, strict=True):
         try:
             result = make(deepcopy(dict(tables)), source, deepcopy(point))  # it changes its arguments
-            runs.append((name, point, result))
+            results.append((name, point, result))
         except SettingError as error:
             for line in dict.fromkeys(str(error).removeprefix(f"{source}: ").splitlines()):
                 runs_by_error.setdefault(line, []).append(name)
     if runs_by_error:
-        errors = _describe_errors(runs_by_error, run_count=len(all_points), has_valid_runs=bool(runs))
+        errors = _describe_errors(runs_by_error, run_count=len(all_points), has_valid_runs=bool(results))
         raise SettingError(f"{source}: {errors}")
-    return runs
+    return results
 
 
 def plan_first_run(tables: Tables, sweep: Sweep, source: str) -> tuple[str, Experiment]:

@@ -1,7 +1,11 @@
 """Starts a process for the runs of a study, and exchanges messages with it. `processes.py` is what it executes.
 
-A process is forked from the study if possible, as that has imported everything already. Otherwise it is forked from
-the *fork server*, a copy of the study's process from before it used a GPU, or else spawned as a new interpreter.
+A process starts in the first of these ways that is possible:
+
+1. As a *direct fork* of the study's process. It inherits all imports, and the user's current code and objects.
+2. As a fork of the *fork server*, a copy of the study's process from before it used a GPU. It inherits the user's code
+   as it was then. The server is *fresh* if that is still the current code.
+3. *Spawned* as a new interpreter, which inherits nothing and imports the user's code again.
 """
 
 from __future__ import annotations
@@ -34,13 +38,14 @@ class PoolProcess:
         job: The run that it executes, if any.
         share: Its share of the machine's cores.
         has_loaded_data: Whether that run has loaded its data.
-        is_fork: Whether it is a fork of the study's process or of the fork server.
-        is_direct_fork: Whether it is a fork of the study's process, and so has the user's objects already.
+        is_fork: Whether it has started in way 1 or 2.
+        is_direct_fork: Whether it has started in way 1.
         needs_verification: Whether it may see other custom code than the study, so that a trial must compare them.
         hang_watch: Notices if a forked process hangs; None for a spawned one.
     """
 
     def __init__(self, log: Path, threads: int, gpu: int | None, may_fork: bool = True) -> None:
+        """Start the process with `start_process`. `may_fork=False` rules out only a direct fork."""
         self.gpu = gpu
         ours, theirs = socket.socketpair()
         self.connection = Connection(ours.detach())

@@ -1,4 +1,9 @@
-"""The user's project as the processes of a study get it. A fork has it already, and needs only its code frozen."""
+"""Gives the processes of a study the user's *project*: the custom code, with its variables and Python objects.
+
+A *snapshot* of the project is taken when the study starts, so that editing a file does not affect the later runs.
+A forked process inherits the variables of the user's modules, and needs only their code. A spawned process or a Ray
+worker needs the variables too. These may be large, so they are collected only when such a process needs them.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +23,17 @@ from fedgen.settings.experiment import Experiment
 
 
 class StudyProject:
-    """Takes the snapshot of a study before its first run, and adds the variables once a process needs them.
+    """The project of all `experiments` of a study. `search_path` has the folders of the user's modules.
 
     Attributes:
-        initial_snapshot: The snapshot from the beginning.
+        initial_snapshot: The snapshot from the study's start. It has variables only if a run uses a cluster.
         sources: The hashes of the modules' files at that time.
     """
 
     def __init__(self, experiments: Sequence[Experiment], search_path: Sequence[str]) -> None:
         self._experiments = experiments
         self._search_path = search_path
-        self._objects: dict[str, bytes] = {}
+        self._pickled_objects: dict[str, bytes] = {}  # by the references with which settings name them
         self._verified_code = {""}  # "" stands for an experiment without custom code
         for_cluster = any(map(uses_cluster, experiments))
         self.initial_snapshot = take_snapshot(experiments, search_path, for_cluster, for_forks=not for_cluster)
@@ -36,29 +41,36 @@ class StudyProject:
 
     @lazy_property
     def _snapshot_with_variables(self) -> ProjectSnapshot:
-        if not self.initial_snapshot.is_for_forks:
-            return self.initial_snapshot
-        snapshot = take_snapshot(self._experiments, self._search_path, for_cluster=False)
-        return replace(
-            snapshot, files={**snapshot.files, **self.initial_snapshot.files}, inputs=self.initial_snapshot.inputs
-        )
+        """A snapshot with the variables, whose files are still those from the study's start."""
+        initial = self.initial_snapshot
+        has_variables = not initial.is_for_forks
+        if has_variables:
+            return initial
+        current = take_snapshot(self._experiments, self._search_path, for_cluster=False)
+        return replace(current, files={**current.files, **initial.files}, inputs=initial.inputs)
 
     def pickle_objects(self, experiments: Sequence[Experiment]) -> None:
         """Pickle the objects of these runs, each of which gets its own copy. Raises SettingError if that fails."""
-        self._objects |= pickle_objects(experiments, known=self._objects)
+        self._pickled_objects |= pickle_objects(experiments, known=self._pickled_objects)
 
     def snapshot_for(self, experiment: Experiment, inherits_variables: bool) -> ProjectSnapshot:
-        snapshot = for_experiment(
-            self.initial_snapshot if inherits_variables else self._snapshot_with_variables, experiment
-        )
-        objects = {held.reference: self._objects[held.reference] for held in experiment.objects}
-        return replace(snapshot, main=by_value(named_in_main(experiment)), objects=objects)
+        """Return what a process installs for one run, whose objects `pickle_objects` must have pickled."""
+        study_snapshot = self.initial_snapshot if inherits_variables else self._snapshot_with_variables
+        run_snapshot = for_experiment(study_snapshot, experiment)
+        objects = {held.reference: self._pickled_objects[held.reference] for held in experiment.objects}
+        # Another process cannot import what a script or notebook defines, so that is pickled with its code.
+        script_definitions = by_value(named_in_main(experiment))
+        return replace(run_snapshot, main=script_definitions, objects=objects)
 
     def verify(self, experiment: Experiment, try_there: Trial, interrupt: Interrupt) -> str:
-        """Compare a spawned process with this one, once for each set of custom code. See `Verification.compare`."""
+        """Check that custom code gives the same results in a spawned process as here. Return a note, or "".
+
+        `try_there` runs a short trial in that process. Runs with the same custom code are checked only once. Raises
+        WorkerDiffers if the results differ.
+        """
         code = code_to_verify(experiment)
         if code in self._verified_code:
             return ""
         self._verified_code.add(code)
-        await_preloading()
+        await_preloading()  # lets the imports in the background finish first
         return Verification(experiment, interrupt).compare(try_there, self._snapshot_with_variables)

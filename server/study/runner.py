@@ -1,4 +1,13 @@
-"""Executes the missing runs of a study, shows their progress, and writes the study's results."""
+"""Executes the missing runs of a study, shows their progress, and writes the study's results.
+
+`run_sweep` calls these methods of a `StudyRunner` in order: `run_study`, `measure`, `warn_of_changed_files`,
+`write_results` and `log_warnings`. On the way, a run takes three forms:
+
+- A `PlannedRun` has its name and settings. The study's `index`, which is stored as study.json, lists these names.
+- A `RunJob` adds all that another process needs to execute it. That process sends a `Report` for each event, such as
+  progress or a warning, which the `view` shows. These messages are unrelated to a run's HTML report.
+- A `Study` reads its results back from its folder. It caches them, so each step opens the study again.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +74,7 @@ class StudyOptions:
 
 
 class StudyRunner:
-    """Executes the planned `runs` of a study. With `writes_reports`, each gets a report when it ends.
+    """Executes the planned `runs` of a study. With `writes_reports`, each gets an HTML report when it ends.
 
     Attributes:
         refused: The name of a run that could not begin -> the reason.
@@ -154,6 +163,7 @@ class StudyRunner:
                 pool.run(self.interrupt)
 
     def _receive(self, report: Report) -> None:
+        """Show a report at once, unless it is a warning. Those are collected, as many runs may have the same."""
         if isinstance(report, RunWarning):
             settings = self.experiments[report.name].model_dump()
             if not self.options.is_expected(settings, report.warning):
@@ -171,9 +181,11 @@ class StudyRunner:
                 _store_warning(study.folder, warning)
 
     def log_warnings(self, study: Study) -> None:
+        """Log the remaining warnings of this command's runs."""
         self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked])
 
     def _build_job(self, run: PlannedRun) -> RunJob:
+        """Fix what must not depend on when and where a run starts: its Hugging Face revisions, GPU and date."""
         experiment = self._hub_revisions.pin(run.experiment)
         gpu = chosen_gpu(device_name(experiment.training.device))
         if gpu is not None and not names_cluster(experiment):  # other processes do not inherit the current GPU

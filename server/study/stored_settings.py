@@ -1,7 +1,12 @@
-"""Reads how the settings of a study's stored run depend on the version of fedgen that has stored it.
+"""Reads what a study must know of a stored run to decide whether it can reuse that run after an upgrade of fedgen.
 
-Suppose that a version adds a setting. The files and the id of an older run lack it, although that run behaved as with
-one particular value. Such *version-dependent* settings cannot be compared by ids, so their values are listed here.
+Runs are matched by their ids, which hash their settings. An id is not enough if a setting was added in the meantime.
+Suppose that a new version adds `data.shuffle`, which is true by default, and that earlier versions never shuffled.
+The `StoredSettings` of a run from before that version then have:
+
+- "data.shuffle" in `keys_added_later`, so that the study also looks for ids that were computed without this key;
+- "data.shuffle" in `earlier_defaults`, so that the study's new runs do not shuffle either;
+- {"data.shuffle": False} in `compared_values`, so that the study notices if a planned run shuffles nevertheless.
 """
 
 from __future__ import annotations
@@ -9,6 +14,7 @@ from __future__ import annotations
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import put
@@ -27,48 +33,61 @@ class StoredSettings:
 
     Attributes:
         keys_added_later: The dotted keys that its version did not have.
-        earlier_defaults: The names of the defaults with which it began, and that have changed since.
-        version_dependent: {dotted key: the value that the run has, or that its version implied}.
+        earlier_defaults: Names the defaults with which it began, and that have changed since. The name is "KEY" for a
+            setting that was added, and "KEY was VALUE" for an existing one that got a new default.
+        compared_values: {dotted key: its value} of the settings in which two runs with the same id may differ.
     """
 
     keys_added_later: frozenset[str]
     earlier_defaults: set[str]
-    version_dependent: Mapping[str, object]
+    compared_values: Mapping[str, object]
 
     @classmethod
     def read(cls, index: Index, run_name: str) -> StoredSettings:
+        """Read the settings from the run's folder, or else from the study's index, which lists every planned run."""
         folder = index.folder / file_names.RUNS / run_name
-        try:
-            tables = old_formats.tables(tomllib.loads((folder / file_names.EXPERIMENT).read_text("utf-8")))
-        except (OSError, ValueError):  # it has not begun, so only the index knows it, and it has no defaults to keep
-            differences_from_base = index.unlike.get(run_name, {})
-            tables = nest_settings({**index.base, **differences_from_base})
-            earlier_defaults = set()
-        else:
-            changes_known_to_run = StoredRun(folder).environment.get(CHANGED_DEFAULTS, ())
-            earlier_defaults = completion.earlier_defaults(tables, changes_known_to_run)
-        with_implied_values = completion.complete(tables)
+        tables = _tables_from_folder(folder)
+        if tables is None:
+            return cls._from_tables(_tables_from_index(index, run_name), earlier_defaults=set())
+        # A run records the changes of defaults that preceded it. If it has such an old value, the user chose that.
+        preceding_changes = StoredRun(folder).environment.get(CHANGED_DEFAULTS, ())
+        return cls._from_tables(tables, completion.earlier_defaults(tables, preceding_changes))
+
+    @classmethod
+    def _from_tables(cls, tables: Tables, earlier_defaults: set[str]) -> StoredSettings:
+        with_implied_values = completion.complete(tables)  # in the example, this adds data.shuffle = false
         return cls(
             keys_added_later=completion.absent_settings(tables),
             earlier_defaults=earlier_defaults,
-            version_dependent=_version_dependent_settings(with_implied_values),
+            compared_values=_values_to_compare(with_implied_values),
         )
 
     def differing_keys(self, experiment: Experiment) -> set[str]:
-        """Return the version-dependent settings in which an experiment differs from this run."""
-        return set(changed_settings(self.version_dependent, _version_dependent_settings(experiment.model_dump())))
+        """Return the dotted keys in which an experiment differs from this run, given that their ids match."""
+        return set(changed_settings(self.compared_values, _values_to_compare(experiment.model_dump())))
 
 
-def _version_dependent_settings(tables: Tables) -> dict[str, object]:
-    """Return {dotted key: value} of the settings that were added later, or whose values an id does not distinguish."""
-    added_later = {each.path: each.value for each in completion.declared_settings(tables) if each.history.since}
-    return settings_hashed_as_default(tables) | added_later
+def _tables_from_folder(folder: Path) -> Table | None:
+    """Return a run's experiment, or None if the run has not begun or its file cannot be read."""
+    try:
+        return old_formats.tables(tomllib.loads((folder / file_names.EXPERIMENT).read_text("utf-8")))
+    except (OSError, ValueError):
+        return None
 
 
-def settings_with_history(experiment: Experiment) -> dict[str, object]:
-    """Return {dotted key: value} of the settings that some version has added, or has given a new default."""
-    tables = completion.with_equivalent_defaults(experiment.model_dump())  # ignores new defaults that mean the same
-    return {setting.path: setting.value for setting in completion.declared_settings(tables)}
+def _tables_from_index(index: Index, run_name: str) -> Table:
+    differences_from_base = index.unlike.get(run_name, {})
+    return nest_settings({**index.base, **differences_from_base})
+
+
+def _values_to_compare(tables: Tables) -> dict[str, object]:
+    """Return {dotted key: value} of the settings in which two runs with the same id may differ."""
+    values = settings_hashed_as_default(tables)  # values that old ids do not distinguish from the default
+    for setting in completion.declared_settings(tables):
+        is_missing_in_some_version = setting.history.since is not None
+        if is_missing_in_some_version:
+            values[setting.path] = setting.value
+    return values
 
 
 def nest_settings(settings: Mapping[str, object]) -> Table:

@@ -124,9 +124,7 @@ def run_stress(
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
     keep_fork_server()  # it must start before a custom model uses a GPU, after which this process cannot fork
-    held: list[
-        HeldObject
-    ] = []  # keeps the user's objects alive, which `replace_objects_by_names` replaces by references
+    held: list[HeldObject] = []  # keeps the user's objects alive while settings refer to them by name
     rules, attacks, overrides = replace_objects_by_names((request.rules, request.attacks, request.overrides), held)
     request = replace(request, rules=rules, attacks=attacks, overrides=overrides)
     tables, source, search_path = _read_experiment(given)

@@ -1,8 +1,14 @@
 """Converts the attacks of a stress test to settings.
 
 The *suite* is the fixed list of attacks in `stress_suite.py`; an `AttackSpec` is an attack with its parameters. The
-*baselines* are runs without attackers. They also measure how often a backdoor's trigger succeeds on a clean model, so
-the backdoors of a test should have that same trigger.
+user may add *extra* attacks: built-in ones with other parameters, or *custom* ones, which are the user's code.
+
+A backdoor's success is compared with that of its trigger on a clean model. The *baselines*, which are runs without
+attackers, measure this for one trigger: that of the experiment's own backdoor, or else the default. So:
+
+- A backdoor with that trigger shares the baselines.
+- A built-in backdoor with another trigger gets its own baseline, as does a function that applies a trigger itself.
+- A custom subclass of `Backdoor` whose parameters ask for another trigger is refused.
 """
 
 from __future__ import annotations
@@ -40,15 +46,15 @@ TRIGGER_PARAMETERS = (
 
 
 def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, AttackSpec]]:
-    """Return the names that refer to the suite, and all other attacks by their labels. Raises SettingError.
+    """Return the names that refer to the suite, and the extra attacks by their labels. Raises SettingError.
 
-    >>> names, others = split_attacks(["alie", {"name": "sign_flip", "scale": 4.0}])
-    >>> names, list(others)
+    >>> names, extra_attacks = split_attacks(["alie", {"name": "sign_flip", "scale": 4.0}])
+    >>> names, list(extra_attacks)
     (['alie'], ['sign_flip(scale=4.0)'])
     """
     names: list[str] = []
-    others: dict[str, AttackSpec] = {}
-    known = (*SUITE, WHOLE_SUITE, NO_ATTACK)
+    extra_attacks: dict[str, AttackSpec] = {}
+    suite_names = (*SUITE, WHOLE_SUITE, NO_ATTACK)
     for attack in attacks:
         table = dict(attack) if isinstance(attack, Mapping) else {"name": attack}
         label = table.pop("label", "")
@@ -56,30 +62,41 @@ def split_attacks(attacks: Sequence[object]) -> tuple[list[str], dict[str, Attac
         if not isinstance(name, str):
             raise SettingError(f"attacks: expected a name, a class, a function or a table with a name, got {attack!r}")
         parameters = {key: value for key, value in table.items() if key != "name"}
-        if name in known and not (label or parameters):
+        if name in suite_names and not (label or parameters):
             names.append(name)
             continue
         label = str(label or default_label(table))
-        if label in (*known, *others, ATTACK_FREE, HONEST_ONLY):
+        if label in (*suite_names, *extra_attacks, ATTACK_FREE, HONEST_ONLY):
             raise SettingError(f'attacks: {label!r} is given twice or reserved; name the attack with label = "..."')
-        others[label] = _build_spec(name, parameters)
-    return names, others
+        extra_attacks[label] = _build_spec(name, parameters)
+    return names, extra_attacks
 
 
 def _build_spec(name: str, parameters: Mapping[str, object]) -> AttackSpec:
-    """Return the spec of an attack that the user has given a label or parameters, or that is not in the suite.
+    """Return the spec of an extra attack. Raises SettingError for an unknown name.
 
-    Some names, such as "alie", are both in the suite and built in. With parameters, they mean the built-in attack.
+    Some names, such as "alie", are both built in and in the suite, which presets parameters. If the user gives
+    parameters, such a name means the built-in attack without these presets.
     """
-    built_in = [each for each in registry.places("attack") if each != NO_ATTACK]
-    is_registered = name != NO_ATTACK and registry.is_registered("attack", name)
-    means_built_in = bool(parameters) and name in built_in
-    if name in SUITE and not means_built_in:
-        return replace(SUITE[name], parameters={**SUITE[name].parameters, **parameters})
-    is_known = names_custom_code(name) or name in built_in or is_registered
-    if not is_known:
-        suggestion = suggest(name, dict.fromkeys([*SUITE, *built_in]))
-        raise SettingError(f"attacks: the suite has no {name!r}; {suggestion}; write your own as 'module:attack'")
+    if parameters and name in _built_in_names():
+        return _import_spec(name, parameters)
+    if name in SUITE:
+        preset = SUITE[name]
+        return replace(preset, parameters={**preset.parameters, **parameters})
+    if name in _built_in_names() or names_custom_code(name):
+        return _import_spec(name, parameters)
+    if name != NO_ATTACK and registry.is_registered("attack", name):  # by `@register` in the user's code
+        return _import_spec(name, parameters)
+    suggestion = suggest(name, dict.fromkeys([*SUITE, *_built_in_names()]))
+    raise SettingError(f"attacks: the suite has no {name!r}; {suggestion}; write your own as 'module:attack'")
+
+
+def _built_in_names() -> list[str]:
+    modules_by_name = registry.places("attack")
+    return [name for name in modules_by_name if name != NO_ATTACK]
+
+
+def _import_spec(name: str, parameters: Mapping[str, object]) -> AttackSpec:
     registry.find("attack", name)  # raises if it cannot be imported
     return AttackSpec(name, parameters)
 
@@ -99,9 +116,9 @@ def baseline_trigger(experiment: Experiment) -> Table:
     return {key: attack.params[key] for key in TRIGGER_PARAMETERS if attack.params.get(key) is not None}
 
 
-def check_triggers(experiment: Experiment, custom: Mapping[str, AttackSpec]) -> None:
+def check_triggers(experiment: Experiment, extra_attacks: Mapping[str, AttackSpec]) -> None:
     """Refuse a custom backdoor whose trigger is not the one that the baselines measure."""
-    for label, spec in custom.items():
+    for label, spec in extra_attacks.items():
         differing = _differing_trigger_parameters(spec.parameters, experiment)
         if differing and names_custom_code(spec.attack) and is_backdoor(spec.attack):
             raise SettingError(
@@ -122,9 +139,10 @@ def needs_own_baseline(table: Table, experiment: Experiment) -> bool:
         return bool(_differing_trigger_parameters(table, experiment))
     attack = registry.declared_class("attack", table["name"])
     is_targeted_label_flip = issubclass(attack, LabelFlip) and table.get("source") is not None
-    has_custom_trigger = issubclass(attack, FunctionBackdoor)
-    return is_targeted_label_flip or has_custom_trigger
+    applies_trigger_itself = issubclass(attack, FunctionBackdoor)
+    return is_targeted_label_flip or applies_trigger_itself
 
 
 def is_backdoor(attack: str) -> bool:
+    """Return whether an attack is a `Backdoor`, and so has `TRIGGER_PARAMETERS`. A `FunctionBackdoor` has none."""
     return issubclass(registry.declared_class("attack", attack), Backdoor)

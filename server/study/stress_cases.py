@@ -55,18 +55,18 @@ def plan_cases(
         schedule: For a Flower app, the cohorts that it chooses.
         keeps_zero_f: Whether the test began before version 0.5, with f = 0 as the default.
     """
-    names, custom = split_attacks(attacks)  # those of the standard suite, and all others
-    check_triggers(experiment, custom)
+    names, extra_attacks = split_attacks(attacks)  # those of the standard suite, and all others
+    check_triggers(experiment, extra_attacks)
     threat = Threat.of(experiment, schedule)  # which clients attack, and how many in a round
     defences = settings_by_rule(experiment, rules, threat, schedule, keeps_zero_f)
-    tables = {name: attack_table(entry, experiment, threat) for name, entry in {**SUITE, **custom}.items()}
+    tables = {name: attack_table(entry, experiment, threat) for name, entry in {**SUITE, **extra_attacks}.items()}
     inapplicable = inapplicable_attacks(experiment, tables, schedule)
 
     # An attack that does not apply is refused if the user has named it, and otherwise skipped.
-    refused = [name for name in (*names, *custom) if name in inapplicable]
+    refused = [name for name in (*names, *extra_attacks) if name in inapplicable]
     if refused:
         raise SettingError("\n".join(f"attacks: {name} does not apply: {inapplicable[name]}" for name in refused))
-    wanted = [*_select_from_suite(names if attacks else [WHOLE_SUITE], quick), *custom]
+    wanted = [*_select_from_suite(names if attacks else [WHOLE_SUITE], quick), *extra_attacks]
     skipped = {name: inapplicable[name] for name in wanted if name in inapplicable}
     applicable = {name: tables[name] for name in wanted if name not in inapplicable}
 
@@ -106,7 +106,7 @@ def _settings_by_case(
         "aggregation.statistics_limit": defaults.statistics_limit,
         "aggregation.f": experiment.aggregation.f,  # so that it shares its runs with the rule "mean"
     }
-    attackers = threat.settings
+    attackers = dict(threat.settings)
     # In gossip, attackers tailor their model to each neighbour. SPSA floods messages instead, which must be equal.
     if experiment.merges_models:
         attackers["byzantine.per_neighbour"] = True

@@ -3,6 +3,10 @@
 A *defence* is the {dotted key: value} of one rule: its name, its wrappers, and the number f of attackers that it is
 told to tolerate. f is fixed here, so that a rule has the same one with and without an attack. The `threat` describes
 the attackers. Only a Flower app has a `schedule`, the cohorts that it chooses.
+
+For example, with two attackers in a round, "nnm+median" becomes:
+
+    {"aggregation.f": 2, "aggregation.rule": "median", "aggregation.wrappers": ["nnm"]}
 """
 
 from __future__ import annotations
@@ -42,8 +46,8 @@ def settings_by_rule(
         if schedule is not None and not _is_plain_mean(settings):
             f: int | str = _choose_f_for_app(experiment, label, settings, app_attackers, schedule)
         else:
-            f = _choose_f(experiment, label, settings, threat, keeps_zero_f)
-        settings.pop("aggregation.f", None)
+            f = _choose_f_for_threat(experiment, label, settings, threat, keeps_zero_f)
+        settings.pop("aggregation.f", None)  # the user's value, which the choice of f has taken into account
         defences[label] = {"aggregation.f": f, **settings}
     return defences
 
@@ -52,7 +56,9 @@ def _is_plain_mean(settings: Table) -> bool:
     return _name(settings["aggregation.rule"]) == "mean" and not settings["aggregation.wrappers"]
 
 
-def _choose_f(experiment: Experiment, label: str, settings: Table, threat: Threat, keeps_zero_f: bool) -> int | str:
+def _choose_f_for_threat(
+    experiment: Experiment, label: str, settings: Table, threat: Threat, keeps_zero_f: bool
+) -> int | str:
     """Return the f that the user has set for this rule or for the experiment, or else one that fits the threat."""
     requested: int | str = settings.get("aggregation.f", experiment.aggregation.model_dump()["f"])
     if requested != "auto":
@@ -65,10 +71,10 @@ def _choose_f(experiment: Experiment, label: str, settings: Table, threat: Threa
         return 0
     if rule == "auto" and not is_gossip:  # this rule chooses its own f
         return "auto"
-    return _derive_f(experiment, label, settings, threat)
+    return _f_of_attacked_run(experiment, label, settings, threat)
 
 
-def _derive_f(experiment: Experiment, label: str, settings: Table, threat: Threat) -> int:
+def _f_of_attacked_run(experiment: Experiment, label: str, settings: Table, threat: Threat) -> int:
     """Return the f that an attacked run derives, so that the rule's run without an attack can have it too."""
     attacked = {**settings, **threat.settings, "byzantine.attack": "none"}  # only the number of attackers matters
     try:

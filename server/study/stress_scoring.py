@@ -3,8 +3,11 @@
 A *case* is a pair (rule, attack), and has one run per seed. `NO_RULE` is the plain mean, which runs under each attack
 and in two baselines: `ATTACK_FREE` with all clients honest, and `HONEST_ONLY` without the attackers' updates.
 
-A case's `Score` collects the final metric of its runs. It also names any *obstacle*: a reason why the runs say nothing
-about the rule, such as a crash of the attack. A test is *inconclusive* if the honest clients alone learn too little.
+A case's `Score` collects the final metric of its runs. Three things can go wrong:
+
+- A case has a *problem* if a run gives no value. That may count against the rule, as when an attack makes it diverge.
+- A case has an *obstacle* if its runs say nothing about the rule, with or without values, as when the attack crashes.
+- The whole test is *inconclusive* if the honest clients alone learn too little for any harm to show.
 """
 
 from __future__ import annotations
@@ -137,7 +140,7 @@ def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Scor
         values=tuple(run.metrics[metric] for run in runs if run.is_usable and metric in run.metrics),
         backdoor_rates=tuple(run.metrics[success] for run in runs if run.is_usable and success in run.metrics),
         folders=tuple(run.folder.relative_to(folder).as_posix() for run in runs),
-        problem=_why_no_score(runs, metric),
+        problem=_find_problem(runs, metric),
         outnumbered=any(run.outnumbered for run in runs),  # a rule got more Byzantine updates than its f
         obstacle=_find_obstacle(runs),
         diverged=bool(obstructed) and all(run.mostly_rejected for run in obstructed),
@@ -147,13 +150,18 @@ def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Scor
     )
 
 
-def _why_no_score(runs: Sequence[Run], metric: str) -> str:
+def _find_problem(runs: Sequence[Run], metric: str) -> str:
+    """Return why a run of one case has no value of the metric, or "" if all have one."""
     for run in runs:
         if not run.is_usable:
             return _as_clause(run.message) or f"a run {run.state}"
         if metric not in run.metrics:
             return f"the {in_words(metric)} is not finite"
     return ""
+
+
+def _has_learned_nothing(run: Run) -> bool:
+    return bool(run.warnings_on(Topic.NOT_LEARNED) or run.warnings_on(Topic.DIVERGED))
 
 
 def _why_inconclusive(honest_only_runs: Sequence[Run], metric: str) -> str:
@@ -166,7 +174,8 @@ def _why_inconclusive(honest_only_runs: Sequence[Run], metric: str) -> str:
     majority_class_accuracy = honest_only_runs[0].baseline
     value = fmean(run.metrics[metric] for run in honest_only_runs)
     if majority_class_accuracy is None or MetricName.of(metric).measure != "accuracy":
-        if not all(run.warnings_on(Topic.NOT_LEARNED) or run.warnings_on(Topic.DIVERGED) for run in honest_only_runs):
+        # There is no trivial score to compare with, so the warnings of the runs decide.
+        if not all(_has_learned_nothing(run) for run in honest_only_runs):
             return ""
         return "the honest-only baseline has learned nothing; first find settings that learn without an attack"
     if value > majority_class_accuracy + TOLERATED_POINTS:

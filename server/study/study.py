@@ -1,8 +1,13 @@
 """A stored study: its runs, tables, curves and data frame.
 
-A folder collects the runs of every command that has used it. If one command sweeps lr over 0.1 and 0.2, and the next
-over 0.2 and 0.3, the folder has three runs. That of 0.1 is then *dropped*, and tables show the two *current* ones.
-The last command has *asked* for all current runs, or with `--part` for its share of them.
+A folder collects the runs of every command that has used it. Suppose that one command sweeps lr over 0.1 and 0.2, and
+the next over 0.2, 0.3 and 0.4, but is stopped before 0.4 begins. The run of 0.1 is then *dropped*, and a `Study` has:
+
+    planned        0.1  0.2  0.3  0.4   the runs of all commands
+    runs           0.1  0.2  0.3        those that have begun
+    _current_runs       0.2  0.3  0.4   those that are not dropped, which the tables show
+    asked               0.2  0.3        the last command's runs that have begun; with `--part`, only its share
+    selected                 0.3        the best on validation data, if `sweep.select` chooses lr
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Runs a study: keeps finished runs and executes the missing ones, several at a time."""
+"""Runs a study: keeps finished runs and executes the missing ones, several at a time.
+
+A *sweep* says which settings vary, and a *study* is the folder with the resulting runs. The public function `sweep`
+writes its arguments into the table [sweep] of the experiment. `run_sweep` does the work, also for the command line and
+for stress tests. `tables` is the experiment as nested dictionaries, and `source` names its file in messages.
+"""
 
 from __future__ import annotations
 
@@ -120,12 +125,10 @@ def sweep(
         tables, source, search_path = read_tables(experiment)
         held: builtins.list[HeldObject] = []  # keeps the user's objects alive while settings refer to them by name
         for key, value in {**sweep_keys, **unknown}.items():
-            has_value_lists = key in ("grid", "zip", "random")
-            named = (
-                replace_objects_in_value_lists(value, held)
-                if has_value_lists
-                else replace_objects_by_names(value, held)
-            )
+            if key in ("grid", "zip", "random"):  # these have a list of values for each setting
+                named = replace_objects_in_value_lists(value, held)
+            else:
+                named = replace_objects_by_names(value, held)
             tables["sweep"] = {**tables.get("sweep", {}), key: named}
         options = StudyOptions(runs_at_once, search_path, accept_code)
         study = run_sweep({"sweep": {}, **tables}, source, out, options, view)
@@ -148,10 +151,10 @@ def run_sweep(
     # 1. Plan the runs, and check that those which the folder already has can be kept.
     first_experiment, runs, index, version_warnings = _plan_part(tables, sweep_table, source, out, options)
     folder = index.folder
-    index, unchecked_notes = check_unchanged(index, runs, options.accept_code)
+    index, notes_on_unhashable_inputs = check_unchanged(index, runs, options.accept_code)
 
     # 2. Show and store the warnings about the study as a whole.
-    reuse_warnings = [*unchecked_notes, *legacy_notes(folder, runs)]
+    reuse_warnings = [*notes_on_unhashable_inputs, *legacy_notes(folder, runs)]
     for warning in reuse_warnings:
         view.alert(WarningNote(warning))
     setting_warnings = [*version_warnings, *_old_key_warnings(tables, first_experiment)]
@@ -181,7 +184,14 @@ def run_sweep(
 
 
 class _PartPlan(NamedTuple):
-    """What one command has to do: the whole study, or with `--part` its share of the runs."""
+    """What one command has to do: the whole study, or with `--part` its share of the runs.
+
+    Attributes:
+        first_experiment: The settings of the study's first run, which give the study its name.
+        runs: The runs of this command, including those that are done.
+        study_index: The new contents of study.json, which also lists the runs of earlier commands.
+        version_warnings: Warnings about the defaults that the runs keep from an earlier version of fedgen.
+    """
 
     first_experiment: Experiment
     runs: list[PlannedRun]

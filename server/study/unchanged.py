@@ -1,8 +1,14 @@
 """Checks that the code and the data of a study are those with which its stored runs began.
 
-Each run has recorded hashes of three things: the user's source files, the samples, and the variables that custom code
-reads. Built-in readers of data have versions (`data.dataset.reading`), so the samples can also differ although the
-files are the same. That case gets its own message.
+Three things are compared by their hashes:
+
+1. The user's source files, whose hashes are in each run's folder.
+2. The samples, whose hash is there too. Built-in readers of data have versions (`data.dataset.reading`), so the samples
+   can differ although the data files are the same. That case gets its own message.
+3. The variables that custom code reads, such as a global LR. Their hashes are in the study's index.
+
+A comparison gives `CodeChanges`, also for samples. What has `changed` is refused. What is `unknown`, because it cannot
+be hashed, only gets a note.
 """
 
 from __future__ import annotations
@@ -36,16 +42,9 @@ def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool)
     """
     if not accept_code:
         _check_source_files(index, runs)
-    changes = _check_data(index, runs)  # collects what has `changed`, and what is `unknown` as it cannot be hashed
-    hashes = dict(index.variables)
-    variables = CurrentVariables()
-    for run in runs:
-        folder = index.folder / file_names.RUNS / run.name
-        has_begun = (folder / file_names.RESOLVED).is_file()
-        if has_begun:
-            changes |= variables.compare(hashes.get(run.name, {}), run.experiment, folder)
-        elif current_hashes := variables.hashes(run.experiment, folder):
-            hashes[run.name] = current_hashes
+    changes = _check_data(index, runs)
+    variable_changes, hashes = _compare_variables(index, runs)
+    changes |= variable_changes
     if changes.changed and not accept_code:
         raise SettingError(
             f"{changes.describe_changed(f'the runs in {index.folder} were made')}; {USE_ANOTHER_FOLDER}, or keep those "
@@ -56,6 +55,21 @@ def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool)
         unknown = changes.describe_unknown()
         notes.append(f"the runs in {index.folder} are reused, but {unknown}; if it has changed, {USE_ANOTHER_FOLDER}")
     return replace(index, variables=hashes), notes
+
+
+def _compare_variables(index: Index, runs: Sequence[PlannedRun]) -> tuple[CodeChanges, dict[str, Mapping[str, str]]]:
+    """Return the changes since the runs began, and {run: {variable: hash}} with current hashes for the new runs."""
+    changes = CodeChanges()
+    hashes = dict(index.variables)
+    variables = CurrentVariables()
+    for run in runs:
+        folder = index.folder / file_names.RUNS / run.name
+        has_begun = (folder / file_names.RESOLVED).is_file()
+        if has_begun:
+            changes |= variables.compare(hashes.get(run.name, {}), run.experiment, folder)
+        elif current_hashes := variables.hashes(run.experiment, folder):
+            hashes[run.name] = current_hashes
+    return changes, hashes
 
 
 def _check_source_files(index: Index, runs: Sequence[PlannedRun]) -> None:
@@ -93,7 +107,7 @@ def changed_sources(recorded: object, current: own_sources.Sources) -> Iterator[
                 yield from names
         elif is_input_file or key not in current:  # runs may use different files, so check the recorded path
             yield from own_sources.changed_files({key: source}, {})
-        else:
+        else:  # a module that is still in use, and may now be imported from another path
             yield from own_sources.changed_files({key: source}, {key: current[key]})
 
 
