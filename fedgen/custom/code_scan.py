@@ -74,14 +74,21 @@ class CodeScan:
 def _possible_imports(code: CodeType, package: str) -> set[str]:
     """Return every module that the import statements of some code in `package` could mean."""
     modules: set[str] = set()
-    for instruction in dis.get_instructions(code):
-        if instruction.opname == "IMPORT_NAME":
-            name = instruction.argval
-            top_level_package = name.partition(".")[0]
-            as_relative_import = f"{package}.{name}".strip(".")
-            modules |= {name, top_level_package, as_relative_import}
+    for name, level in _import_statements(code):
+        top_level_package = name.partition(".")[0]
+        base_package = package.rsplit(".", level - 1)[0] if level > 1 else package
+        as_relative_import = f"{base_package}.{name}".strip(".")
+        modules |= {name, top_level_package, as_relative_import}
     submodules = {f"{module}.{name}" for module in modules for name in code.co_names}  # as in `from lab import nets`
     return modules | submodules
+
+
+def _import_statements(code: CodeType) -> Iterator[tuple[str, int]]:
+    """Yield the module and the number of leading dots of each import: ("config", 2) for `from ..config import LR`."""
+    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    for position, instruction in enumerate(instructions):
+        if instruction.opname == "IMPORT_NAME":  # the two instructions before it load the level and the imported names
+            yield instruction.argval, instructions[position - 2].argval
 
 
 def _strings_in(constants: Iterable[object]) -> Iterator[str]:
