@@ -14,7 +14,7 @@ attackers, measure this for one trigger: that of the experiment's own backdoor, 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 
 from fedgen import registry
 from fedgen.attacks.backdoor import Backdoor
@@ -129,8 +129,9 @@ def check_triggers(experiment: Experiment, extra_attacks: Mapping[str, AttackSpe
 
 def _differing_trigger_parameters(parameters: Mapping[str, object], experiment: Experiment) -> list[str]:
     """Return the parameters of a backdoor that differ from the trigger of the baselines."""
-    trigger = baseline_trigger(experiment)
-    return [key for key, value in parameters.items() if key in TRIGGER_PARAMETERS and value != trigger.get(key)]
+    defaults = {field.name: field.default for field in fields(Backdoor)}
+    trigger = defaults | baseline_trigger(experiment)
+    return [key for key, value in parameters.items() if key in TRIGGER_PARAMETERS and value != trigger[key]]
 
 
 def needs_own_baseline(table: Table, experiment: Experiment) -> bool:

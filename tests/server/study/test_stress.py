@@ -188,6 +188,14 @@ def test_a_custom_backdoor_with_another_trigger_than_the_baselines_is_refused(ow
     assert (attack["target"], attack["share"]) == (2, 0.25)
 
 
+@pytest.mark.parametrize("name", ["backdoor", "fedgen.attacks.backdoor:Backdoor"])
+def test_a_backdoor_that_names_the_default_trigger_shares_the_baselines(name, tiny):
+    attack = {"label": "mine", "name": name, "target": 0}
+    cases = plan_cases(tiny(), [], [attack], False).settings
+    assert ("", "mine") in cases
+    assert ("no attackers", "mine") not in cases
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
