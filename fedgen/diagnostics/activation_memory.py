@@ -1,7 +1,7 @@
 """The memory that the activations of a training step and of an evaluation take, for the memory report of a run.
 
-A pretrained model has a `MemoryPlan` (`step_memory.py`), from which they follow. Any other model is tried on the CPU. A
-*row* is a flat float32 copy of the trained weights.
+A pretrained model has a `MemoryPlan` (`step_memory.py`). Its peaks also include *rows*, flat float32 copies of the
+trained weights, which are subtracted here. Any other model is run on the CPU while its allocations are counted.
 """
 
 from __future__ import annotations
@@ -47,12 +47,14 @@ class PassMemory:
 
 def pass_memory(federation: Federation, plan: MemoryPlan | None) -> PassMemory | None:
     """Take the activations from a pretrained model's plan, or count them in a trial. Return None if it cannot run."""
-    if plan is None:
-        is_too_slow = (
-            federation.experiment.training.on_gpu
-            and count_parameters(federation.learner.model) >= HUGE_MODEL_PARAMETERS
-        )
-        return None if is_too_slow else _try_passes(federation)
+    if plan is not None:
+        return _from_plan(federation, plan)
+    if federation.experiment.training.on_gpu and count_parameters(federation.learner.model) >= HUGE_MODEL_PARAMETERS:
+        return None  # a trial on the CPU would be too slow
+    return _from_trial(federation)
+
+
+def _from_plan(federation: Federation, plan: MemoryPlan) -> PassMemory | None:
     if plan.step_bytes is None or plan.evaluation_bytes is None:
         return None
     if not federation.method_traits.gradients:
@@ -62,8 +64,10 @@ def pass_memory(federation: Federation, plan: MemoryPlan | None) -> PassMemory |
     rows_per_block = 3  # the start model, and the gradients of this step and of the one before
     clients_per_block = int(federation.experiment.training.block)
     held_rows = rows_per_block + clients_per_block * rows_per_client
-    step_bytes = plan.step_bytes - held_rows * plan.trained_bytes
-    return PassMemory(plan.frozen_bytes, max(0, step_bytes), plan.evaluation_bytes - plan.trained_bytes)
+    row_bytes = plan.trained_bytes
+    step_bytes = max(0, plan.step_bytes - held_rows * row_bytes)
+    evaluation_bytes = plan.evaluation_bytes - row_bytes  # evaluation holds one row
+    return PassMemory(plan.frozen_bytes, step_bytes, evaluation_bytes)
 
 
 def optimizer_rows(federation: Federation) -> int:
@@ -76,7 +80,7 @@ def optimizer_rows(federation: Federation) -> int:
     return sum(value.shape == example_row.shape for value in optimizer.state(example_row).values())
 
 
-def _try_passes(federation: Federation) -> PassMemory | None:
+def _from_trial(federation: Federation) -> PassMemory | None:
     """Run one step and a short evaluation on the CPU."""
     model = federation.learner.model.replace(device=HOST)
     training = federation.experiment.training
@@ -91,9 +95,9 @@ def _try_passes(federation: Federation) -> PassMemory | None:
         evaluation_size = min(evaluation_size, evaluation_batch_size(x, on_gpu))
 
     def peak_of(module: nn.Module, samples: int, trains: bool) -> int:
-        """Return the peak bytes of a pass over so many samples, with the run's kernels and without the gradients."""
-        # Under torch's vmap, the backward pass keeps its graph, attention is not fused, and a GPU computes
-        # convolutions as matrix products.
+        """Return the peak bytes of a pass over so many copies of x, minus those of the weights' gradients."""
+        # If the run uses torch's vmap, imitate what that costs: the backward pass keeps its graph, attention is not
+        # fused, and a GPU computes convolutions as matrix products.
         uses_vmap = trains and (training.engine == "vmap" or uses_dp_sgd)
         convolution_mode = AsProducts() if uses_vmap and on_gpu and not uses_dp_sgd else nullcontext()
         attention_mode = unfused_attention() if uses_vmap else nullcontext()

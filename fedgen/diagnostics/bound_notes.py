@@ -1,6 +1,9 @@
 """Notes on the bound `aggregation.f`: where it comes from, and whether it is too low.
 
 f is the number of Byzantine updates that the rule is told to withstand, in a cohort or in a gossip peer's inbox.
+
+A run prints `derived_f_note` and `insufficient_f_note`. The latter covers two problems: more attackers than f, which
+`low_f_note` finds, and a rule that f = 0 turns into a plain mean, such as the trimmed mean.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ def derived_f_note(federation: Federation) -> str:
     as_written = federation.unresolved.aggregation
     f = federation.experiment.aggregation.f
     has_explicit_zero = not as_written.f and not as_written.has_default_f
-    if f and has_explicit_zero:
+    if f and has_explicit_zero:  # only the rule "auto" replaces it
         return WarningNote(
             f'the rule "auto" takes aggregation.f = 0 as unset, and has f = {f}; leave aggregation.f out, or choose '
             'the rule "voices" for f = 0'
@@ -64,10 +67,10 @@ def low_f_note(federation: Components) -> str:
         return ""
     if federation.method_traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
         return ""
-    return _check_inboxes(federation) if experiment.merges_models else _check_cohorts(federation, attackers)
+    return _excess_in_inboxes(federation) if experiment.merges_models else _excess_in_cohorts(federation, attackers)
 
 
-def _check_cohorts(federation: Components, attackers: int) -> str:
+def _excess_in_cohorts(federation: Components, attackers: int) -> str:
     clients = federation.experiment.data.clients
     cohort = federation.experiment.cohort_size
     per_cohort = federation.experiment.byzantine.per_cohort
@@ -86,7 +89,7 @@ def _check_cohorts(federation: Components, attackers: int) -> str:
     return _describe_excess(federation, finding, likely_maximum, cohort)
 
 
-def _check_inboxes(federation: Components) -> str:
+def _excess_in_inboxes(federation: Components) -> str:
     """Check the bound f on the first attacked graph, if peers wait for all their neighbours."""
     experiment = federation.experiment
     start = experiment.byzantine.start

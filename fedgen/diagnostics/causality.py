@@ -1,4 +1,8 @@
-"""Refuses a model that can read the token that it is asked to predict."""
+"""Refuses a model that can read the token that it is asked to predict.
+
+A pretrained language model is first checked by its configuration. If that shows nothing, it is tried like any other
+model: a change to the end of a sample must not change the outputs for its beginning.
+"""
 
 from __future__ import annotations
 
@@ -23,35 +27,44 @@ SAMPLES, TOKENS = 64, 8
 BIDIRECTIONAL = {"attn_type": ("bi",), "use_bidirectional_attention": (True, "all")}
 """Configuration values with which XLNet and Gemma attend to later tokens, for models that cannot be tried."""
 
+REMEDY = 'choose a causal language model, such as "distilbert/distilgpt2"'
+
 
 def check_causal(experiment: Experiment, model: Model, dataset: Dataset) -> None:
     """Raise SettingError if the targets are the next tokens, and an output depends on a later input."""
     if not _predicts_next_token(dataset):
         return
     subject = f"model.name {experiment.model.name!r}"
-    remedy = 'choose a causal language model, such as "distilbert/distilgpt2"'
     module = model.skeleton
-    is_bidirectional = False
     if isinstance(module, LanguageModel):
-        if module.is_decoder_alone:
-            raise SettingError(
-                f"{subject} is an encoder-decoder model, and needs a prompt for its encoder; use the data set chat, or "
-                f"{remedy}"
-            )
-        config = module.model.config
-        is_masked = type(config) in package("transformers").MODEL_FOR_MASKED_LM_MAPPING
-        if is_masked and not (getattr(config, "is_decoder", False) or getattr(config, "causal", False)):
-            raise SettingError(
-                f"{subject} is a masked language model, which reads the next token instead of predicting it; {remedy}"
-            )
-        is_bidirectional = any(getattr(config, key, None) in values for key, values in BIDIRECTIONAL.items())
-        if not (is_bidirectional or model.can_be_tried):
-            return
-    if is_bidirectional or _reads_ahead(model, dataset):
+        _check_architecture(subject, module)
+        reads_ahead = _is_bidirectional(module) or (model.can_be_tried and _reads_ahead(model, dataset))
+    else:
+        reads_ahead = _reads_ahead(model, dataset)
+    if reads_ahead:
         raise SettingError(
             f"{subject} is not causal: its outputs depend on later tokens, which are the targets; mask them, or "
-            f"{remedy}"
+            f"{REMEDY}"
         )
+
+
+def _check_architecture(subject: str, module: LanguageModel) -> None:
+    """Refuse a masked language model, and the decoder of an encoder-decoder model that gets no prompt."""
+    if module.is_decoder_alone:
+        raise SettingError(
+            f"{subject} is an encoder-decoder model, and needs a prompt for its encoder; use the data set chat, or "
+            f"{REMEDY}"
+        )
+    config = module.model.config
+    is_masked = type(config) in package("transformers").MODEL_FOR_MASKED_LM_MAPPING
+    if is_masked and not (getattr(config, "is_decoder", False) or getattr(config, "causal", False)):
+        raise SettingError(
+            f"{subject} is a masked language model, which reads the next token instead of predicting it; {REMEDY}"
+        )
+
+
+def _is_bidirectional(module: LanguageModel) -> bool:
+    return any(getattr(module.model.config, key, None) in values for key, values in BIDIRECTIONAL.items())
 
 
 def _predicts_next_token(dataset: Dataset) -> bool:

@@ -10,6 +10,9 @@ Most are about f, the number of Byzantine updates. fedgen has to guess which par
     f_parameter     n_byz: the one that stands for f
     receiver_of_f   n_byz again, or "" if the experiment had set it
 
+There are two main notes. `_gets_f_notes` says that a parameter gets f, as `n_byz` does in place of its 1.
+`_keeps_default_note` warns that one does not, although it is a rule's second parameter or has a name like f.
+
 `f_text` is how a message names the value of f, and `function.key` is the setting that names the function.
 """
 
@@ -41,7 +44,7 @@ def function_notes(components: Components) -> Iterator[str]:
             yield f"{function.name} gets the means of buckets, so `clients` numbers the buckets of each round"
     attack_function = getattr(attack, "function", None)
     if isinstance(attack_function, CustomCallable):
-        yield from _notes_on_receiver_of_f(attack_function, "the number of attackers")
+        yield from _gets_f_notes(attack_function, "the number of attackers")
         yield from _notes_on_names_like_f(attack_function, "the number of attackers")
         yield from _gradient_notes(components, attack_function)
 
@@ -59,9 +62,9 @@ def _second_parameter_notes(function: CustomCallable, f_text: str) -> Iterator[s
                 "meant, name its parameters or use functools.wraps"
             )
     elif second.name == binding.f_parameter:
-        yield from _notes_on_receiver_of_f(function, f_text)
+        yield from _gets_f_notes(function, f_text)
     elif second.name not in binding.supplied:
-        yield _default_note(function, second, f_text)
+        yield _keeps_default_note(function, second, f_text)
 
 
 def _notes_on_names_like_f(function: CustomCallable, f_text: str) -> Iterator[str]:
@@ -75,17 +78,17 @@ def _notes_on_names_like_f(function: CustomCallable, f_text: str) -> Iterator[st
             continue
         is_count = parameter.default is None or type(parameter.default) is int
         if is_count and NAME_LIKE_F.search(parameter.name) and parameter.name not in binding.settings:
-            yield _default_note(function, parameter, f_text)
+            yield _keeps_default_note(function, parameter, f_text)
 
 
-def _default_note(function: CustomCallable, parameter: Parameter, f_text: str) -> str:
+def _keeps_default_note(function: CustomCallable, parameter: Parameter, f_text: str) -> str:
     return WarningNote(
         f"{function.name}: {parameter.name} keeps its default {parameter.default!r}; to get {f_text} instead, name it "
         f"f, and for another value, set {function.key}.{parameter.name}"
     )
 
 
-def _notes_on_receiver_of_f(function: CustomCallable, f_text: str) -> Iterator[str]:
+def _gets_f_notes(function: CustomCallable, f_text: str) -> Iterator[str]:
     """Say that a parameter receives f, if it has a default or a name that suggests something else."""
     parameter = function.binding.further.get(function.binding.receiver_of_f)
     if parameter is None:

@@ -3,6 +3,10 @@
 They are built from the *unresolved* experiment, in which settings may still be "auto". The model, the method and the
 rule each decide some of these. All later code reads the result, `Components.experiment`.
 
+Start with `Components._build_all`, which has the order of building. The public members after it are independent
+queries, grouped by topic. Three of the components are easily confused: the *model* is the network with its loss, the
+*learner* can train it on a client's samples, and the *method* is the federated algorithm that calls the learner.
+
 A *row* is a flat vector that a client sends. There are N clients, n of them in a block, and a model has d values.
 """
 

@@ -1,8 +1,11 @@
 """Loads the user's functions for training, and wraps the method so that it calls them.
 
-`training.fit` is a client's training loop, and may send *extras* besides its update. `training.server` is a step of the
-server, which may read the clients' single replies. Privacy settings can forbid both. The functions then get the reason,
-which becomes an error if they try.
+- `training.fit` is a client's training loop. It may send *extras*, such as class means, besides its update.
+- `training.personalise` has the same form, but adapts a client's own model and sends nothing.
+- `training.server` is a step of the server. It may read the clients' single *replies*, besides their aggregate.
+
+Privacy settings can forbid extras and hide replies. Whether a function uses them shows only when it runs, so it is
+loaded with a reason (`_why_no_extras`, `_why_replies_are_hidden`), which becomes the error message if it tries.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ def with_training_functions(
     if experiment.training.server is not None:
         step = _build_server_step(experiment, run_info, counts)
         method = registry.plugin("with_server_function")(inner=method, step=step, **fields)
-    elif experiment.training.fit:
+    elif experiment.training.fit:  # the loop may keep a personal model for its client
         method = registry.plugin("with_personal_models")(inner=method, **fields)
     return method
 

@@ -3,6 +3,15 @@
 The N clients are numbered from 0. A client's *shard* is the indices of its training samples. In shapes, n counts the
 clients of a block, m the samples of its largest client, s the samples of a set, and d the values of a flat model.
 
+The data set has a test set and training samples. The latter are divided further:
+
+    held out by the server   root_indices, unlearning_indices, validation_indices
+    held out by a client     client_tests[client]
+    trained on               shards[client]
+    unused                   those that the partition gives to nobody
+
+`real_indices` are all shards together, and `training_indices` also include the unused samples.
+
 The main member is `Federation.block`, which gives clients their samples. Most others serve attacks, evaluations and
 reports.
 """
@@ -77,7 +86,7 @@ class Federation(Components):
         data: The same data set, with one more sample of zeros that pads small shards.
         shards: For each client, the indices of its training samples.
         client_tests: For each client, the indices of its local test samples; into the test set, if that names clients.
-        training_indices: The training samples of all clients.
+        training_indices: All samples that are not held out.
         validation_indices: The server's validation samples.
         root_indices: The samples on which the server trains as client N, for rules such as FLTrust; otherwise None.
         unlearning_indices: The samples with which the server unlearns backdoors.
@@ -175,10 +184,10 @@ class Federation(Components):
         skew = experiment.data.feature_skew
         self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
         with reporting_conflicts(experiment):
+            if errors and client_split is None:
+                with errors.collecting():
+                    divide_dataset(experiment, data.dataset, self.feature_skew)  # only for its errors
             if errors:
-                if client_split is None:
-                    with errors.collecting():
-                        divide_dataset(experiment, data.dataset, self.feature_skew)  # only for its errors
                 raise errors.error
             if client_split is None:
                 divided_dataset, client_split = divide_dataset(experiment, data.dataset, self.feature_skew)

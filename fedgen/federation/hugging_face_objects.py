@@ -1,4 +1,11 @@
-"""Checks and prepares a model of transformers or peft that the user's own code has made."""
+"""Checks and prepares a model of transformers or peft that the user's own code has made.
+
+fedgen has not loaded such a model, so two things may not suit it:
+
+- Its interface and its quantised layers, which `prepare_module` handles.
+- Its dtype. fedgen trains in float32, and the user may have loaded 16 bits. If a part of the model is frozen,
+  `frozen_dtype_of` keeps that part in 16 bits. `check_dtypes` refuses the cases that this does not solve.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +55,7 @@ def _prepare_quantised_layers(section: ModelSection, module: Any) -> None:
 
 
 def dataset_kind(experiment: Experiment, dataset: Dataset) -> str:
-    """Return the kind of the data set, or "custom" if the user's own code calls the module."""
+    """Return the `target_kind` for `prepare_module`. It is "custom" if the user's code calls the module unwrapped."""
     return "custom" if experiment.training.compute_loss or experiment.training.fit else dataset.kind
 
 
@@ -59,7 +66,9 @@ def frozen_dtype_of(experiment: Experiment, shared_weights: SharedWeights | None
     would then no longer fit its frozen layers. So bfloat16 is returned, with which the model runs under autocast.
     """
     requested: torch.dtype = getattr(torch, experiment.model.frozen_dtype)
-    if requested != torch.float32 or shared_weights is None:
+    if shared_weights is None:  # only a model of transformers that the user has loaded has them
+        return requested
+    if requested != torch.float32:
         return requested
     users_module = shared_weights.original
     if not _has_frozen_matrix(users_module):
@@ -73,7 +82,8 @@ def frozen_dtype_of(experiment: Experiment, shared_weights: SharedWeights | None
 
 def check_dtypes(experiment: Experiment, model: Model) -> None:
     """Raise SettingError unless trained weights are float32, and fedgen's adapters can run beside the frozen ones."""
-    if model.frozen_dtype != torch.float32:
+    runs_under_autocast = model.frozen_dtype != torch.float32
+    if runs_under_autocast:
         return
     for name, weight in _weights_that_need_float32(experiment, model.skeleton).items():
         if weight.dtype == torch.float32:

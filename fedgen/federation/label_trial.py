@@ -8,6 +8,12 @@ The decision is a `Numbering`, and there are three kinds:
 
 One label may also be *ignored*, as it marks samples without a class. `width` is the number of the module's outputs for
 one sample. The caller asks `decide_by_settings` first, and runs the module for `decide_by_outputs` only if it must.
+
+Much depends on what is known about the loss. It is one of three kinds:
+
+- It `takes_indices`, as a cross-entropy does: a label selects an output, so it must be below `width`.
+- It `takes_values`, as a squared error does: a label is compared with the output, so it may be any number.
+- It is the user's function, and both are false. It is then called to see on which labels it fails.
 """
 
 from __future__ import annotations
@@ -45,18 +51,20 @@ class LabelTrial:
         self._model_name = f"model.name {experiment.model.name!r}"
         self._loss = LossTrial(experiment.model.loss)
         self._has_custom_loop = experiment.training.fit is not None
-        types_by_measure = target_types_of_measures(experiment)  # of the loss, and then of each metric
+        # The measures are the loss and then the metrics. Each supports "classes", "numbers" (a regression), or both.
+        types_by_measure = target_types_of_measures(experiment)
         self._loss_supports_regression = "numbers" in types_by_measure[0] and not self._loss.takes_indices
-        self._all_support_regression = all("numbers" in types for types in types_by_measure)
-        self._all_support_classes = all("classes" in types for types in types_by_measure)
+        self._all_measures_take_numbers = all("numbers" in types for types in types_by_measure)
+        self._all_measures_take_classes = all("classes" in types for types in types_by_measure)
 
     @property
-    def _allows_regression(self) -> bool:
+    def _can_train_regression(self) -> bool:
+        """Whether the run could train on a regression. The metrics do not count here."""
         return self._loss_supports_regression and not needs_classes(self._experiment)
 
     def decide_by_settings(self, labels: tuple[int, ...]) -> Numbering | None:
         """Decide the cases that need no module, and return None for the others."""
-        if self._allows_regression and not self._all_support_classes:
+        if self._can_train_regression and not self._all_measures_take_classes:
             return REGRESSION
         are_class_indices = labels == tuple(range(len(labels))) and self._loss.ignore_index not in labels
         may_be_values = self._loss.takes_values and len(labels) > 2  # such as ratings of 0 to 4 under a squared error
@@ -84,19 +92,19 @@ class LabelTrial:
 
         # 3. A single output suggests a regression, unless the labels are those of a binary classifier.
         are_binary = set(class_labels) <= {0, 1} or class_labels == SIGNS
-        if width == 1 and self._allows_regression and not are_binary:
-            if len(class_labels) > 2 or self._all_support_regression:
+        if width == 1 and self._can_train_regression and not are_binary:
+            if len(class_labels) > 2 or self._all_measures_take_numbers:
                 return REGRESSION
             # There are two labels, such as 3 and 7, and a metric such as accuracy, whose threshold assumes 0 and 1.
             if self._loss.takes_values:
                 return self._renumber(class_labels, ignored, width)
 
         # 4. The labels are classes.
-        return self._number_classes(class_labels, ignored, width)
+        return self._keep_or_renumber(class_labels, ignored, width)
 
     def is_vector_regression(self, values: tuple[int, ...]) -> bool:
         """Return whether targets of several integers each, with these distinct values, are a regression."""
-        if self._loss.takes_indices or not self._all_support_regression:
+        if self._loss.takes_indices or not self._all_measures_take_numbers:
             return False
         negative_count = sum(value < 0 for value in values)  # a single one may mean "no class"
         if values == SIGNS or negative_count > 1:
@@ -111,7 +119,7 @@ class LabelTrial:
         largest = max((label for label in labels if label != ignored and label < MAX_CLASSES), default=0)
         return max(2, 1 + largest)
 
-    def _number_classes(self, class_labels: tuple[int, ...], ignored: int | None, width: int) -> Numbering:
+    def _keep_or_renumber(self, class_labels: tuple[int, ...], ignored: int | None, width: int) -> Numbering:
         """Keep the labels if they index the outputs, or if the user's code interprets them. Otherwise renumber them."""
         remarks = []
         if ignored is not None:
@@ -121,6 +129,7 @@ class LabelTrial:
             all_classes = tuple(range(max(2, 1 + largest)))  # also those without a sample
             return Numbering(all_classes, ignored, remarks=tuple(remarks))
 
+        # Some label has no output of its own number, such as 3 among 1, 2, 3 for three outputs.
         loop_takes_signs = self._has_custom_loop and width == 1 and class_labels == SIGNS
         if self._loss.takes_indices and not loop_takes_signs:
             return self._renumber(class_labels, ignored, width)

@@ -1,12 +1,17 @@
 """Builds the `Model` of an experiment: a factory of its module, with the loss, the metrics and what trials have found.
 
+`build_model` takes four steps:
+
 1. `model_without_measures` wraps the factory from `module_factory.py`.
 2. `unprobed_model` adds the *measures*, which are the loss and the metrics.
-3. `build_model` *probes* the model, that is, tries it on a few samples. Workers get the coordinator's `ProbeResult` and
-   skip the trials. One finding is the `FrozenLayers` whose outputs can be cached.
+3. `_with_state_policy` says which tensors may stay with a client, and which must be sent.
+4. The model is *probed*, that is, tried on a few samples. The coordinator does that in `_check_and_probe`. Workers get
+   its `ProbeResult`, and only call `_apply_probe`. One finding is the `FrozenLayers` whose outputs can be cached.
 
-A `SavedModel` is a pretrained model of transformers. A process `is_planning` if it only checks an experiment, and will
-not train.
+With `training.compute_loss`, the user's function replaces the measures, and `_build_task_model` takes these steps.
+
+A model of transformers comes in two ways. If the experiment names it, fedgen loads it as a `SavedModel`, and it
+`is_pretrained`. If the user's code loads it, it is a plain `Model` whose copies have `shared_weights`.
 """
 
 from __future__ import annotations
@@ -72,16 +77,23 @@ def build_model(
 
 def _check_and_probe(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[Model, FrozenLayers]:
     section = experiment.model
-    if isinstance(model, SavedModel) and (is_planning() or experiment.training.device != "cpu"):
-        # A large model is probed without its weights if this process will not train it on the CPU.
-        size_limit = LARGE_MODEL_PARAMETERS if is_planning() else HUGE_MODEL_PARAMETERS
-        model = model.replace(weightless=count_parameters(model) >= size_limit)
+    if isinstance(model, SavedModel):
+        model = _without_needless_weights(experiment, model)
     check_module(experiment, model)
     if model.shared_weights is not None:  # the user has loaded a model of transformers, perhaps in 16 bits
         check_dtypes(experiment, model)
     check_tokens(section, model.skeleton, dataset)
     probed, frozen_layers = probe_model(model, section, dataset, without_dropout=not _has_frozen_dropout(section))
     return probed, _limit_caching(experiment, dataset, frozen_layers)
+
+
+def _without_needless_weights(experiment: Experiment, model: Model) -> Model:
+    """Let a large pretrained model be probed on fake tensors, unless this process will train it on the CPU."""
+    if is_planning():  # this process only checks the experiment
+        return model.replace(weightless=count_parameters(model) >= LARGE_MODEL_PARAMETERS)
+    if experiment.training.device != "cpu":
+        return model.replace(weightless=count_parameters(model) >= HUGE_MODEL_PARAMETERS)
+    return model
 
 
 def _apply_probe(
@@ -98,10 +110,12 @@ def _limit_caching(experiment: Experiment, dataset: Dataset, frozen: FrozenLayer
     # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
     if training.fit or training.personalise or training.evaluate:
         return frozen.without_cache()
-    if samples_vary(experiment, dataset):  # with augmentation, no training input comes twice
-        if not registry.declared_class("method", training.method.name).gradients:
-            return FrozenLayers()  # such a method trains in evaluation mode, so nothing is cached
-        frozen.draws = True  # as for layers that draw random numbers, only evaluation uses the cache
+    if not samples_vary(experiment, dataset):
+        return frozen
+    # With augmentation, no training input comes twice, so only evaluation should use the cache.
+    if not registry.declared_class("method", training.method.name).gradients:
+        return FrozenLayers()  # such a method also trains in evaluation mode, so nothing is cached
+    frozen.draws = True  # layers that draw random numbers bypass the cache in training mode
     return frozen
 
 

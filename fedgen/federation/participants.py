@@ -1,5 +1,8 @@
 """Client sampling, and the random choice of Byzantine clients and stragglers.
 
+A client is *compromised* if the attacker controls it, and `byzantine_among` a round's clients only if the attack also
+acts in that round. A client that is *away* does not train, whereas a *lost* or *late* one fails to deliver in time.
+
 `streams.uniform(purpose, round, clients, 1)[:, 0]` is one random number per client, which depends only on the seed
 and on these arguments. `streams.words` gives integers in the same way.
 """

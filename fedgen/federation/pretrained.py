@@ -3,8 +3,16 @@
 To *pin* a model or data set of the Hugging Face Hub is to write its commit into the settings as `revision`, so that
 every process and every resume loads the same files. A `HubSnapshot` is the local folder of one such commit.
 
-Besides the model, four things may come from the Hub: the data set, its own tokenizer or encoder, `data.encoder`, and
-the encoder that evaluates generated samples. The data set "encoded" wraps another one, its parameter `dataset`.
+`pin_revisions` handles five things that may come from the Hub, in this order:
+
+1. The data set.
+2. The model.
+3. The *preprocessor*, a tokenizer or an encoder that is a parameter of the data set. The data set's `revision` is then
+   that of the preprocessor. A text data set takes the model's tokenizer by default.
+4. The *evaluation encoder*, a parameter of the method, which embeds generated samples to score them.
+5. The *data encoder*, `data.encoder`, which embeds the samples of any data set after it has been read.
+
+The data set "encoded" has an encoder as its preprocessor, and wraps another data set, its parameter `dataset`.
 """
 
 from __future__ import annotations
@@ -62,10 +70,10 @@ def pin_revisions(
     if snapshot and experiment.model.params["revision"] != snapshot.revision:
         changes["model"] = {"revision": snapshot.revision}
 
+    if image_size_cache is None:
+        image_size_cache = {}
     dataset = experiment.data.dataset
-    implied = _implied_dataset_settings(
-        experiment, snapshot, revisions, {} if image_size_cache is None else image_size_cache
-    )
+    implied = _implied_dataset_settings(experiment, snapshot, revisions, image_size_cache)
     if any(dataset.params.get(key) != value for key, value in implied.items()):
         changes["data"] = {"dataset": {**dataset.model_dump(), **implied}}
 
@@ -122,7 +130,7 @@ def _tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) ->
     model = experiment.model
     dataset = experiment.data.dataset
     if snapshot is not None:
-        if "tokenizer" in dataset.params and _takes_tokenizer(experiment, snapshot):
+        if "tokenizer" in dataset.params and _takes_model_tokenizer(experiment, snapshot):
             return {"tokenizer": model.name, "revision": snapshot.revision}
         return {}
     # The model is a local folder or an object. Only the data set "chat" can take the tokenizer of such a model.
@@ -179,7 +187,7 @@ def _data_encoder(experiment: Experiment) -> Choice | None:
     return encoder if encoder is not None and registry.is_pretrained(encoder.name) else None
 
 
-def _takes_tokenizer(experiment: Experiment, model: HubSnapshot) -> bool:
+def _takes_model_tokenizer(experiment: Experiment, model: HubSnapshot) -> bool:
     """Return whether a text data set uses the model's tokenizer. Refuse one with a different vocabulary."""
     dataset = experiment.data.dataset
     name = dataset.params["tokenizer"]
@@ -187,13 +195,13 @@ def _takes_tokenizer(experiment: Experiment, model: HubSnapshot) -> bool:
     if name in (default, model.name):
         return True
     if names_custom_code(name):
-        return False
+        return False  # the data set keeps the user's tokenizer, which cannot be compared
     if registry.is_pretrained(name):
         folder = str(HubSnapshot.of(name, dataset.params["revision"]).folder)
         vocabulary = from_folder("AutoTokenizer", folder).get_vocab()
         model_vocabulary = from_folder("AutoTokenizer", str(model.folder)).get_vocab()
         if vocabulary == model_vocabulary:
-            return False
+            return False  # it keeps its own tokenizer, which fits the model
     raise SettingError(
         f"data.dataset.tokenizer = {name!r} differs from the tokenizer that {model.name!r} was trained with; leave it "
         "out, and the data set takes that of the model"

@@ -1,7 +1,10 @@
 """Probes the model of an experiment once per run; other processes receive the findings.
 
 A *probe* runs the model on a few samples to learn what its code does not declare: what its outputs mean, which state
-changes in training, and which frozen layers can be cached. A *weightless* model has fake tensors.
+changes in training, and which frozen layers can be cached.
+
+`probe_model` records its findings in the model. `ProbeResult.of` copies them out, and `ProbeResult.apply_to` gives them
+to the model of another process. A large pretrained model may be *weightless*: its tensors have shapes, but no values.
 """
 
 from __future__ import annotations
@@ -198,18 +201,7 @@ def _probe_pretrained(
         few_x = few_x[..., :TOKENS]
         few_y = few_y[:, :TOKENS]
     try:
-        with (
-            model.trial_module() as module,
-            isolated_rng(),
-            collecting_cacheable_layers(module, model.has_gradients) as cacheable,
-        ):
-            outputs = module(few_x)
-        generates_answers = model.answers is not None
-        cannot_cache = model.weightless or generates_answers or model.is_quantised
-        should_cache = is_worth_caching(module, cacheable) and not cannot_cache
-        cacheable_paths: tuple[str, ...] = ()
-        if not model.weightless:
-            cacheable_paths = tuple(path for path, layer in module.named_modules() if layer in cacheable)
+        outputs, cacheable_paths, should_cache = _trace_forward(model, few_x)
     except SettingError:
         raise
     except Exception as error:
@@ -237,3 +229,19 @@ def _probe_pretrained(
         # Layers that are listed as `uncached` still lose their dropout, so that the result does not depend on caching.
         return model, FrozenLayers(uncached=cacheable_paths if without_dropout else ())
     return model, find_cacheable_layers(model.module, x, without_dropout, model.has_gradients)
+
+
+def _trace_forward(model: SavedModel, x: Tensor) -> tuple[object, tuple[str, ...], bool]:
+    """Return the outputs for x, the paths of the layers that depend on no trained weight, and whether to cache them."""
+    with (
+        model.trial_module() as module,
+        isolated_rng(),
+        collecting_cacheable_layers(module, model.has_gradients) as cacheable,
+    ):
+        outputs = module(x)
+    if model.weightless:
+        return outputs, (), False
+    paths = tuple(path for path, layer in module.named_modules() if layer in cacheable)
+    generates_answers = model.answers is not None
+    should_cache = is_worth_caching(module, cacheable) and not generates_answers and not model.is_quantised
+    return outputs, paths, should_cache

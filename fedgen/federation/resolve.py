@@ -1,4 +1,11 @@
-"""Resolves every "auto" that affects the result. Only the choice of device depends on the machine."""
+"""Resolves every "auto" that affects the result. Only the choice of device depends on the machine.
+
+A setting is resolved as soon as what it depends on is known, so building a federation calls these functions in order:
+
+1. `resolve_device` and `apply_suggestions`, before the data is loaded.
+2. `with_learning_rate` and `resolve_for_model`, once the model is built. The latter ends with `resolve_auto`.
+3. `resolve_method_parameters`, once the method is built.
+"""
 
 from __future__ import annotations
 

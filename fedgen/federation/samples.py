@@ -1,7 +1,12 @@
 """Loads the data set that an experiment names, and caches it for the next run of the same process.
 
-If the model is the user's own, the reader consults an `InputTrial` on how to convert the samples for it. The loaded
-data set may then depend on that model.
+`read_dataset` only reads. `load_dataset` also standardises the samples, appends the padding, and uses the cache.
+
+The cache holds one data set, and is off by default. `reusing_data` switches it on for a series of runs, and
+`keep_data_for` in a worker. A worker that is sent its data set, instead of loading it, calls `keep_received`.
+
+If the model is the user's own, the reader consults an `InputTrial` on how to convert the samples for it. If that trial
+has to run the module, the cached data set is valid only for that module.
 """
 
 from __future__ import annotations
@@ -103,8 +108,8 @@ def load_dataset(experiment: Experiment) -> Loaded:
     data = experiment.data
     _build_source(experiment).check_partition(data.partition.name, data.partition.params)
     input_trial = _create_input_trial(experiment)
-    key, key_with_module = _cache_keys(experiment, input_trial)
-    if _CACHE and (cached := _CACHE.get(key) or _CACHE.get(key_with_module)):
+    key_without_module, key_with_module = _cache_keys(experiment, input_trial)
+    if _CACHE and (cached := _CACHE.get(key_without_module) or _CACHE.get(key_with_module)):
         return cached
     if _CACHE is not None:
         _CACHE.clear()  # before the next one needs memory
@@ -112,7 +117,7 @@ def load_dataset(experiment: Experiment) -> Loaded:
     loaded = Loaded.of(standardise_data(experiment, _read_dataset(experiment, input_trial)))
     if _CACHE is not None:
         depends_on_module = input_trial is not None and input_trial.was_tried
-        _CACHE[key_with_module if depends_on_module else key] = loaded
+        _CACHE[key_with_module if depends_on_module else key_without_module] = loaded
     return loaded
 
 
@@ -123,8 +128,8 @@ def keep_received(experiment: Experiment, received: Loaded) -> Loaded:
     """
     if _CACHE is None or experiment.data.feature_skew.name != "none":  # a skew has changed the received samples
         return received
-    plain_key, key_with_module = _cache_keys(experiment, _create_input_trial(experiment))
-    key = plain_key if plain_key in _CACHE else key_with_module
+    key_without_module, key_with_module = _cache_keys(experiment, _create_input_trial(experiment))
+    key = key_without_module if key_without_module in _CACHE else key_with_module
     may_have_open_files = reads_on_demand(received.x) or received.dataset.kind == "custom"
     if key in _CACHE and may_have_open_files:
         return _CACHE[key]
@@ -207,7 +212,7 @@ def _read_dataset(experiment: Experiment, input_trial: InputTrial | None) -> Dat
     dataset = resolve_kind(dataset, *target_types_of_measures(experiment))
     has_untried_module = has_custom_module(experiment) and input_trial is not None and not input_trial.was_tried
     if has_untried_module or has_custom_networks(experiment):  # a trial would have made its own note
-        dataset = _with_mapping_note(dataset)
+        dataset = _with_renumbering_note(dataset)
     return _apply_encoder(experiment, dataset, folder)
 
 
@@ -243,7 +248,7 @@ def _apply_encoder(experiment: Experiment, dataset: Dataset, folder: Path) -> Da
         return encode_dataset(float32_dataset, encoding, experiment.data.dataset.model_dump(), folder)
 
 
-def _with_mapping_note(dataset: Dataset) -> Dataset:
+def _with_renumbering_note(dataset: Dataset) -> Dataset:
     """Add a note if a reader has replaced integer labels by their ranks, which the user's module then learns."""
     names = dataset.classes
     if dataset.kind != "classes" or not all(name.removeprefix("-").isdecimal() for name in names):

@@ -1,8 +1,12 @@
 """Builds the metrics of a run with `training.compute_loss`, from the findings of its trial (`task_trial.py`).
 
-There are two kinds. *Scalars* are numbers that the function returns for a batch, and are averaged over the batches.
-*Output metrics* are those of `model.metrics`, which are computed from the "outputs" and "targets" that it returns.
-The findings list the names of the former as `evaluated`, and those of the latter as `metrics`.
+Suppose that the function returns {"loss": ..., "kl": ..., "outputs": ..., "targets": ...}, and that `model.metrics` is
+["accuracy"]. The run then has two kinds of metrics:
+
+- "kl" is a *scalar*: a number for a batch, which is averaged over the batches. `findings.evaluated` names these.
+- "accuracy" is an *output metric*, which is computed from "outputs" and "targets". `findings.metrics` names these.
+
+The trial first calls `add_output_metrics` to complete its findings. Every process then calls `with_findings`.
 """
 
 from __future__ import annotations
@@ -46,21 +50,15 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
     """Give the model the metrics that the trial has found."""
     assert isinstance(model, TaskModel)
     task = model.task
-
-    def build_scalar(name: str, lower_is_better: bool | None) -> PerSample:
-        is_loss = MetricName(name).is_loss
-        is_weighted_by_other_scalar = task.batch_weight is not None and task.batch_weight != name
-        if is_weighted_by_other_scalar:  # such as the number of tokens
-            return WeightedScalar(lower_is_better, is_loss)
-        # Both weight a batch by its size. Only a metric leaves out the batches for which it is NaN.
-        return BatchScalar(lower_is_better) if is_loss else BatchMetric(lower_is_better)
-
-    scalars = {name: build_scalar(name, find_direction(task.compute_loss, name)) for name in findings.evaluated}
+    scalars = {
+        name: _build_scalar(name, find_direction(task.compute_loss, name), task.batch_weight)
+        for name in findings.evaluated
+    }
     output_metrics = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
     row_metrics = {}
     if findings.has_other_rows:
-        # A row of the outputs is no sample, but for example a node of a graph. The model then reduces the rows
-        # itself, and reports one number for the whole set.
+        # A row of the outputs is no sample, but for example a node of a graph, so there is no value per sample. The
+        # model applies each `RowMetric` to all rows itself, and a `SetScalar` only passes the resulting number on.
         row_metrics = {
             name: RowMetric(metric, partial(finish_metric, metric)) for name, metric in output_metrics.items()
         }
@@ -70,9 +68,19 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
     return model.replace(
         findings=findings,
         row_metrics=row_metrics,
-        loss=build_scalar("loss", lower_is_better=True),
+        loss=_build_scalar("loss", lower_is_better=True, batch_weight=task.batch_weight),
         metrics={**output_metrics, **scalars},
     )
+
+
+def _build_scalar(name: str, lower_is_better: bool | None, batch_weight: str | None) -> PerSample:
+    """Return the mean of a scalar over the batches. `batch_weight` may name a scalar such as the number of tokens."""
+    is_loss = MetricName(name).is_loss
+    if batch_weight is not None and batch_weight != name:
+        return WeightedScalar(lower_is_better, is_loss)  # weights a batch by that scalar
+    if is_loss:
+        return BatchScalar(lower_is_better)  # weights a batch by its size
+    return BatchMetric(lower_is_better)  # does the same, but leaves out the batches for which it is NaN
 
 
 def add_output_metrics(
@@ -110,10 +118,12 @@ def add_output_metrics(
             raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error
         returns_predictions = any(key in evaluation_result for key in ("outputs", "targets", "logits"))
         is_wanted = "metrics" in section.model_fields_set or returns_predictions
+        if not is_wanted:
+            return replace(findings, notes=())
         note = WarningNote(
             f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
         )
-        return replace(findings, notes=(note,) if is_wanted else ())
+        return replace(findings, notes=(note,))
     return with_metrics
 
 

@@ -6,7 +6,9 @@ A test sample exists in three forms:
 - *loaded*: as the run holds it, after any conversion, encoder or standardisation.
 - *prepared*: also normalised, if the method asks for that. The run has scored the module on this form.
 
-`check_raw_samples` compares the targets and outputs of a few samples, and `mismatch` also the loss on the test set.
+The check has two stages. `check_raw_samples` takes a few samples, and compares their raw targets with the loaded ones,
+and the outputs of `result.model()` for raw inputs with those of the bare module for prepared ones. `mismatch` then
+reports that result, or else compares the saved model's loss on the whole test set with that of the last round.
 """
 
 from __future__ import annotations
@@ -59,7 +61,8 @@ class RawCheck:
 def check_raw_samples(federation: Federation, module: nn.Module, preparation: Preparation) -> RawCheck:
     """Pass a few test samples through the saved module, as the data set has them and as the run has scored them."""
     dataset = federation.dataset
-    # A user's data set keeps a few raw samples. For any other, `raw` has evenly spaced indices, but no x and y.
+    # `raw.numbers` are the indices of the test samples to compare. Only a user's data set has kept their raw x and y.
+    # For any other, evenly spaced samples are taken, and their raw inputs are reconstructed.
     raw = dataset.raw_test or RawTest(numbers=RawTest.spread(dataset.test_x))
     test_set = federation.evaluations[0]
     indices = raw.numbers.to(federation.learner.device)
@@ -75,7 +78,7 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
     if problem or not can_compare_outputs:
         return RawCheck(problem, is_repeatable)
     try:
-        raw_x = _module_inputs(federation, preparation, raw, loaded_x)
+        raw_x = _raw_inputs_after_encoder(federation, preparation, raw, loaded_x)
     except Exception as error:
         raise_if_bug()
         return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
@@ -119,20 +122,22 @@ def _compare_targets(dataset: Dataset, raw: RawTest, loaded_y: Tensor) -> str:
     )
 
 
-def _module_inputs(federation: Federation, preparation: Preparation, raw: RawTest, loaded_x: Tensor) -> Tensor:
+def _raw_inputs_after_encoder(
+    federation: Federation, preparation: Preparation, raw: RawTest, loaded_x: Tensor
+) -> Tensor:
     """Return what the trained module gets for the raw samples: their embeddings if there is an encoder."""
     reader = preparation.intake
     if isinstance(reader, EncodedInputReader) and raw.x is not None:
         encoder = reader.module(data_folder(federation.experiment.runtime.data_dir)).to(loaded_x.device)
         with torch.no_grad(), own_global_generators():
             return embed(encoder, raw.x.to(loaded_x.device, copy=True))
-    inputs = _raw_inputs(federation.dataset, raw, loaded_x)
+    inputs = _kept_or_reconstructed_inputs(federation.dataset, raw, loaded_x)
     # If they were reconstructed from loaded embeddings, undo the scaling that the data set has applied to these.
     factor = embedding_factor(preparation)
     return inputs if factor == 1 else inputs / factor
 
 
-def _raw_inputs(dataset: Dataset, raw: RawTest, loaded_x: Tensor) -> Tensor:
+def _kept_or_reconstructed_inputs(dataset: Dataset, raw: RawTest, loaded_x: Tensor) -> Tensor:
     """Return the raw samples, or reconstruct them from the loaded ones if the data set has kept none.
 
     They are float64 if they will be standardised, which loses no digits, and otherwise have the dtype of `loaded_x`.

@@ -2,10 +2,17 @@
 
 A custom method may never call the aggregation rule, for example. The code that applies a setting therefore marks its
 key as used (`fedgen/basics/used_settings.py`), and this module reports the keys that stay unmarked. A `NoEffect` holds
-keys, a reason and a remedy, and words a note for those of its keys that the user has set.
+keys, a reason and a remedy, in which {them} stands for the keys. Its `sentence` is a note on those that the user has
+set, or "" if there are none.
 
-The same record of marks also carries two findings of the workers: that `training.server` has overwritten the aggregate,
-and that training has changed a plain attribute of the module. In a remedy, {them} stands for the keys.
+There are four notes, each with its own time:
+
+- A setting that every round should use is unmarked: after `ROUNDS_BEFORE_NOTE` rounds, or at the end of a shorter run.
+- The attack is unmarked: at the end of the run, as it may act in any round.
+- `training.server` has overwritten the aggregate: after the first round.
+- Training has changed a plain attribute of the module: as soon as that happens.
+
+The last two are reported by special marks, which `used_settings()` returns among the keys.
 """
 
 from __future__ import annotations
@@ -63,7 +70,7 @@ class UnusedSettings:
         if not self._federation.custom_components:
             return notes
         self._count_round(record)
-        for candidate in self._list_due_settings(record, is_last):
+        for candidate in self._list_due_candidates(record, is_last):
             unused_keys = tuple(key for key in candidate.settings if key not in self._used_keys)
             if not unused_keys:
                 continue
@@ -87,19 +94,19 @@ class UnusedSettings:
         if _has_trained(record):
             self._trained_rounds += 1
 
-    def _list_due_settings(self, record: RoundRecord, is_last: bool) -> list[NoEffect]:
+    def _list_due_candidates(self, record: RoundRecord, is_last: bool) -> list[NoEffect]:
         """Return the settings that get a note after this round if they are still unused."""
         candidates: list[NoEffect] = []
         reaches_limit = _has_trained(record) and self._trained_rounds == ROUNDS_BEFORE_NOTE
         ends_before_limit = is_last and 0 < self._trained_rounds < ROUNDS_BEFORE_NOTE
         if reaches_limit or ends_before_limit:
-            candidates += self._list_round_settings()
+            candidates += self._candidates_of_every_round()
         # Attackers may act in any round, so only a process that has seen all rounds knows that they never did.
         if is_last and self._trained_rounds and self._saw_first_round:
-            candidates += self._list_attack_settings()
+            candidates += self._candidates_of_attack()
         return candidates
 
-    def _list_round_settings(self) -> Iterator[NoEffect]:
+    def _candidates_of_every_round(self) -> Iterator[NoEffect]:
         """Yield the settings that every round should use, and that a custom method or loop can bypass."""
         federation = self._federation
         traits = federation.method_traits
@@ -130,7 +137,7 @@ class UnusedSettings:
         at_default = {key for key, default in resolved_defaults.items() if values[key] == default}
         return [key for key in WATCHED_KEYS.values() if key not in at_default]
 
-    def _list_attack_settings(self) -> Iterator[NoEffect]:
+    def _candidates_of_attack(self) -> Iterator[NoEffect]:
         """Yield the attack, if custom code can keep it from acting."""
         federation = self._federation
         custom_components = self._name_custom_components(
