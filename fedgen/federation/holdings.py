@@ -73,5 +73,13 @@ def _bin_targets(training_indices: Tensor, y: Tensor) -> tuple[Tensor, tuple[str
     except ValueError:  # targets so close to one another that float32 has no numbers between them
         margin = BINS * float(np.spacing(np.abs(training_values).max()))
         edges = np.linspace(float(training_values.min()) - margin, float(training_values.max()) + margin, BINS + 1)
-    names = tuple(f"{low:.3g} to {high:.3g}" for low, high in pairwise(edges))
-    return torch.from_numpy(np.digitize(values, edges[1:-1])), names
+    return torch.from_numpy(np.digitize(values, edges[1:-1])), _name_bins(edges.tolist())
+
+
+def _name_bins(edges: list[float]) -> tuple[str, ...]:
+    """Name each bin by its edges, with three significant digits, or as many as it takes to tell them apart."""
+    for digits in range(3, 18):  # 17 digits identify any float
+        texts = [f"{edge:.{digits}g}" for edge in edges]
+        if len(set(texts)) == len(set(edges)):
+            break
+    return tuple(f"{low} to {high}" for low, high in pairwise(texts))

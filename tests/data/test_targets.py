@@ -236,6 +236,16 @@ def test_holdings_count_the_targets_of_each_client() -> None:
     assert Holdings.of(dataset("tokens"), shards).columns == ()
 
 
+@pytest.mark.parametrize(
+    ("low", "high", "first_name"), [(0, 1, "0 to 0.0833"), (2000, 2024, "2000 to 2002"), (100, 101.2, "100 to 100.1")]
+)
+def test_bins_of_a_regression_have_distinct_names(low: float, high: float, first_name: str) -> None:
+    y = torch.linspace(low, high, 45)[:, None].repeat(1, 3)
+    names = Holdings.of(dataset("numbers", y=y), [torch.arange(45)]).columns
+    assert len(set(names)) == len(names)
+    assert names[0] == first_name
+
+
 @pytest.mark.parametrize(("clients", "kind"), [(4, "numbers"), (4, "labels"), (4, "tokens"), (40, "numbers")])
 def test_the_report_shows_targets_that_are_no_classes(
     kind: TargetKind, clients: int, made: Callable[..., Experiment], run_in: Callable[..., Result]
