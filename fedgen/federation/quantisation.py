@@ -43,7 +43,7 @@ def check_quantisation(section: ModelSection) -> None:
     saved_format = saved_quantisation(folder) if folder else ""
     if saved_format not in ("", "nf4"):
         raise SettingError(
-            f"model.name {section.name!r} is quantised as {saved_format}, and fedgen trains only beside NF4 weights of "
+            f"model.name {section.name!r} is quantised as {saved_format}, and fedgen supports only the NF4 format of "
             'bitsandbytes; name the unquantised model, and set model.quantisation = "nf4" and model.trained = "lora"'
         )
     if saved_format and (section.params.get("prompt") or section.init == "xavier"):
