@@ -15,6 +15,7 @@ from fedgen.parameters import Tensors
 from fedgen.server.rounds.honest_clients import honest_among
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.undefined import FOR_SOME_PARTICIPANTS, log_divergence, may_be_undefined, note_undefined
+from fedgen.server.words import format_count
 from fedgen.tracking.record import Metrics as Metrics
 
 
@@ -93,5 +94,5 @@ def _log_diverged_clients(session: Session, metric: str, clients: Tensor) -> Non
         return
     client_names = session.federation.owners
     first = client_names[diverged[0]] if client_names else diverged[0]
-    subject = f"{in_words(metric)} of {len(diverged)} honest, the first client {first}"
+    subject = f"{in_words(metric)} of {format_count(len(diverged), 'honest client')} (first: client {first})"
     log_divergence(session, [metric], subject, clients=diverged)

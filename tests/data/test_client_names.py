@@ -81,7 +81,7 @@ def test_a_loss_that_is_not_finite_has_the_name_of_its_client(
     experiment = load_experiment(folder / "resolved.toml").replace(training={"method": "odd"})
     found = RunFolder.read(run(experiment, tmp_path / "run").folder)
     [words, *_] = [words for _, kind, words in event_rows(found) if kind == "not finite"]
-    assert words.startswith("train loss of 2 honest, the first client =Basel: training diverged")
+    assert words.startswith("train loss of 2 honest clients (first: client =Basel): training diverged")
     assert words.endswith("; metrics train loss; clients =Basel, Bern")
 
 
