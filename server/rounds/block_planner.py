@@ -1,11 +1,15 @@
 """Divides the blocks of clients among the workers, and decides which results stay on the workers' nodes.
 
-A *plan* is a list of blocks that one worker trains in one call. Plans affect time and traffic, but never the result. A
-plan produces:
+A *plan* is a list of blocks that one worker trains in one call. Plans affect time and traffic, but never the result.
+For example, 8 blocks may become the plans [0, 1, 2, 3] and [4, 5, 6, 7]. What these produce depends on the rule:
 
-- the sum of its updates, if that is all that the rule needs;
-- or else the updates themselves, as one *chunk* for each *stripe*, which is a range of columns;
-- its clients' new state. If that stays on the node, it is cut into *pages* of consecutive clients.
+- The mean needs only the sum of the updates. Blocks are added in a fixed binary tree, so that any number of workers
+  gives the same bits. Each plan therefore has to be a subtree, and produces one sum.
+- The median needs the updates themselves, the *rows*. Any blocks may form a plan. Its rows are cut by columns into
+  *chunks*, one for each *stripe*, which is the range of columns that one worker will aggregate.
+
+In both cases, a plan also produces its clients' new state. If that stays on the node, it is cut by clients into
+*pages*, so that a later round can read the state of a few clients.
 """
 
 from __future__ import annotations
@@ -54,7 +58,7 @@ class BlockPlanner:
         self._block_sizes = [block.numel() for block in blocks]  # len() of a tensor is slow for hundreds of blocks
         self._costs = self._estimate_costs()
         self._has_tiny_rows = self._layout.size * self._layout.dtype.itemsize <= TINY_ROW_BYTES
-        self._keeps_large_rows = not inputs.summed and not self._has_tiny_rows
+        self._leaves_rows_on_node = not inputs.summed and not self._has_tiny_rows
         self._subtree_by_block: dict[int, Subtree] = {}
 
     def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
@@ -123,12 +127,12 @@ class BlockPlanner:
 
     def _limit_plan_size(self, is_state_on_nodes: bool) -> int:
         """Return the most blocks whose updates and client state fit into the memory that one plan may take."""
-        if self._keeps_large_rows and not self._session.pool.remote:
+        if self._leaves_rows_on_node and not self._session.pool.remote:
             return 1  # local calls are cheap, whereas joining the updates of several blocks would copy them
         block_size = max(self._block_sizes, default=1)
         state_bytes = block_size * self._session.run_state.clients.row_bytes
         update_bytes = 0
-        if self._keeps_large_rows:
+        if self._leaves_rows_on_node:
             update_bytes = block_size * self._layout.size * self._layout.dtype.itemsize
         max_blocks = PLAN_BYTES // max(1, state_bytes + update_bytes)
         if is_state_on_nodes:
@@ -138,20 +142,19 @@ class BlockPlanner:
     def _choose_paging(self) -> Paging | None:
         """Return how client state is cut into pages that stay on the nodes, or None if it returns to this process.
 
-        1. Large state stays, if the next round can use its pages. Small models share a page, which is of use only if
-           every round has the same blocks.
-        2. With the collective transport, returned state is copied to every worker. If that would be too much, each
-           client gets its own page.
-        3. Any other state returns.
+        The state of a client is taken to be about as large as the model.
         """
         federation = self._session.federation
         model_bytes = federation.method.layout.size * federation.method.layout.dtype.itemsize
-        method_keeps_whole_models = federation.method.kept_rows > 0  # as SCAFFOLD and Ditto do for each client
-        may_have_large_state = method_keeps_whole_models or not self._has_tiny_rows  # an optimiser's is like an update
-        has_same_blocks_every_round = sum(self._block_sizes) == federation.experiment.data.clients
+        # SCAFFOLD and Ditto keep whole models for each client. The state of an optimiser is as large as an update.
+        may_be_large = federation.method.kept_rows > 0 or not self._has_tiny_rows
+        # A page that several clients share is of use to the next round only if they train together again.
         has_page_per_client = model_bytes >= OWN_PAGE_BYTES
-        if may_have_large_state and (has_same_blocks_every_round or has_page_per_client):
+        has_same_blocks_every_round = sum(self._block_sizes) == federation.experiment.data.clients
+        if may_be_large and (has_page_per_client or has_same_blocks_every_round):
             return Paging.of(self._blocks, model_bytes)
+
+        # The collective transport copies returned state to every worker. If that is too much, each client gets a page.
         is_collective_transport = self._session.transport.keeps_on_device
         if is_collective_transport and federation.run_info.clients * model_bytes > IN_MEMORY_BYTES:
             return Paging(rows_per_page=1, pages_per_block=max(self._block_sizes, default=1))
@@ -160,14 +163,18 @@ class BlockPlanner:
     def _send_plans(
         self, choose_nodes: Callable[[list[Plan]], list[str]], plans: list[Plan]
     ) -> Iterator[TrainedPlan | BlockFailure]:
-        """Send each plan to a node, and yield the results in the order of the plans."""
+        """Send each plan to a node, and yield the results in the order of the plans.
+
+        If a plan fails, `run_plans` calls this again with one plan for each of its blocks. The nodes are therefore
+        given as a function of the plans.
+        """
         session = self._session
         shared = SharedPlanInputs(
             inputs=self._inputs,
             blocks=len(self._blocks),
             paging=self._choose_paging(),
             leaves_sum_on_node=self._inputs.summed and session.transport.leaves_sum_on_node(self._layout.size),
-            leaves_rows_on_node=self._keeps_large_rows,
+            leaves_rows_on_node=self._leaves_rows_on_node,
             keeps_on_device=session.transport.keeps_on_device,
         )
 
@@ -196,7 +203,7 @@ class BlockPlanner:
         The pool then sends each chunk there while other plans still train.
         """
         chunk_bytes = clients_per_plan * self._inputs.stripe_width * torch.float32.itemsize
-        if not self._keeps_large_rows or chunk_bytes < MIN_PREFETCH_BYTES:
+        if not self._leaves_rows_on_node or chunk_bytes < MIN_PREFETCH_BYTES:
             return None
         stripe_nodes = round_robin(self._count_stripes(), self._session.pool.nodes)
         return lambda result: zip(result.chunks, stripe_nodes, strict=True)

@@ -41,7 +41,8 @@ MAX_ATTEMPTS = 10
 class Flight(NamedTuple):
     """A client that is working on a model version. Work that ends at the same time ends in the `order` of dispatch.
 
-    `end_s` is the simulated time at which its work ends, and `fate` is ARRIVES, LOST or LATE.
+    `end_s` is the simulated time at which its work ends, and `fate` says how: its update ARRIVES, it is LOST as the
+    client drops out, or it is LATE for the deadline. A late update is never used, unlike a stale one.
     """
 
     end_s: float
@@ -64,10 +65,15 @@ class BufferedDispatch(TimedDispatch):
     _trainer: BufferTrainer
 
     def choose_blocks(self) -> list[Tensor]:
-        """Advance the clock until the buffer is full, and return the blocks of its clients."""
+        """Advance the clock until the buffer is full, and return the blocks of its clients.
+
+        The server keeps `experiment.concurrency` flights going, and the buffer holds `experiment.cohort_size` updates.
+        An *idle* client may be sent the model. One that has failed on the current version is not idle again until the
+        next *attempt*, which begins when no other client is left.
+        """
         experiment = self.federation.experiment
         stored = self._load_flights()
-        dispatch_numbers = count(len(stored))
+        dispatch_numbers = count(len(stored))  # the `order` of new flights follows that of the stored ones
         flights = self._drop_abandoned(stored)  # sorted, and so a heap with the next to end first
         is_idle = self._find_idle(busy=flights)
 
@@ -133,6 +139,7 @@ class BufferedDispatch(TimedDispatch):
         return [*self.federation.participants.blocks(fresh), *stale]
 
     def _load_flights(self) -> list[Flight]:
+        """Return the flights that the previous round has left, the next to end first, with `order` counted from 0."""
         rows = self.session.run_state.schedule.get(FLIGHTS, torch.empty(0, 5)).tolist()
         return [
             Flight(end_s, order, int(client), int(version), int(fate))

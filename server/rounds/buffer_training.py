@@ -27,17 +27,26 @@ from fedgen.server.rounds.failures import find_earlier_failures
 from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.model_versions import load_version
 
+_ResultsByClient = dict[int, StaleUpdate | BlockFailure]
+"""The first client of a block -> its result. Unlike the block's number, that key is known before its round."""
+
 
 class BufferTrainer:
-    """Trains the blocks of one round. An update belongs to a block, and is keyed by that block's first client."""
+    """Trains the blocks of one round, and passes precomputed updates on to the next.
+
+    1. The constructor takes the precomputed updates out of the session. They may lie on the nodes of a cluster, so a
+       round that is repeated after the loss of a node must not find them again.
+    2. `train` uses those that are due, trains the other blocks, and precomputes further updates.
+    3. `keep_precomputed` gives the session those that are not due yet.
+    """
 
     def __init__(self, session: Session, broadcast: Broadcast, version_by_client: dict[int, int]) -> None:
         self._session = session
         self._broadcast = broadcast
         self._version_by_client = version_by_client
-        # These may lie on the nodes. They leave the session until the round ends, so that a round that is repeated
-        # after the loss of a node does not use them.
-        self._precomputed = session.precomputed_updates
+        # Both map (client, version) to a precomputed update.
+        self._from_earlier_rounds = session.precomputed_updates
+        self._for_later_rounds = session.precomputed_updates
         session.precomputed_updates = {}
 
     def train(self, blocks: list[Tensor], upcoming_clients: list[int]) -> SessionWithUpdates:
@@ -46,20 +55,21 @@ class BufferTrainer:
         earlier_failures = find_earlier_failures(self._session, blocks)
         due_blocks = {number: block for number, block in enumerate(blocks) if number not in earlier_failures}
         results = self._collect_updates(list(due_blocks.values()), upcoming_clients)
+        self._from_earlier_rounds = {}  # so that the due updates are freed after the exchange
 
         trained_session = SessionWithUpdates.copy_of(self._session)
         exponent = self._session.federation.experiment.federation.staleness_exponent
-        for number, block in due_blocks.items():
+        for block_number, block in due_blocks.items():
             client = _first_client(block)
             result = results.pop(client)
             if isinstance(result, BlockFailure):
-                trained_session.failed_blocks[round, number] = result.reason
+                trained_session.failed_blocks[round, block_number] = result.reason
             else:
                 staleness = round - self._version_by_client[client]
                 trained_session.updates[client] = replace(result, scale=(1 + staleness) ** -exponent)
 
         # The other results are those of upcoming clients. One that has failed is tried again when it is due.
-        self._precomputed = {
+        self._for_later_rounds = {
             (client, self._version_by_client[client]): result
             for client, result in results.items()
             if not isinstance(result, BlockFailure)
@@ -68,15 +78,13 @@ class BufferTrainer:
 
     def keep_precomputed(self) -> None:
         """At the end of the round, give the session the updates that later rounds can use."""
-        self._session.precomputed_updates = self._precomputed
+        self._session.precomputed_updates = self._for_later_rounds
 
-    def _collect_updates(
-        self, due_blocks: list[Tensor], upcoming_clients: list[int]
-    ) -> dict[int, StaleUpdate | BlockFailure]:
+    def _collect_updates(self, due_blocks: list[Tensor], upcoming_clients: list[int]) -> _ResultsByClient:
         """Return the results of all due blocks and of some upcoming clients, reusing the precomputed ones."""
-        results: dict[int, StaleUpdate | BlockFailure] = {
+        results: _ResultsByClient = {
             client: update
-            for (client, version), update in self._precomputed.items()
+            for (client, version), update in self._from_earlier_rounds.items()
             if self._version_by_client.get(client) == version
         }
         missing_blocks = [block for block in due_blocks if _first_client(block) not in results]
@@ -87,7 +95,7 @@ class BufferTrainer:
         extra_blocks = [torch.tensor([client]) for client in untrained_clients[:extra_count]]
         return results | self._train_on_pool(missing_blocks + extra_blocks)
 
-    def _train_on_pool(self, blocks: list[Tensor]) -> dict[int, StaleUpdate | BlockFailure]:
+    def _train_on_pool(self, blocks: list[Tensor]) -> _ResultsByClient:
         session = self._session
         pool = session.pool
 
@@ -104,17 +112,23 @@ class BufferTrainer:
             nodes = assign_consecutive_to_nodes(equal_costs, pool.nodes, [session.node_of(block) for block in blocks])
         items = TaskItems.of_blocks(blocks, build_input, nodes)
 
-        results: dict[int, StaleUpdate | BlockFailure] = {}
+        results: _ResultsByClient = {}
+        # A task leaves one value with its worker: a page that has all tensors of the update.
         for number, result in enumerate(pool.map(train_on_version, items, inputs_by_version, max_references=1)):
             client = _first_client(blocks[number])
             if isinstance(result, BlockFailure):
                 results[client] = result
                 continue
-            update = StaleUpdate.of(*result, pool.fetch)
-            if not pool.remote:  # copy its tensors, which have to outlive this call of the pool
-                update = with_leaves(fetch_remote(update), Tensor, Tensor.clone)
-            results[client] = update
+            sent, page = result
+            update = StaleUpdate.of(sent, page, pool.fetch)
+            results[client] = update if pool.remote else _copy_out_of_pool(update)
         return results
+
+
+def _copy_out_of_pool(update: StaleUpdate) -> StaleUpdate:
+    """Copy an update's tensors, which have to outlive the call of a local pool. A cluster keeps them on its nodes."""
+    copied: StaleUpdate = with_leaves(fetch_remote(update), Tensor, Tensor.clone)
+    return copied
 
 
 def _first_client(block: Tensor) -> int:

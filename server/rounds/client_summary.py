@@ -18,10 +18,14 @@ from fedgen.tracking.record import Metrics
 def summarise_clients(
     federation: Federation, values: Tensors, weights: Tensor, may_be_undefined: bool = False
 ) -> Metrics:
-    """Means, quantiles, mean of the worst tenth, and standard deviation of {metric: float64[n]} with weights[n].
+    """Return the statistics of {metric: float64[n]} over the clients, whose weights[n] are usually their sample counts.
 
-    A metric over whole sets is not defined for every client, such as the AUC of one class; those do not count, and
-    another metric says how many are left. `may_be_undefined` treats all metrics so, as a site may not answer.
+    Every metric gets its plain and its weighted mean. Except for the loss, it also gets the statistics of its spread,
+    if it is known whether lower or higher values are better.
+
+    A metric that is no mean over samples may be NaN for a client, such as the AUC of a client with one class. Such
+    clients are left out, and the statistic "client_judged" says how many remain of `ALL_CLIENTS`. With
+    `may_be_undefined`, this applies to all metrics, as a site may not answer.
     """
     lower_is_better = directions(federation)
     metrics: Metrics = {}

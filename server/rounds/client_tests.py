@@ -1,8 +1,13 @@
 """Evaluates each client's model on its local test set, and summarises the clients.
 
-There are N clients. Their models are *personalised* if they differ from the global model. Such models are also scored
-on their clients' validation samples, and on samples with a backdoor's trigger, which measures the attack's success. The
-summaries cover only the *counted* clients.
+Each of the N clients is scored on up to three kinds of samples, and the kind shows in the name of a metric:
+
+- its local test set, as in "accuracy";
+- its validation samples, as in "validation_accuracy";
+- samples with a backdoor's trigger, which are common to all clients and measure the attack's success.
+
+The last two are used only if the models are *personalised*, which means adapted to their clients, as by fine-tuning.
+The summaries, such as the mean over the clients, cover only the *counted* clients: those that are honest and present.
 """
 
 from __future__ import annotations
@@ -57,10 +62,7 @@ def evaluate_clients(
     if counted is None:
         counted = without_away(federation, honest_participants(federation, round), round)
 
-    # A model is personalised by a custom training loop, by tensors that are never shared, or by method or fine-tuning.
-    has_assigned_models = _has_assigned_models(session, pending_states)
-    has_local_tensors = bool(federation.experiment.model.local_tensors)
-    is_personalised = has_assigned_models or has_local_tensors or personalises_models(federation)
+    is_personalised = _is_personalised(session, pending_states)
     with_validation = is_personalised and federation.validates_clients
     with_trigger = is_personalised and not federation.run_info.cross_silo and bool(triggered_sets(federation))
 
@@ -69,28 +71,71 @@ def evaluate_clients(
     validation_counts = torch.zeros_like(test_counts)
     if with_validation:
         validation_counts = torch.tensor([len(samples) for samples in federation.client_validation])
-    if with_trigger:  # these samples are common to all clients
-        blocks = list(federation.cohort(0, everyone=True))
+    if with_trigger:
+        blocks = _list_all_blocks(federation)
     else:
-        models_differ = has_assigned_models or has_own_models(federation)  # which also holds for gossip peers
-        blocks = _group_clients(federation, test_counts + validation_counts, models_differ)
+        blocks = _group_clients(session, pending_states, test_counts + validation_counts)
     if not blocks:
         return {}
     metrics_by_client = evaluate_blocks(session, state, pending_states, blocks, with_validation, with_trigger)
 
     # 2. The summaries: of the attack's success, of the test sets, and of the validation samples.
-    metrics = _pop_attack_metrics(federation, metrics_by_client, counted) if with_trigger else {}
+    attack_names = _list_attack_metrics(federation) if with_trigger else []
+    on_triggered_samples = {name: metrics_by_client[name] for name in attack_names}
+    on_own_samples = {name: values for name, values in metrics_by_client.items() if name not in attack_names}
+    metrics = _summarise_attack(on_triggered_samples, counted)
     if test_counts.any():
-        tested = test_counts.nonzero().flatten()
-        is_counted = torch.isin(tested, counted)
-        test_values, weights = _select_split(metrics_by_client, "test", test_counts)
-        log_clients(session, tested, is_counted, test_values)
-        metrics |= _summarise_selected(federation, test_values, weights, tested[is_counted], may_be_undefined)
-        if is_personalised:
-            metrics[PERSONALISED] = float(is_counted.sum())  # the number of personalised models that were scored
+        metrics |= _log_and_summarise_tests(session, on_own_samples, counted, may_be_undefined)
+        if is_personalised:  # report the number of personalised models that were scored
+            metrics[PERSONALISED] = float(test_counts[counted].count_nonzero())
     if validation_counts.any():
-        metrics |= _summarise_validation(federation, metrics_by_client, validation_counts, counted, may_be_undefined)
+        metrics |= _summarise_validation(federation, on_own_samples, validation_counts, counted, may_be_undefined)
     return metrics
+
+
+def _is_personalised(session: Session, pending_states: Sequence[PendingState]) -> bool:
+    federation = session.federation
+    return (
+        _has_fit_set_personal_model(session, pending_states)
+        or bool(federation.experiment.model.local_tensors)  # some layers are never shared, as in FedBN
+        or personalises_models(federation)  # by a method such as Ditto, `training.personalise` or fine-tuning
+    )
+
+
+def _has_fit_set_personal_model(session: Session, pending_states: Sequence[PendingState]) -> bool:
+    """Return whether the user's `training.fit` has assigned `context.personal_model`, in this round or before."""
+    in_earlier_round = HAS_PERSONAL in session.run_state.clients.names
+    return in_earlier_round or any(HAS_PERSONAL in block.state for block in pending_states)
+
+
+def _list_attack_metrics(federation: Federation) -> list[str]:
+    """Return the names of the metrics on samples with a trigger."""
+    names = []
+    for number in triggered_sets(federation):
+        evaluation = federation.evaluations[number]
+        for metric in evaluation.variant_metrics or ():
+            names.append(evaluation.report_name(metric))
+    return names
+
+
+def _summarise_attack(metrics_by_client: Tensors, counted: Tensor) -> Metrics:
+    """Return the means of the attack's metrics over the counted clients."""
+    means: Metrics = {}
+    for name, by_client in metrics_by_client.items():
+        client_mean_name = str(MetricName.of(name).over("client"))
+        means[client_mean_name] = float(by_client[counted].mean()) if len(counted) else None
+    return means
+
+
+def _log_and_summarise_tests(
+    session: Session, metrics_by_client: Tensors, counted: Tensor, may_be_undefined: bool
+) -> Metrics:
+    """Log the test metrics of all clients with a local test set, and return the statistics of the counted ones."""
+    test_values, weights = _select_split(metrics_by_client, "test", session.local_test_sizes)
+    tested = session.local_test_sizes.nonzero().flatten()
+    is_counted = torch.isin(tested, counted)
+    log_clients(session, tested, is_counted, test_values)
+    return _summarise_selected(session.federation, test_values, weights, tested[is_counted], may_be_undefined)
 
 
 def _summarise_validation(
@@ -105,26 +150,6 @@ def _summarise_validation(
         metric = MetricName.of(name)
         if metric.statistic in MEANS_OVER_CLIENTS:
             means[str(metric.on("validation"))] = value
-    return means
-
-
-def _has_assigned_models(session: Session, pending_states: Sequence[PendingState]) -> bool:
-    """Return whether `training.fit` has assigned `context.personal_model`, in this round or before."""
-    return HAS_PERSONAL in session.run_state.clients.names or any(
-        HAS_PERSONAL in block.state for block in pending_states
-    )
-
-
-def _pop_attack_metrics(federation: Federation, metrics_by_client: Tensors, counted: Tensor) -> Metrics:
-    """Take the metrics on triggered samples out of the dictionary, and return their means over the counted clients."""
-    means: Metrics = {}
-    for number in triggered_sets(federation):
-        evaluation = federation.evaluations[number]
-        attack_metrics = evaluation.variant_metrics or ()
-        for name in map(evaluation.report_name, attack_metrics):
-            by_client = metrics_by_client.pop(name)[counted]
-            client_mean_name = str(MetricName.of(name).over("client"))
-            means[client_mean_name] = float(by_client.mean()) if len(by_client) else None
     return means
 
 
@@ -157,7 +182,8 @@ def evaluate_blocks(
     """Return {metric: float64[N]} of the clients' local test sets, with NaN for clients outside the blocks."""
     federation = session.federation
     needs_all_state = personalises_models(federation) or federation.learner.model.local_statistics
-    state_names = None if needs_all_state else (PERSONAL, HAS_PERSONAL)  # else only `context.personal_model`
+    # None selects all client state. The two names select only `context.personal_model`.
+    state_names = None if needs_all_state else (PERSONAL, HAS_PERSONAL)
 
     def build_inputs(clients: Tensor) -> BlockClients:
         client_state = client_state_after_commit(session, clients, pending_states, state_names)
@@ -179,13 +205,20 @@ def evaluate_blocks(
     return metrics_by_client
 
 
-def _group_clients(federation: Federation, counts: Tensor, models_differ: bool) -> list[Tensor]:
+def _list_all_blocks(federation: Federation) -> list[Tensor]:
+    """Return all clients in the blocks of training, which are the same in every round."""
+    return list(federation.cohort(round=0, everyone=True))
+
+
+def _group_clients(session: Session, pending_states: Sequence[PendingState], counts: Tensor) -> list[Tensor]:
     """Cut the clients that have samples, by counts[N], into blocks.
 
-    If their models differ, the blocks are those of training. Otherwise each block has about `BLOCK` samples.
+    If one model serves all clients, each block has about `BLOCK` samples. Otherwise the blocks are those of training.
+    That is the case for personalised models, and also for gossip peers, whose models differ without any adaptation.
     """
-    if models_differ:
-        blocks = [clients[counts[clients] > 0] for clients in federation.cohort(0, everyone=True)]
+    federation = session.federation
+    if has_own_models(federation) or _has_fit_set_personal_model(session, pending_states):
+        blocks = [clients[counts[clients] > 0] for clients in _list_all_blocks(federation)]
         return [clients for clients in blocks if len(clients)]
     clients = counts.nonzero().flatten()
     block_numbers = counts[clients].cumsum(0) // BLOCK

@@ -39,11 +39,14 @@ class TooFewRows(Exception):
 class RowDerivation:
     """The implementation of `Inbox.derive` for one round.
 
+    The fields up to `rejected_count` are inputs. The others record the calls so far, for the round's log and commit.
+
     Attributes:
         weights: [n], the weights of the clients whose received rows were admitted.
         context: What the rule is told about these clients and the round.
         limits: The bounds above which a row is rejected.
-        rejected_count: The number of received rows that were rejected.
+        mechanism_context: What the privacy mechanism is told about the clients and the round.
+        rejected_count: The number of received rows that were rejected before any were derived.
         last_aggregation: The result of the rule's latest call, whose memory the next call continues.
         last_quorum: The quorum of the latest call, even if it was not met.
         last_honest_mean: The mean of the honest rows in that call, with which the log compares the aggregate.
@@ -138,19 +141,28 @@ class RowDerivation:
         """Aggregate the rows of is_member bool[n] alone. The rule has a separate memory for each group."""
         if self.has_client_level_noise:
             raise FedgenError("aggregates of groups have no client-level privacy; set privacy.unit = 'sample'")
+
+        # A copy of this object aggregates, which knows only the group's clients and the group's part of the memory.
         prefix = f"group{derived.group}."
         memory = self._rule_memory
         group_memory = {name.removeprefix(prefix): value for name, value in memory.items() if name.startswith(prefix)}
         context = replace(self.context, clients=self.context.clients[is_member], memory=group_memory)
         group_derivation = replace(self, weights=self.weights[is_member], context=context, last_aggregation=None)
-        aggregation = Aggregation(torch.zeros_like(derived.reference), memory=group_memory)  # if it has too few rows
-        if is_member.any():
-            with suppress(TooFewRows):
-                aggregation = group_derivation(replace(derived, rows=derived.rows[is_member], groups=None))
+        group_rows = replace(derived, rows=derived.rows[is_member], groups=None)
+        aggregation = group_derivation._aggregate_or_zeros(group_rows)
+
+        # The copy has recorded the call only in its own fields.
         self.aggregate_count += 1
         new_memory = {prefix + name: value for name, value in aggregation.memory.items()}
         self.last_aggregation = Aggregation(aggregation.aggregate, memory={**memory, **new_memory})
         return aggregation
+
+    def _aggregate_or_zeros(self, derived: Derived) -> Aggregation:
+        """Aggregate all rows. With too few, return zeros, so that a small group does not make the round fail."""
+        if len(derived.rows):
+            with suppress(TooFewRows):
+                return self._aggregate_all(derived)
+        return Aggregation(torch.zeros_like(derived.reference), memory=self.context.memory)
 
     def _add_noise(self, aggregation: Aggregation, mechanism_context: MechanismContext) -> Aggregation:
         self.aggregate_count += 1

@@ -80,8 +80,14 @@ class TimedDispatch(Dispatch):
     The round ends when a cohort of updates has arrived, when no client is working any more, or at the deadline. The
     flights are simulated first, so that only the clients whose updates count have to be trained.
 
+    For example, the cohort is 2, and the server sends the model to 4 clients. One drops out after 1 s, and the others
+    need 2, 3 and 5 s. The first two arrivals are *accepted* and trained, and the round ends after 3 s. One client
+    counts as lost. The slowest counts as late although its fate is ARRIVES, because the server no longer waits for it.
+
+    The subclass in `buffer.py` replaces `choose_blocks`, and uses `find_present` and `start_flights` for that.
+
     Attributes:
-        now_s: The simulated time.
+        now_s: The simulated time at which the model is sent. `finish` advances it to the end of the round.
         lost_count, late_count: The numbers of clients that have dropped out, and whose update came too late.
     """
 
@@ -102,7 +108,7 @@ class TimedDispatch(Dispatch):
         one_time_bytes = static_bytes(broadcast, self.round) + self.federation.download_bytes(self.round)
         slowest_s_per_byte = float(self.devices.down_s.max())
         self.now_s = read_clock_s(session) + one_time_bytes * slowest_s_per_byte
-        self._earliest_end_s = self.now_s
+        self._earliest_end_s = self.now_s  # the round ends then, or with the last accepted update if that is later
         self.blocks = self._ask_everyone() if broadcast.everyone else self.choose_blocks()
 
     def _ask_everyone(self) -> list[Tensor]:
@@ -118,6 +124,7 @@ class TimedDispatch(Dispatch):
         return self._send_to_uniform_cohort() if samples_uniformly else self._send_to_selected_cohort()
 
     def _send_to_uniform_cohort(self) -> list[Tensor]:
+        """Use the cohort that a run without a clock would sample."""
         blocks = self._sample_cohort()
         clients = torch.cat([NO_CLIENTS, *blocks]).numpy()
         flights = self._simulate_flights(clients, Polls(), attempt=0)
@@ -150,7 +157,7 @@ class TimedDispatch(Dispatch):
         return self.federation.participants.blocks(np.sort(self._accepted.clients))
 
     def find_present(self) -> Array:
-        """Return the clients bool[N] that have joined and are not away for some rounds."""
+        """Return the clients bool[N] that have joined and not left. Their devices may still be offline."""
         return ~self.federation.participants.find_away(self.round)
 
     def start_flights(self, is_idle: Array, count: int, attempt: int = 0) -> Flights:
@@ -167,7 +174,10 @@ class TimedDispatch(Dispatch):
         return self._simulate_flights(clients, polls, attempt)
 
     def _simulate_flights(self, clients: Array, polls: Polls, attempt: int) -> Flights:
-        """Return when and how the clients' work ends. In `polls`, the selection has asked some for their loss."""
+        """Return when and how the clients' work ends, and count their downloads.
+
+        A selection strategy may first have sent the model to some candidates to ask for their loss. `polls` lists them.
+        """
         timing = self._timing
         seconds = timing.round_trip_s(clients)
         self.download_count += len(polls.has_answered.keys() | clients.tolist())

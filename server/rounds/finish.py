@@ -1,7 +1,12 @@
 """The end of a round, which all loops share: evaluation, privacy accounting, the commit and the record.
 
-This is also the one place that decides whether a round is the last. Whatever the reason, the loop then concludes its
-work, and the state that the run will save is evaluated.
+This is also the one place that decides whether a round is the last. There are three cases:
+
+- An ordinary round is evaluated if that is due.
+- In the last planned round, the loop first *concludes* its work, for example by unlearning a backdoor. The resulting
+  state, which the run will save, is always evaluated.
+- An ordinary round may turn out to be the last, for example because its metrics trigger early stopping. The loop then
+  concludes too. The state is evaluated again only if that has changed it.
 """
 
 from __future__ import annotations
@@ -91,7 +96,8 @@ def finish_round(
     held_out_metrics: Metrics = {}
     by_peer: Tensors = {}
     evaluated_state = None
-    if not session.is_last(record):
+    is_last_as_planned = session.is_last(record)
+    if not is_last_as_planned:
         if evaluate is not None and is_due:
             held_out_metrics, by_peer = evaluate(result.state)
             evaluated_state = result.state
@@ -99,7 +105,7 @@ def finish_round(
         record = replace(record, ending=_find_early_ending(session, record, ledger))
 
     # 2. The end of the run, as planned or by step 1. Only its last record lists the metrics of every peer.
-    if session.is_last(record):
+    if is_last_as_planned or record.ending is not None:
         if conclude is not None:
             result = conclude(result)
         is_evaluated = evaluated_state is result.state  # `conclude` may have replaced the state

@@ -31,7 +31,7 @@ from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import Metrics, RoundRecord, Traffic
 
 HAS_MERGED = "has_merged"
-"""The name in `RunState.schedule` of the flag that a peer has merged a message."""
+"""The name in `RunState.schedule` of the flag that some peer has merged a message, in any round so far."""
 
 
 @dataclass(frozen=True)
@@ -73,8 +73,8 @@ def finish_gossip_round(
     state = merged.state
     round = session.run_state.round
     counted = presence.counted_peers(session.federation, round)
-    # Checkpoints up to version 0.4 lack this flag.
-    has_merged = message_counts.merged > 0 or bool(session.run_state.schedule.get(HAS_MERGED, round > 0))
+    had_merged_before = session.run_state.schedule.get(HAS_MERGED, round > 0)  # versions up to 0.4 stored no flag
+    has_ever_merged = message_counts.merged > 0 or bool(had_merged_before)
     client_metrics = average_training_metrics(session, trained.reports, weighted=False)
     # The rule's diagnostics, such as the factors of variance correction.
     means = average_diagnostics(session.peer_storage, counted, merged.diagnostics)
@@ -93,7 +93,7 @@ def finish_gossip_round(
         run_state.rule_memory = merged.batched_memory
         run_state.memories = merged.memories
         run_state.loop_state = in_flight
-        run_state.schedule = link_state | presence.to_tensors() | {HAS_MERGED: torch.tensor(has_merged)}
+        run_state.schedule = link_state | presence.to_tensors() | {HAS_MERGED: torch.tensor(has_ever_merged)}
 
     result = RoundResult(
         state=state,
@@ -119,7 +119,7 @@ def finish_gossip_round(
         factor=means.factor,
         by_weight=means.by_weight,
     )
-    if not has_merged:
+    if not has_ever_merged:
         note_isolation(session, record)
     return replace(record, variance=variances)
 
@@ -135,7 +135,6 @@ def summarise_peers(
     session: Session, state: Tensors, by_peer: Tensors, counted: Tensor, pending_states: Sequence[PendingState]
 ) -> Metrics:
     """Return the metrics over the peers counted[k], given {metric: float64[N]} of every peer."""
-    metrics = average_over_peers(session, by_peer, counted) | evaluate_clients(
-        session, state, pending_states, counted=counted
-    )
+    metrics = average_over_peers(session, by_peer, counted)
+    metrics |= evaluate_clients(session, state, pending_states, counted=counted)
     return metrics | {"consensus_distance": consensus_distance(session.peer_storage, state["model"], counted)}

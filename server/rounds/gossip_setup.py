@@ -49,9 +49,10 @@ def run_setup_exchange(
     def measure(state: Tensors) -> tuple[Metrics, Tensors]:
         honest = honest_participants(federation, run_state.round)
         by_peer = evaluate_all_peers(session, state, honest, outcome.pending_states)
-        return average_over_peers(session, by_peer, honest) | evaluate_clients(
-            session, state, outcome.pending_states
-        ), {}
+        metrics = average_over_peers(session, by_peer, honest)
+        metrics |= evaluate_clients(session, state, outcome.pending_states)
+        recorded_by_peer: Tensors = {}  # the record of a setup exchange lists no single peers
+        return metrics, recorded_by_peer
 
     result = RoundResult(
         state=state,

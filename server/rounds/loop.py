@@ -3,6 +3,9 @@
 The runner creates one session, and calls `Loop.run_round` with it for every round. `star.py` and `gossip.py` have the
 main loops. A *block* is some clients that a worker trains together. A *table* is a tensor with a row for each of the N
 gossip peers; on a cluster it is `Sharded`, which means that its rows stay on the nodes.
+
+Three things are called state. The *state* is the method's tensors, such as the model. The *client state* is what each
+client keeps between rounds, such as its optimiser's momentum. The *run state* has both, and all else of a checkpoint.
 """
 
 from __future__ import annotations
@@ -131,7 +134,10 @@ class Session:
         return members_of(self.federation.experiment.federation.mode)
 
     def custom_code_hint(self, reason: str) -> str:
-        """Return a suffix that names the custom components, unless the reason names the lines that failed."""
+        """Return a suffix for an error's `reason`, such as "; look at model.loss 'lab:loss'".
+
+        It is empty if there are no custom components, or if the reason already names the user's lines that failed.
+        """
         trace = trace_in(reason)
         if trace and trace.user:  # it has lines of the user's code
             return ""
@@ -202,7 +208,17 @@ class Control:
 class Loop(ABC):
     """The base class of the loops, one per mode and clock. Between rounds, a loop's state is `RunState.loop_state`.
 
-    With `end_to_end_encrypted`, models stay with their participants, and the run writes none.
+    A loop has to implement only the four abstract methods. Some others are variants of these for a cluster, where
+    tables are too large for one process. Their defaults suit a loop without tables:
+
+    - `initial_handles` is `initial_state` with references in place of the tables' values.
+    - `adopt` gives that form to a state from a checkpoint.
+    - `resident_state` turns either into the form for a worker that runs the loop itself (`rank_commands.py`).
+    - `current_model` is `final_model`, but may let the workers compute it.
+
+    Attributes:
+        end_to_end_encrypted: Whether models stay with their participants, so that the run writes none.
+        resumable: Whether a run can continue from a checkpoint.
     """
 
     end_to_end_encrypted: ClassVar[bool] = False

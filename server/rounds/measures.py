@@ -50,7 +50,7 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
         incomplete = [name for name, values in measured.items() if leaves_out_batches(measures.get(name), values)]
         note_undefined(session, map(evaluations[request.set_number].report_name, incomplete), FOR_SOME_BATCHES)
     session.tallies = {}
-    # The tallies get their own copy of the values, as a custom measure may work in place.
+    # `_join_blocks` copies. The tallies and the metrics each call it, as a custom measure may change its input.
     for name, values in _join_blocks(blocks_by_set[TEST_SET]).items():
         tally = tally_of(measures.get(name), values)
         if tally is not None:
@@ -58,12 +58,15 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
     return reduce_to_metrics(session.federation, lambda set_number, _: blocks_by_set[set_number])
 
 
-def reduce_to_metrics(federation: Federation, measure_set: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
-    """Compute the metrics of all held-out sets. measure_set(number, set) gives the values per sample, in blocks."""
+def reduce_to_metrics(federation: Federation, blocks_of_set: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
+    """Compute the metrics of all held-out sets.
+
+    blocks_of_set(number, set) gives {measure: its value for each sample} for each block of that set's samples.
+    """
     measures = federation.measures
     metrics: dict[str, float] = {}
     for set_number, evaluation in enumerate(federation.evaluations):
-        for name, values in _join_blocks(list(measure_set(set_number, evaluation))).items():
+        for name, values in _join_blocks(list(blocks_of_set(set_number, evaluation))).items():
             metrics[evaluation.report_name(name)] = finish_metric(measures.get(name), values, evaluation.y)
     return {**with_domain_means(federation.evaluations, metrics)}
 
@@ -73,35 +76,57 @@ def _join_blocks(blocks: Sequence[Tensors]) -> Tensors:
 
 
 def evaluate_all_peers(
-    session: Session, state: Tensors, counted: Tensor, pending_states: Sequence[PendingState] = ()
+    session: Session, state: Tensors, tallied_peers: Tensor, pending_states: Sequence[PendingState] = ()
 ) -> Tensors:
-    """Return {metric: float64[N]} of every peer, and sum the tallies of the peers counted[k] in the session."""
+    """Return {metric: float64[N]} of every peer, and keep the sum of some peers' tallies in the session.
+
+    Args:
+        session: The running federation.
+        state: The state of all peers.
+        tallied_peers: int64[k], the indices of the peers whose tallies the report shows.
+        pending_states: The client state that the round will commit.
+    """
+    federation = session.federation
+    peer_count = len(state["model"])
+    # Evaluation needs only the tables, which are the tensors with a row per peer. A table in this process is sent whole
+    # to every worker. Of one that is spread over a cluster, each request carries the rows of its own peers.
+    tables = {name: value for name, value in state.items() if name not in federation.common_state}
+    whole_tables = session.shared_state(tables)
+    requests = _build_peer_requests(session, tables, tallied_peers, pending_states)
+    everyone = torch.arange(peer_count)
+    blocks = [everyone[request.peers] for request in requests]
+    items = TaskItems.of(requests, nodes=[session.node_of(peers) for peers in blocks])
+    results = session.run_evaluation(evaluate_peers, items, whole_tables)
+    return join_peer_metrics(session, blocks, results, peer_count)
+
+
+def _build_peer_requests(
+    session: Session, tables: Tensors, tallied_peers: Tensor, pending_states: Sequence[PendingState]
+) -> list[PeersToEvaluate]:
+    """Return one request for each held-out set and each range of peers."""
     federation = session.federation
     has_local_statistics = bool(federation.learner.model.local_statistics)
-    peer_count = len(state["model"])
+    peer_count = len(tables["model"])
     everyone = torch.arange(peer_count)
-    state_of_peers = {name: value for name, value in state.items() if name not in federation.common_state}
+    nobody = everyone[:0]
     requests = []
     for set_number, evaluation in enumerate(federation.evaluations):
         max_peers = PEERS_PER_TASK * BLOCK // max(BLOCK, len(evaluation.y))  # fewer for a larger set
-        peers_per_task = _rows_per_task(state["model"], max_peers)
-        tallied_peers = counted if set_number == TEST_SET else counted[:0]
+        peers_per_task = _rows_per_task(tables["model"], max_peers)
+        tallied_on_set = tallied_peers if set_number == TEST_SET else nobody
         for first in range(0, peer_count, peers_per_task):
             peer_range = slice(first, min(first + peers_per_task, peer_count))
             peers = everyone[peer_range]
             request = PeersToEvaluate(
                 set_number=set_number,
                 peers=peer_range,
-                tallied_positions=torch.isin(peers, tallied_peers).nonzero().flatten(),
-                state=session.select_peer_state(state_of_peers, peers),
+                tallied_positions=torch.isin(peers, tallied_on_set).nonzero().flatten(),
+                state=session.select_peer_state(tables, peers),
                 client_state=client_state_after_commit(session, peers, pending_states) if has_local_statistics else {},
                 round=session.run_state.round,
             )
             requests.append(request)
-    blocks = [everyone[request.peers] for request in requests]
-    items = TaskItems.of(requests, nodes=[session.node_of(peers) for peers in blocks])
-    results = session.run_evaluation(evaluate_peers, items, session.shared_state(state_of_peers))
-    return join_peer_metrics(session, blocks, results, peer_count)
+    return requests
 
 
 def join_peer_metrics(session: Session, blocks: list[Tensor], results: list[PeersMetrics], peer_count: int) -> Tensors:

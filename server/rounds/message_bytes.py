@@ -1,7 +1,12 @@
 """The number of bytes that clients upload and download in a server's round.
 
-A `Broadcast` may reduce them: `local` names tensors that stay with the client, `shared` is the number of the model's
-values that travel if not all do, and `static_tensors` are sent only once.
+By default, a client downloads the model and the broadcast's further tensors, and uploads one *row*, its flat update.
+These fields of a `Broadcast` reduce that:
+
+- `local` names tensors of the row that stay with the client. They are not uploaded.
+- `shared` is the number of the model's values that travel, if not all do. It limits both directions.
+- `bits` is the size of an uploaded value, if it differs from that of its dtype.
+- `static_tensors` names further tensors that never change. They are downloaded only once, before round 0.
 """
 
 from __future__ import annotations
@@ -19,19 +24,21 @@ def row_bytes(broadcast: Broadcast, model: Layout) -> int:
     """Return the number of bytes that a client sends without compression."""
     sizes = {name: prod(shape) for name, shape in broadcast.reply_layout.shapes.items() if name not in broadcast.local}
     model_values = sum(size for name, size in sizes.items() if name in model.shapes)
-    withheld = 0 if broadcast.shared is None else max(0, model_values - broadcast.shared)
+    other_values = sum(sizes.values()) - model_values  # such as SCAFFOLD's control variates
+    if broadcast.shared is not None:
+        model_values = min(model_values, broadcast.shared)
     bits_per_value = broadcast.bits or 8 * broadcast.reply_layout.dtype.itemsize
-    total_bits = (sum(sizes.values()) - withheld) * bits_per_value
+    total_bits = (model_values + other_values) * bits_per_value
     return (total_bits + 7) // 8
 
 
 def message_sizes(outcome: Outcome, broadcast: Broadcast, model: Layout) -> dict[int, int]:
     """Return client -> the bytes of its update and of any extra data, or {} if each sent `row_bytes`."""
-    sizes = outcome.sizes
+    sizes = dict(outcome.sizes)  # only compressed updates are listed
     uncompressed_bytes = row_bytes(broadcast, model)
-    return sizes | {
-        client: sizes.get(client, uncompressed_bytes) + len(data) for client, data in outcome.extras.items()
-    }
+    for client, data in outcome.extras.items():
+        sizes[client] = sizes.get(client, uncompressed_bytes) + len(data)
+    return sizes
 
 
 def static_bytes(broadcast: Broadcast, round: int) -> int:
@@ -49,7 +56,11 @@ def broadcast_bytes(broadcast: Broadcast) -> int:
 def count_traffic(
     session: Session, broadcast: Broadcast, download_count: int, outcome: Outcome, logged_bytes: int
 ) -> Traffic:
-    """Count the bytes that all clients upload and download in a round."""
+    """Count the bytes that all clients upload and download in a round.
+
+    The server has sent `download_count` copies of the broadcast. A method such as SPSA instead sends every client the
+    round's entry of its update log, which has `logged_bytes`.
+    """
     federation = session.federation
     clients = federation.run_info.clients
     layout = federation.method.layout

@@ -6,6 +6,10 @@ state takes one of three ways into its tables:
 - In this process, each block returns it.
 - Worker processes on this machine write into the tables, which are then in shared memory.
 - A worker on a cluster merges a *plan* of several blocks, and keeps the rows in *pages*, to which the tables refer.
+
+What a rule remembers between rounds has one of two forms. A *batched* rule merges all inboxes of a block in one call,
+and its `batched_memory` is tables, which the run state keeps as `rule_memory`. Any other rule is called once per inbox,
+as some attacks are, and `memories` has a separate dictionary for each receiver.
 """
 
 from __future__ import annotations
@@ -97,9 +101,9 @@ def merge_inboxes(
     federation = session.federation
     run_state = session.run_state
     peer_count = len(own_models)
-    other_state = {
-        name: table for name, table in run_state.state.items() if name not in federation.common_state | {"model"}
-    }
+    # These are the tables besides the models, such as a server optimiser's momentum. `common_state` has no tables.
+    excluded_names = federation.common_state | {"model"}
+    other_state = {name: table for name, table in run_state.state.items() if name not in excluded_names}
     inputs = MergeInputs(
         round=run_state.round,
         layout=federation.sent_layout(broadcast.reply_layout),
@@ -160,10 +164,9 @@ class _MergeCollector:
         run_state = self._session.run_state
         alone = sorted(self._alone)
         _log_events(self._session, self._rejected, alone, self._lowered_f)
+        new_state = run_state.state | self._new_tables
         return PeersAfterMerge(
-            state={
-                name: drop_unused_pages(self._new_tables.get(name, table)) for name, table in run_state.state.items()
-            },
+            state={name: drop_unused_pages(table) for name, table in new_state.items()},
             rejected=self._rejected,
             alone=alone,
             batched_memory=self._batched_memory.tensors,
@@ -204,7 +207,7 @@ def _merge_on_nodes(
     pages_per_block = paging.pages_per_block
     has_inbox_memories = not federation.merges_batched or federation.attacks_inboxes("train")
     if has_inbox_memories:
-        pages_per_block += 1
+        pages_per_block += 1  # for the `memories` of all its receivers
 
     def make_input(peers: Tensor, block_sizes: list[int]) -> MergePlan:
         plan_inputs, plan_inboxes = restrict_inputs(inputs, all_inboxes, peers)

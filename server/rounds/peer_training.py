@@ -1,8 +1,12 @@
 """The first half of a gossip round, synchronous or asynchronous: peers train, and send their models.
 
-A message is a peer's model. For a rule with `sends_change`, the peer's last local update follows it in the same row.
-Its *observations* are values that every receiver needs, such as its norm. The sender computes them once, with
-`observe`.
+Each peer has its *own model*, which it keeps, and a *message*, which its neighbours receive. They are the same, unless:
+
+- the message is *altered* within its block, by compression or by an attack that needs no other peer's model;
+- or an omniscient attack replaces it after all blocks have trained (`peer_attack.py`).
+
+For a rule with `sends_change`, the peer's last local update follows the model in both. *Observations* are values that
+every merge needs of a model, such as its norm. They are computed once, with `observe`.
 
 A *table* has one row for each of the N peers. On a cluster it only refers to *pages* of rows, which stay on the nodes.
 """
@@ -49,6 +53,9 @@ class AlteredMessages:
 class PeersAfterTraining:
     """All peers after local training, before anything is committed.
 
+    For example, of the peers 0 to 3, peer 0 is absent, the training of 1 fails, and 2 sends bytes that cannot be
+    decoded. Then `asked` is [1, 2, 3], `peers` is [2, 3], `senders` is [3], and `silent_peers` is the rest, [0, 1, 2].
+
     Attributes:
         asked: int64[n], the peers that were to train, including those that failed.
         own_models: [N, d], the models of all peers, in the layout of a message.
@@ -78,12 +85,12 @@ class PeersAfterTraining:
 
     @property
     def senders(self) -> Tensor:
-        """Those of them whose message is readable."""
+        """The peers that have trained and sent a readable message."""
         return torch.from_numpy(np.setdiff1d(self.peers.numpy(), self.silent_peers))
 
     @property
     def pending_states(self) -> list[PendingState]:
-        """The client state of these peers."""
+        """The new client state of the peers that have trained."""
         return [PendingState.of(report, report.clients) for report in self.reports if report.client_state]
 
     @property
@@ -150,11 +157,8 @@ def train_and_send(
     trained_peers = torch.cat([NO_CLIENTS, *(report.clients for report in reports)]).sort().values
     idle_peers = torch.from_numpy(np.setdiff1d(np.arange(peer_count), trained_peers.numpy()))
     if len(idle_peers):
-        write_rows(
-            own_models,
-            idle_peers,
-            models_as_messages(storage, start_models, idle_peers, message_layout.size, last_updates),
-        )
+        unchanged_models = models_as_messages(storage, start_models, idle_peers, message_layout.size, last_updates)
+        write_rows(own_models, idle_peers, unchanged_models)
 
     trained = PeersAfterTraining(
         asked=torch.cat([NO_CLIENTS, *blocks]),

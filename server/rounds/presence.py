@@ -3,8 +3,15 @@
 A peer is *away* if churn has taken it out, if it has not joined yet, or if its device is offline. Its model is then
 *outdated* until it takes part again. Missing only the work of a round, as by a dropout, does not make it outdated.
 
-The *members* of the network are the peers that are up to date and have completed a training. The results of a run cover
-the honest members.
+The *members* of the network are the peers that are up to date and have completed a training. The *counted* peers, which
+the results of a run cover, are the honest members. For example, one peer goes through these rounds while others train:
+
+    round   the peer     last_active   afterwards
+    0       drops out    0             up to date, but no member, as it has never trained
+    1       trains       1             a member
+    2       is away      1             outdated, as the others have reached 2
+    3       drops out    1             still outdated, although it is no longer away
+    4       trains       4             a member
 """
 
 from __future__ import annotations
@@ -97,7 +104,7 @@ class PeerPresence:
         return torch.from_numpy(trained[last_active == last_active.max()])
 
     def count_members(self, counted_peers: Tensor) -> int:
-        """Return the number of the counted peers, or 0 if they only stand in with their initial models."""
+        """Return the number of the counted peers, or 0 if no honest peer has trained yet."""
         return int(self.has_trained[counted_peers.numpy()].sum())
 
 
@@ -107,8 +114,8 @@ def counted_participants(federation: Components, run_state: RunState) -> Tensor:
 
 
 def counted_after_round(federation: Components, schedule: Tensors, round: int) -> Tensor:
-    """Return the same for a given round, from the `RunState.schedule` that it has committed."""
-    if LAST_ACTIVE not in schedule:
+    """Return the participants int64[k] that a round's results cover, given the schedule that it has committed."""
+    if LAST_ACTIVE not in schedule:  # only gossip rounds store a presence
         return honest_participants(federation, round)
     return PeerPresence.from_tensors(schedule).counted_peers(federation, round)
 

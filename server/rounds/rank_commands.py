@@ -11,9 +11,14 @@ commands. Each command is called on all ranks, and the coordinator receives the 
 The *state tree*, `RunState.state_tree`, is all tensors that a round replaces, in nested dictionaries: the method's
 state, the memories of the rule and the attack, and the messages in flight. Assigning to it sets these fields.
 
-Tensors with a row for each gossip peer or client are too large to copy to every rank. The coordinator sends them in
-pieces, and each rank keeps only some *pages* of a few rows. A `Remote` tensor stands for values that are elsewhere:
-a `NodeTensor` for one page, and a `Sharded` tensor for all pages of such a table.
+Most tensors are copied to every rank. Those with a row for each gossip peer or client are too large for that. The
+models of all peers, for example, are loaded from a checkpoint as follows:
+
+- The coordinator sends them in *pieces*, which limit the size of a command. Every rank receives every piece.
+- The ranks cut each piece into *pages* of a few rows. One rank keeps a page, and all get a `NodeTensor` that refers to
+  it. Together, these references form a `Sharded` tensor. Both classes are kinds of `Remote` tensor.
+- The state tree arrives last, with a placeholder for the models, which `load_state` replaces by the sharded tensor.
+  Unlike a remote tensor, a placeholder cannot fetch values, and only names a tensor by its number in the tree.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Sends the messages of one tick of asynchronous gossip among N peers.
 
 Depending on `gossip.protocol`, a peer that has trained *pushes* its new model to its neighbours, *pulls* their previous
-messages, or does both. A *delivery* is one message on its way to one receiver.
+messages, or does both. A peer that pushes to three neighbours makes one *message*, which is its model, and three
+*transfers*, which occupy the links and count as traffic. Each transfer that is not lost becomes a *delivery*: a row of
+`TickState.deliveries`, which says when the receiver gets which message.
 
 A peer trains while its messages are transferred, but sends the next ones only after that. The queue of a link therefore
 holds at most one batch of messages from each peer.
@@ -42,7 +44,8 @@ def send_messages(
     tick = session.run_state.round
     protocol = federation.experiment.gossip.protocol
 
-    # 1. The new messages are appended to `state.messages`. These two arrays [N] have each peer's index in there.
+    # 1. The new messages will be appended to `state.messages`. Each peer has two indices into that list: a pull gets
+    # its `previous_message`, from before this tick, and a push carries its `newest_message`.
     successful_peers = np.setdiff1d(due_peers, trained.silent_peers)
     new_messages = trained.sent.select(successful_peers)
     previous_message = np.where(is_absent, NO_MESSAGE, state.latest_messages)  # an absent peer answers no pull

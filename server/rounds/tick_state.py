@@ -1,6 +1,12 @@
 """The state of asynchronous gossip between two ticks: who is training, and which messages are in flight.
 
-A delivery is one message on its way to one receiver, or waiting in its inbox. It is a row of six integers.
+A *message* is a model that a peer has sent, and is stored once. A *delivery* is a row of six integers that addresses it
+to one receiver. For example, [7, 2, 0, 5, 3, 400] says that in tick 7, peer 2 receives what peer 0 has sent in tick 5:
+the message with index 3, which has 400 bytes.
+
+Inboxes are not stored separately. From its tick of arrival, a delivery is *waiting* in its receiver's inbox. In each
+tick, `deliver` discards the waiting deliveries that are of no use, `find_full_inboxes` selects those to merge, and
+`remove_deliveries` removes these after the merge.
 """
 
 from __future__ import annotations
@@ -76,7 +82,7 @@ class TickState:
         )
 
     def mark_silent(self, finishing: Array, silent: list[int]) -> TickState:
-        """Note which of the peers whose training has ended in this tick are among those without a message."""
+        """Update `is_silent` for the peers `finishing` their training now, given all that send nothing now."""
         is_silent = self.is_silent.copy()
         is_silent[finishing] = np.isin(finishing, silent)
         return replace(self, is_silent=is_silent)
@@ -112,22 +118,19 @@ class TickState:
         """Remove these deliveries, and the messages to which no delivery or pull can refer any more."""
         deliveries = np.delete(self.deliveries, indices, axis=0)
         remaining = replace(self, deliveries=deliveries, mixing_weights=np.delete(self.mixing_weights, indices))
-        used_messages = np.union1d(
-            deliveries[:, MESSAGE_INDEX], self.latest_messages[self.latest_messages != NO_MESSAGE]
-        )
+        return remaining._drop_unused_messages()
+
+    def _drop_unused_messages(self) -> TickState:
+        has_latest = self.latest_messages != NO_MESSAGE
+        used_messages = np.union1d(self.deliveries[:, MESSAGE_INDEX], self.latest_messages[has_latest])
         if len(used_messages) == len(self.messages.senders):
-            return remaining
-        # The remaining messages get new indices.
+            return self
+        # The new index of a message is its position in `used_messages`.
+        deliveries = self.deliveries.copy()
         deliveries[:, MESSAGE_INDEX] = np.searchsorted(used_messages, deliveries[:, MESSAGE_INDEX])
-        latest_messages = np.where(
-            self.latest_messages == NO_MESSAGE, NO_MESSAGE, np.searchsorted(used_messages, self.latest_messages)
-        )
-        return replace(
-            remaining,
-            latest_messages=latest_messages,
-            deliveries=deliveries,
-            messages=self.messages.select(used_messages),
-        )
+        latest_messages = np.where(has_latest, np.searchsorted(used_messages, self.latest_messages), NO_MESSAGE)
+        messages = self.messages.select(used_messages)
+        return replace(self, latest_messages=latest_messages, deliveries=deliveries, messages=messages)
 
     def reset_local_updates(self, peers: Array) -> TickState:
         """Set `local_updates` to zero for peers that have merged, or have refreshed their model."""

@@ -1,4 +1,14 @@
-"""Tells a metric that is undefined, such as the AUC of one class, from a run that has diverged."""
+"""Tells a metric that is undefined, such as the AUC of one class, from a run that has diverged.
+
+Both give values that are not finite, so the kind of metric decides:
+
+- With {"loss": 0.4, "auc": NaN}, the AUC is *undefined*. It is left out of the round's metrics, with one warning in
+  the run. An infinite value of such a metric also gets a warning, but is kept.
+- With {"loss": NaN, "auc": NaN}, the run has *diverged*, because a loss is always defined. All metrics are kept, and
+  the event "not_finite" marks the run as degraded.
+
+`screen_metrics` does all of this for a round. `without_undefined` only filters, for callers that have no running round.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +49,16 @@ def screen_metrics(session: Session, metrics: Metrics) -> Metrics:
         note_not_finite(session, metrics)
         return metrics
     defined = without_undefined(session.federation, metrics)
-    left_out = [name for name in metrics if name not in defined and MetricName.of(name).statistic == "mean"]
-    note_undefined(session, left_out, FOR_WHOLE_SET)
-    infinite = [name for name in _find_not_finite(defined) if MetricName.of(name).statistic == "mean"]
-    note_undefined(session, infinite, INFINITE)
+    left_out = [name for name in metrics if name not in defined]
+    note_undefined(session, _select_means(left_out), FOR_WHOLE_SET)
+    infinite = _find_not_finite(defined)
+    note_undefined(session, _select_means(infinite), INFINITE)
     return defined
+
+
+def _select_means(names: list[str]) -> list[str]:
+    """Omit further statistics of a metric, such as its worst value, which would only repeat the warning."""
+    return [name for name in names if MetricName.of(name).statistic == "mean"]
 
 
 def note_undefined(session: Session, names: Iterable[str], explanation: str) -> None:
@@ -56,7 +71,7 @@ def note_undefined(session: Session, names: Iterable[str], explanation: str) -> 
 
 
 def note_not_finite(session: Session, metrics: Metrics) -> None:
-    """Log the event that degrades a run, if any of these values is not finite."""
+    """Log a divergence if any of these values is not finite, whatever its kind of metric."""
     names = _find_not_finite(metrics)
     if names:
         log_divergence(session, names, ", ".join(map(in_words, names)))
@@ -69,7 +84,7 @@ def log_divergence(session: Session, names: list[str], subject: str, **details: 
 
 
 def _has_diverged(federation: Federation, metrics: Metrics) -> bool:
-    return not all(may_be_undefined(federation, name) for name in _find_not_finite(metrics))
+    return any(not may_be_undefined(federation, name) for name in _find_not_finite(metrics))
 
 
 def _find_not_finite(metrics: Metrics) -> list[str]:

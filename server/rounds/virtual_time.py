@@ -3,8 +3,12 @@
 A *tick* is a round of the run, and a *delivery* is one message on its way to one receiver. Between two ticks,
 `TickState` holds the deliveries and the progress of the N peers, and `LinkQueues` how busy their network links are.
 
-A peer that has been *away* has an outdated model. It *refreshes* that from its neighbours, and stays *absent* until
-their answers have arrived.
+A peer is *away* while it has left the network or is offline. Back again, it *refreshes* its outdated model from its
+neighbours, and is *absent* until their answers have arrived. For example, a peer that is away in ticks 3 and 4 begins
+its refresh in tick 5. If the answers take two ticks, it is absent in ticks 3 to 6, and *has returned* in tick 7.
+
+A peer is *due* in the tick in which its training ends. If that fails, it is *silent*: it still receives and merges,
+unlike an absent peer, but its neighbours do not wait for its message.
 """
 
 from __future__ import annotations
