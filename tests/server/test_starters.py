@@ -64,7 +64,10 @@ def test_every_starter_experiment_learns(purpose: str, tmp_path: Path) -> None:
         load_experiment(path).replace(runtime={"backend": "serial"}), tmp_path / "run", search_path=[str(tmp_path)]
     )
     metric, least = LEARNED[purpose]
-    assert (result.state, result.warnings) == ("completed", ())
+    # The example table is too small for its noise, and the user must hear that.
+    expected_warnings = ["192 training rows are few for epsilon = 10"] if purpose == "rows" else []
+    assert result.state == "completed"
+    assert [warning.partition(":")[0] for warning in result.warnings] == expected_warnings
     assert (result.metrics[metric] or 0) > least
 
 
