@@ -47,7 +47,10 @@ def parts(monkeypatch: pytest.MonkeyPatch) -> None:
     ("tables", "accuracy", "loss"),
     [
         (
-            {"aggregation": {"rule": "parts:Medoid", "f": 1}, "byzantine": {"attack": "alie", "clients": 1}},
+            {
+                "aggregation": {"rule": "parts:Medoid", "f": 1},
+                "byzantine": {"attack": {"name": "alie", "formula": True}, "clients": 1},
+            },
             0.1389,
             2.2347,
         ),
