@@ -244,7 +244,6 @@ def test_spsa_continues_from_the_replica_of_a_survivor(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 @pytest.mark.ray
 def test_a_worker_that_joins_gets_its_share_of_the_state(tmp_path, monkeypatch):
     form, late, sizes = ray_group.RayGroup.form, [], []
