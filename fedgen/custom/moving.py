@@ -8,7 +8,7 @@ from copy import copy, deepcopy
 from functools import partial
 from inspect import signature
 from itertools import chain
-from types import ModuleType
+from types import MemberDescriptorType, ModuleType
 from typing import Any
 
 import torch
@@ -76,7 +76,8 @@ def _items_of(value: object) -> Mapping[Any, object]:
 def _attributes_of(value: object) -> dict[str, object]:
     names = list(getattr(value, "__dict__", ()))
     for base in type(value).__mro__:
-        names += [slot for slot in vars(base).get("__slots__", ()) if not slot.startswith("__")]
+        if "__slots__" in vars(base):  # each slot has a descriptor, under the mangled name if it is private
+            names += [name for name, member in vars(base).items() if isinstance(member, MemberDescriptorType)]
     return {name: getattr(value, name, None) for name in names}
 
 
@@ -107,7 +108,9 @@ def criterion_on(criterion: Any, device: torch.device) -> Any:
     if device == HOST and not torch.cuda.is_initialized():
         return criterion
     if type(criterion) is partial:
-        moved = partial(criterion_on(criterion.func, device), *criterion.args, **to_device(criterion.keywords, device))
+        arguments = to_device(criterion.args, device)
+        keywords = to_device(criterion.keywords, device)
+        moved = partial(criterion_on(criterion.func, device), *arguments, **keywords)
         vars(moved).update(vars(criterion))  # such as lower_is_better
         return moved
     return to_device(criterion, device)

@@ -38,8 +38,11 @@ def override_sweep(
 ) -> Table:
     """Apply `--set` and `--seeds` to the tables of a file, and return the new tables.
 
-    `values` is {dotted key: its values}. A key with one value is fixed, and one with several joins the grid. A key of
-    [sweep] itself, such as sweep.metrics, takes several values as a list.
+    `values` is {dotted key: its values}. Each key goes to one of three places:
+
+    - An option of [sweep] itself, such as sweep.metrics, is set there. It takes several values as a list.
+    - A setting with several values joins the grid, and so does a parameter of a component that varies.
+    - Any other setting goes to the *base*, the tables outside [sweep] that all runs share.
     """
     result = deepcopy({"sweep": {}, **tables})
     overrides = {}
@@ -55,15 +58,14 @@ def override_sweep(
     sweep = {key: value for key, value in dict(result.pop("sweep")).items() if value is not None}
     _stop_varying(sweep, set(map(to_current_key, overrides)))
     _stop_comparing(sweep, set(map(to_current_key, fixed)))
-    added_to_grid = _select_for_grid(overrides, sweep)
-    sweep["grid"] = {**sweep.get("grid", {}), **added_to_grid}
+    grid_values = _select_for_grid(overrides, sweep)
+    sweep["grid"] = {**sweep.get("grid", {}), **grid_values}
     if seeds is not None:
         sweep["seeds"] = seeds
 
-    components_before_parameters = parts_first(fixed)  # setting a component would discard its parameters
-    for key, value in components_before_parameters.items():
-        if key not in added_to_grid:
-            set_in(result, key, value)
+    base_values = {key: value for key, value in fixed.items() if key not in grid_values}
+    for key, value in parts_first(base_values).items():  # setting a component later would discard its parameters
+        set_in(result, key, value)
     return {**result, "sweep": sweep}
 
 
@@ -72,7 +74,9 @@ def _select_for_grid(overrides: Mapping[str, Sequence[object]], sweep: Table) ->
 
     If training.optimizer varies, each of its values would overwrite a training.optimizer.lr outside the grid.
     """
-    varying_prefixes = tuple(f"{to_current_key(key)}." for key in _keys_in(sweep, VARYING))
+    varying_keys = list(_keys_in(sweep, VARYING))
+    varying_keys += [key for key, choices in overrides.items() if len(choices) > 1]
+    varying_prefixes = tuple(f"{to_current_key(key)}." for key in varying_keys)
     return {
         key: list(choices)
         for key, choices in overrides.items()
@@ -81,17 +85,21 @@ def _select_for_grid(overrides: Mapping[str, Sequence[object]], sweep: Table) ->
 
 
 def _stop_varying(sweep: Table, keys: Collection[str]) -> None:
-    """Remove these dotted keys from what varies, in place, and drop the tables that have no setting left."""
+    """Remove these dotted keys from what varies, in place, and drop the tables that have no setting left.
+
+    Without the key a, `zip = [{a = [1, 2]}, {b = [3, 4]}]` becomes `zip = [{b = [3, 4]}]`. In sweep.list, an empty
+    table is still a run, so `[{a = 1}, {b = 3}]` becomes `[{}, {b = 3}]`. That list is cleared only if all are empty.
+    """
     for name in VARYING:
         tables = [_without_keys(table, keys) for table in _as_tables(sweep.get(name))]
         if not tables:
             continue
-        non_empty = [table for table in tables if _has_settings(table)]
         if isinstance(sweep[name], list):
-            keeps_empty_tables = name == "list" and non_empty  # in sweep.list, an empty table is still a run
-            sweep[name] = tables if keeps_empty_tables else non_empty
-        elif non_empty:
-            sweep[name] = non_empty[0]
+            with_settings = [table for table in tables if _has_settings(table)]
+            is_each_table_a_run = name == "list"
+            sweep[name] = tables if is_each_table_a_run and with_settings else with_settings
+        elif _has_settings(tables[0]):  # the file has a single table
+            sweep[name] = tables[0]
         else:
             del sweep[name]
 

@@ -100,3 +100,17 @@ def test_buffers_that_a_gpu_has_packed_keep_changing_on_the_host():
     state = {"buffers.int64": torch.tensor([[2, 1]])}
     state |= as_client_state({"count": torch.tensor([3])}, state)
     assert from_client_state(state, {"count": torch.tensor([0])})["count"].item() == 3
+
+
+def test_the_positional_arguments_of_a_partial_are_moved() -> None:
+    loss = partial(torch.mul, torch.ones(2))
+    assert criterion_on(loss, torch.device("meta")).args[0].is_meta
+    assert not loss.args[0].is_meta
+
+
+@pytest.mark.parametrize(("slots", "attribute"), [("tensor", "tensor"), (("__tensor",), "_Batch__tensor")])
+def test_a_single_or_private_slot_is_moved(slots: object, attribute: str) -> None:
+    batch = type("Batch", (), {"__slots__": slots})()
+    setattr(batch, attribute, torch.ones(2))
+    assert getattr(to_device(batch, torch.device("meta")), attribute).is_meta
+    assert not getattr(batch, attribute).is_meta

@@ -188,6 +188,15 @@ def test_the_command_line_wins_wherever_the_file_varies_a_setting(
     assert found == [Experiment(**SMALL, aggregation=point).aggregation for point in points]
 
 
+@pytest.mark.parametrize("order", [list, reversed])
+def test_a_fixed_parameter_reaches_components_that_the_command_line_varies(order: Callable[..., Any]) -> None:
+    given = [("training.optimizer", ["sgd", "adam"]), ("training.optimizer.lr", [0.5])]
+    tables = override_sweep(SMALL, dict(order(given)))
+    runs = plan_runs(tables, parse_sweep(tables.pop("sweep"), "file"), "file")
+    optimizers = [run.experiment.training.optimizer for run in runs]
+    assert {(each.name, each.params.get("lr")) for each in optimizers} == {("sgd", 0.5), ("adam", 0.5)}
+
+
 def test_a_setting_that_is_fixed_is_not_chosen() -> None:
     tables = {**SMALL, "sweep": {"grid": {"training.epochs": [1, 2]}, "select": {"over": ["training.epochs"]}}}
     assert "select" not in override_sweep(tables, {"training.epochs": [1]})["sweep"]
