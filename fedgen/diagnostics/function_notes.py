@@ -8,7 +8,10 @@ Most are about f, the number of Byzantine updates. fedgen has to guess which par
     settings        clip: those that the experiment sets
     supplied        weights: those that fedgen knows by name, and fills in
     f_parameter     n_byz: the one that stands for f
-    receiver_of_f   n_byz again, or "" if the experiment had set it
+    receiver_of_f   n_byz: the one to which fedgen passes the run's f
+
+If the experiment also sets `n_byz = 2`, `f_parameter` is still n_byz, but `receiver_of_f` is "". `function.own_f` is an
+f that the user has fixed, as in `Krum(f=2)`, and otherwise None.
 
 There are two main notes. `_gets_f_notes` says that a parameter gets f, as `n_byz` does in place of its 1.
 `_keeps_default_note` warns that one does not, although it is a rule's second parameter or has a name like f.
@@ -25,7 +28,7 @@ import torch
 
 from fedgen.aggregation.function import FunctionRule
 from fedgen.basics.notes import WarningNote
-from fedgen.custom.arguments import CONVENTIONS, NAME_LIKE_F, POSITIONAL
+from fedgen.custom.arguments import NAME_LIKE_F, POSITIONAL
 from fedgen.custom.callables import CustomCallable
 from fedgen.federation.components import Components
 
@@ -38,14 +41,18 @@ def function_notes(components: Components) -> Iterator[str]:
     if isinstance(rule, FunctionRule):
         function = rule.function
         yield from _second_parameter_notes(function, f"aggregation.f = {aggregation.f}")
-        yield from _notes_on_names_like_f(function, f"aggregation.f = {aggregation.f}")
+        remaining = list(function.binding.further.values())
+        if remaining and remaining[0].kind in POSITIONAL:
+            del remaining[0]  # the second parameter is covered above
+        yield from _notes_on_names_like_f(function, remaining, f"aggregation.f = {aggregation.f}")
         yield from _gradient_notes(components, function)
         if "clients" in function.binding.supplied and any(each.name == "bucketing" for each in aggregation.wrappers):
             yield f"{function.name} gets the means of buckets, so `clients` numbers the buckets of each round"
     attack_function = getattr(attack, "function", None)
     if isinstance(attack_function, CustomCallable):
         yield from _gets_f_notes(attack_function, "the number of attackers")
-        yield from _notes_on_names_like_f(attack_function, "the number of attackers")
+        parameters = list(attack_function.binding.further.values())
+        yield from _notes_on_names_like_f(attack_function, parameters, "the number of attackers")
         yield from _gradient_notes(components, attack_function)
 
 
@@ -67,15 +74,12 @@ def _second_parameter_notes(function: CustomCallable, f_text: str) -> Iterator[s
         yield _keeps_default_note(function, second, f_text)
 
 
-def _notes_on_names_like_f(function: CustomCallable, f_text: str) -> Iterator[str]:
-    """Name the other parameters that look like f, but keep their default."""
+def _notes_on_names_like_f(function: CustomCallable, parameters: list[Parameter], f_text: str) -> Iterator[str]:
+    """Name those of the parameters that look like f, but keep their default."""
     binding = function.binding
     if binding.receiver_of_f or function.own_f is not None:  # it gets the run's f, or has one of its own
         return
-    for position, parameter in enumerate(binding.further.values()):
-        is_second_of_rule = function.key == CONVENTIONS["rule"].key and position == 0 and parameter.kind in POSITIONAL
-        if is_second_of_rule:  # `_second_parameter_notes` covers it
-            continue
+    for parameter in parameters:
         is_count = parameter.default is None or type(parameter.default) is int
         if is_count and NAME_LIKE_F.search(parameter.name) and parameter.name not in binding.settings:
             yield _keeps_default_note(function, parameter, f_text)

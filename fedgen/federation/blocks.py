@@ -3,7 +3,10 @@
 A *block* is the clients that a worker trains together. Most engines train them in *lockstep*, as one batched
 computation; the others train them one by one. More blocks keep more workers busy, but each has an overhead.
 
-A *row* is one client's flattened model, and a *slice* is the columns of all rows that a rule reads at a time.
+A *row* is one client's flattened update, and a *slice* is the columns of all rows that a rule reads at a time.
+
+For example, 1,000 clients of a server train in lockstep on a CPU, with rows of 2 MiB. A sixteenth of them is 62, which
+is efficient, but only 32 rows fit into a block's 64 MiB. The block size is therefore 32.
 """
 
 from __future__ import annotations
@@ -44,6 +47,11 @@ class ClientCost:
     row_bytes: int
     operations: float = 0.0
 
+    @property
+    def trains_in_lockstep(self) -> bool:
+        """Whether blocks are sized for lockstep training, for which no operations are counted."""
+        return not self.operations
+
     @classmethod
     def of(
         cls,
@@ -77,12 +85,13 @@ def block_size(experiment: Experiment, cost: ClientCost) -> int:
 
 def _smallest_efficient_size(experiment: Experiment, cost: ClientCost) -> int:
     """Return the block size below which the overhead of the blocks would slow the training down."""
-    trains_in_lockstep = not cost.operations
-    if trains_in_lockstep and experiment.federation.mode != "gossip":
-        rows_of_small_block = _small_block_bytes(experiment) // cost.row_bytes
-        return max(MIN_LOCKSTEP_SIZE, 2 * rows_of_small_block)
-    # Without counted operations, as for gossip in lockstep, this gives one block, which `_largest_size` then divides.
     cohort = experiment.cohort_size
+    if cost.trains_in_lockstep:
+        if experiment.federation.mode == "gossip":
+            return cohort  # one block, which `_largest_size` then divides to fit the cache
+        rows_of_small_block = _small_block_bytes(experiment) // cost.row_bytes
+        rows_worth_dividing = 2 * rows_of_small_block  # each half still fills a small block
+        return max(MIN_LOCKSTEP_SIZE, rows_worth_dividing)
     overhead = OVERHEAD_PER_BLOCK + OVERHEAD_PER_WEIGHT * cost.row_bytes / 4  # a weight has 4 bytes
     affordable_blocks = 1 + int(MAX_OVERHEAD_SHARE * cohort * cost.operations / overhead)
     return _divide_up(cohort, affordable_blocks)
@@ -93,7 +102,8 @@ def _largest_size(experiment: Experiment, cost: ClientCost) -> int:
     cohort = experiment.cohort_size
     small_block_bytes = _small_block_bytes(experiment)
     if experiment.federation.mode == "gossip":
-        blocks_to_fit_cache = _divide_up(cohort * cost.row_bytes, 2 * small_block_bytes)
+        assumed_cache_bytes = 2 * small_block_bytes  # 4 MiB on a CPU
+        blocks_to_fit_cache = _divide_up(cohort * cost.row_bytes, assumed_cache_bytes)
         return _divide_up(cohort, blocks_to_fit_cache)
     rows_of_small_block = small_block_bytes // cost.row_bytes
     size_for_min_blocks = max(_divide_up(cohort, MIN_BLOCKS), rows_of_small_block)
@@ -108,7 +118,7 @@ def _max_block_bytes(experiment: Experiment) -> int:
 
 
 def _small_block_bytes(experiment: Experiment) -> int:
-    """Return the size of rows below which a block is not worth dividing. It is a fixed fraction of the maximum."""
+    """Return the size of rows below which a block is not worth dividing: 1/32 of the maximum, or 2 MiB on a CPU."""
     return _max_block_bytes(experiment) * MIN_BLOCK_BYTES // MAX_BLOCK_BYTES
 
 

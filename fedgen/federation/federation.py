@@ -73,6 +73,8 @@ MAX_CROSS_EVALUATED_CLIENTS = 10
 class Federation(Components):
     """The components of an experiment with samples: those of all clients in a simulation, or a site's own.
 
+    Members such as `experiment`, `method`, `rule`, `attack`, `learner` and `probe` are inherited from `Components`.
+
     Args:
         experiment: The experiment, which may still have settings of "auto".
         data: The samples. Default: the experiment's data set.
@@ -85,7 +87,10 @@ class Federation(Components):
         dataset: The data set. All indices refer to its training samples, unless stated otherwise.
         data: The same data set, with one more sample of zeros that pads small shards.
         shards: For each client, the indices of its training samples.
-        client_tests: For each client, the indices of its local test samples; into the test set, if that names clients.
+        client_tests: For each client, the indices of its local test samples. If the test set says to which client each
+            sample belongs, as with FEMNIST's writers, these indices refer to the test set.
+        owners: The names of the clients if the data set has them, and otherwise empty.
+        feature_skew: The transformation of each client's inputs. `_load_samples` builds it to divide the data set.
         training_indices: All samples that are not held out.
         validation_indices: The server's validation samples.
         root_indices: The samples on which the server trains as client N, for rules such as FLTrust; otherwise None.
@@ -184,10 +189,10 @@ class Federation(Components):
         skew = experiment.data.feature_skew
         self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
         with reporting_conflicts(experiment):
-            if errors and client_split is None:
-                with errors.collecting():
-                    divide_dataset(experiment, data.dataset, self.feature_skew)  # only for its errors
             if errors:
+                if client_split is None:
+                    with errors.collecting():
+                        divide_dataset(experiment, data.dataset, self.feature_skew)  # only for its errors
                 raise errors.error
             if client_split is None:
                 divided_dataset, client_split = divide_dataset(experiment, data.dataset, self.feature_skew)
@@ -341,10 +346,10 @@ class Federation(Components):
 
     @lazy_property
     def cross_evaluated(self) -> Tensor:
-        """If clients train alone, those whose models are scored on the common test and validation sets.
+        """The clients whose models are scored on the common test and validation sets when every client trains alone.
 
-        If the data comes with its clients, each adds samples to these sets. Scoring all models would then take
-        quadratic time, so only a sample of them is scored.
+        Usually these are all clients. In a data set with owners, such as FEMNIST's writers, every client adds samples
+        to these sets. Scoring all models would then take quadratic time, so only a sample of them is scored.
         """
         all_clients = torch.arange(self.run_info.clients)
         if not self.owners:

@@ -46,6 +46,12 @@ TINY_ROW_BYTES = 256
 MIN_PREFETCH_BYTES = 1 << 18
 """Smaller chunks are not worth sending before they are needed."""
 
+ANY_NODE = ""
+"""Stands for the node of a block whose clients have no state on a particular node."""
+
+ChooseNodes = Callable[[list[Plan]], list[str]]
+"""Returns a node for each plan. It is a function, because the blocks of a failed plan run again as new plans."""
+
 
 class BlockPlanner:
     """Gives each worker a few plans of about equal cost, and sends them."""
@@ -64,14 +70,16 @@ class BlockPlanner:
     def train(self, skipped_blocks: Collection[int]) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
         """Train all blocks but the skipped ones, and yield each plan with its result."""
         nodes_with_state = self._find_nodes_with_state()
-        max_blocks = self._limit_plan_size(is_state_on_nodes=all(nodes_with_state))
+        max_blocks = self._limit_plan_size(is_state_on_nodes=ANY_NODE not in nodes_with_state)
         if self._inputs.summed:
-            return self._train_and_sum(nodes_with_state, max_blocks, skipped_blocks)
-        return self._train_and_keep_rows(nodes_with_state, max_blocks, skipped_blocks)
+            plans, choose_nodes = self._plan_sums(nodes_with_state, max_blocks, skipped_blocks)
+        else:
+            plans, choose_nodes = self._plan_rows(nodes_with_state, max_blocks, skipped_blocks)
+        return run_plans(plans, partial(self._send_plans, choose_nodes))
 
-    def _train_and_sum(
+    def _plan_sums(
         self, nodes_with_state: list[str], max_blocks: int, skipped_blocks: Collection[int]
-    ) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
+    ) -> tuple[list[Plan], ChooseNodes]:
         """Make plans that are subtrees of the fixed tree in which blocks are added. Then spread them over the nodes."""
         worker_nodes = self._session.pool.nodes
         plans = []
@@ -82,17 +90,17 @@ class BlockPlanner:
             if plan:
                 plans.append(plan)
 
-        def choose_nodes(plans: list[Plan]) -> list[str]:
+        def choose_nodes(plans_to_send: list[Plan]) -> list[str]:
             block_costs = self._costs.tolist()
-            plan_costs = np.array([sum(block_costs[number] for number in plan) for plan in plans])
-            preferred_nodes = _find_nodes_of_plans(nodes_with_state, plans)
+            plan_costs = np.array([sum(block_costs[number] for number in plan) for plan in plans_to_send])
+            preferred_nodes = _find_nodes_of_plans(nodes_with_state, plans_to_send)
             return assign_consecutive_to_nodes(plan_costs, self._session.pool.nodes, preferred_nodes)
 
-        return run_plans(plans, partial(self._send_plans, choose_nodes))
+        return plans, choose_nodes
 
-    def _train_and_keep_rows(
+    def _plan_rows(
         self, nodes_with_state: list[str], max_blocks: int, skipped_blocks: Collection[int]
-    ) -> Iterator[tuple[Plan, TrainedPlan | BlockFailure]]:
+    ) -> tuple[list[Plan], ChooseNodes]:
         """Spread the blocks over the nodes. Then make plans of each node's blocks."""
         pool = self._session.pool
         if self._session.federation.run_info.gossip and pool.remote:
@@ -102,7 +110,7 @@ class BlockPlanner:
         node_by_block = {number: node for number, node in enumerate(block_nodes) if number not in skipped_blocks}
         plans = split_into_plans(node_by_block, self._costs, pool.nodes, max_blocks)
         choose_nodes = partial(_find_nodes_of_plans, block_nodes)
-        return run_plans(plans, partial(self._send_plans, choose_nodes))
+        return plans, choose_nodes
 
     def find_subtree(self, plan: Plan) -> Subtree | None:
         """Return the part of the summation tree that a plan computes; None for several blocks that are not summed."""
@@ -120,9 +128,9 @@ class BlockPlanner:
         return costs
 
     def _find_nodes_with_state(self) -> list[str]:
-        """Return for each block the node that holds its clients' state, or "" if any node will do."""
+        """Return for each block the node that holds its clients' state, or ANY_NODE if any node will do."""
         if not self._session.pool.remote:
-            return [""] * len(self._blocks)
+            return [ANY_NODE] * len(self._blocks)
         return [self._session.node_of(block) for block in self._blocks]
 
     def _limit_plan_size(self, is_state_on_nodes: bool) -> int:
@@ -142,12 +150,17 @@ class BlockPlanner:
     def _choose_paging(self) -> Paging | None:
         """Return how client state is cut into pages that stay on the nodes, or None if it returns to this process.
 
-        The state of a client is taken to be about as large as the model.
+        The state of a client is taken to be about as large as the model. There are three outcomes:
+
+        - State that may be large stays in pages, if the next round can use them.
+        - Otherwise, each client gets a page if the collective transport would have to copy too much state.
+        - In all other cases, the state returns.
         """
         federation = self._session.federation
         model_bytes = federation.method.layout.size * federation.method.layout.dtype.itemsize
-        # SCAFFOLD and Ditto keep whole models for each client. The state of an optimiser is as large as an update.
-        may_be_large = federation.method.kept_rows > 0 or not self._has_tiny_rows
+        keeps_whole_models = federation.method.kept_rows > 0  # as SCAFFOLD and Ditto do
+        may_have_large_optimizer_state = not self._has_tiny_rows  # that state is as large as an update
+        may_be_large = keeps_whole_models or may_have_large_optimizer_state
         # A page that several clients share is of use to the next round only if they train together again.
         has_page_per_client = model_bytes >= OWN_PAGE_BYTES
         has_same_blocks_every_round = sum(self._block_sizes) == federation.experiment.data.clients
@@ -160,14 +173,8 @@ class BlockPlanner:
             return Paging(rows_per_page=1, pages_per_block=max(self._block_sizes, default=1))
         return None
 
-    def _send_plans(
-        self, choose_nodes: Callable[[list[Plan]], list[str]], plans: list[Plan]
-    ) -> Iterator[TrainedPlan | BlockFailure]:
-        """Send each plan to a node, and yield the results in the order of the plans.
-
-        If a plan fails, `run_plans` calls this again with one plan for each of its blocks. The nodes are therefore
-        given as a function of the plans.
-        """
+    def _send_plans(self, choose_nodes: ChooseNodes, plans: list[Plan]) -> Iterator[TrainedPlan | BlockFailure]:
+        """Send each plan to a node, and yield the results in the order of the plans."""
         session = self._session
         shared = SharedPlanInputs(
             inputs=self._inputs,
@@ -192,6 +199,7 @@ class BlockPlanner:
             find_prefetches=self._choose_prefetches(clients_per_plan=client_counts[0]),
         )
         max_references = self._count_remote_values(shared, plans)
+        # The transport sends `shared` to the workers, and runs `train_plan` there for each item.
         return session.transport.broadcast(train_plan, items, shared, max_references)
 
     def _count_stripes(self) -> int:

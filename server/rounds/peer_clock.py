@@ -56,8 +56,8 @@ class PeerClock:
     def begin_round(self) -> tuple[Array, Array]:
         """Wait for the local training. Return the peers that are away, and those that are absent, each as bool[N].
 
-        A peer is away if it has left the network or is offline. It is absent if it is away, drops out or misses the
-        deadline.
+        A peer is away if it has left the network or is offline. It is absent if it takes no part in the round: it is
+        away, drops out or misses the deadline. Asynchronous gossip has other causes of absence (see virtual_time.py).
         """
         is_away = self._federation.participants.find_away(self._round)
         if not self._is_simulated:

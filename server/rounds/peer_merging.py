@@ -91,17 +91,19 @@ def merge_inboxes(
         session: The running federation.
         broadcast: The broadcast of the round's training.
         blocks: The peers that merge.
-        own_models: [N, d], the peers' own models after training.
+        own_models: [N, d], the peers' own models after training. For a rule such as Delta-Sum, further columns hold
+            each peer's last update.
         messages: The m messages.
         inbox_weights: [N, m] as CSR, the mixing weight that each peer gives to each message.
         own_observations: The norms and variances of `own_models`. With None, the workers compute them.
         public: [N, d], with compression the copies of the models that the neighbours hold. Peers then merge into
-            these copies, to which `own_observations` does not apply.
+            these copies, so `own_observations` is ignored and the workers compute the observations again.
     """
     federation = session.federation
     run_state = session.run_state
     peer_count = len(own_models)
-    # These are the tables besides the models, such as a server optimiser's momentum. `common_state` has no tables.
+    # These are the tables besides the models, such as a server optimiser's momentum.
+    # `common_state` names the entries that all peers share, which therefore have no row for each peer.
     excluded_names = federation.common_state | {"model"}
     other_state = {name: table for name, table in run_state.state.items() if name not in excluded_names}
     inputs = MergeInputs(
@@ -116,7 +118,7 @@ def merge_inboxes(
     )
 
     # The new tables start as copies, unless every row will be overwritten.
-    model_size = broadcast.start.shape[1]  # for some rules, the peer's last update follows the model in `own_models`
+    model_size = broadcast.start.shape[1]
     old_tables = {"model": select_columns(own_models, 0, model_size), **other_state}
     if sum(len(block) for block in blocks) == peer_count:
         new_tables = {name: session.peer_storage.create_table(table) for name, table in old_tables.items()}
@@ -138,7 +140,7 @@ class _MergeCollector:
         self._new_tables = new_tables
         earlier_memory = session.run_state.rule_memory if session.federation.merges_batched else None
         self._batched_memory = TableBuilder(peer_count, earlier_memory)
-        self._inbox_memories: list[Memories] = []
+        self._memories: list[Memories] = []
         self._scalar_diagnostics = TableBuilder(peer_count, fill_value=torch.nan)
         self._diagnostics_by_weight = TableBuilder(peer_count, fill_value=torch.nan)
         self._rejected: RejectedSenders = {}
@@ -150,7 +152,7 @@ class _MergeCollector:
             write_rows(self._new_tables[name], report.receivers, rows)
         self._batched_memory.write(report.receivers, report.batched_memory)
         copied_memories = with_leaves(report.memories, Tensor, _detach_from_report)
-        self._inbox_memories.append(copied_memories)
+        self._memories.append(copied_memories)
         self._scalar_diagnostics.write(report.receivers, _to_float64(report.diagnostics.scalars))
         self._diagnostics_by_weight.write(report.receivers, _to_float64(report.diagnostics.by_weight))
         mark_used(*report.used)  # the settings that have taken effect in the worker
@@ -170,7 +172,7 @@ class _MergeCollector:
             rejected=self._rejected,
             alone=alone,
             batched_memory=self._batched_memory.tensors,
-            memories=run_state.memories.with_updates(self._inbox_memories),
+            memories=run_state.memories.with_updates(self._memories),
             diagnostics=Diagnostics(
                 scalars=self._scalar_diagnostics.tensors, by_weight=self._diagnostics_by_weight.tensors
             ),
@@ -205,21 +207,21 @@ def _merge_on_nodes(
     row_bytes = inputs.own.nbytes // len(inputs.own)
     paging = Paging.of(blocks, row_bytes)
     pages_per_block = paging.pages_per_block
-    has_inbox_memories = not federation.merges_batched or federation.attacks_inboxes("train")
-    if has_inbox_memories:
+    has_memories = not federation.merges_batched or federation.attacks_inboxes("train")
+    if has_memories:
         pages_per_block += 1  # for the `memories` of all its receivers
 
-    def make_input(peers: Tensor, block_sizes: list[int]) -> MergePlan:
+    def build_plan_inputs(peers: Tensor, block_sizes: list[int]) -> MergePlan:
         plan_inputs, plan_inboxes = restrict_inputs(inputs, all_inboxes, peers)
         return plan_inputs, plan_inboxes, block_sizes
 
-    def run(plans: list[Plan]) -> Iterator[list[PagedMerge] | BlockFailure]:
+    def send_plans(plans: list[Plan]) -> Iterator[list[PagedMerge] | BlockFailure]:
         max_pages = pages_per_block * max(len(plan) for plan in plans)
-        items = build_plan_items(session, plans, blocks, make_input)
+        items = build_plan_items(session, plans, blocks, build_plan_inputs)
         return session.pool.map(merge_on_node, items, shared=paging, max_references=max_pages)
 
     plans = session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes)
-    results = run_plans_by_block(plans, run)
+    results = run_plans_by_block(plans, send_plans)
     for _, result in sorted(results.items()):
         yield result if isinstance(result, BlockFailure) else result.join(session.pool.fetch)
 

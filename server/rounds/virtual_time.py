@@ -7,8 +7,16 @@ A peer is *away* while it has left the network or is offline. Back again, it *re
 neighbours, and is *absent* until their answers have arrived. For example, a peer that is away in ticks 3 and 4 begins
 its refresh in tick 5. If the answers take two ticks, it is absent in ticks 3 to 6, and *has returned* in tick 7.
 
-A peer is *due* in the tick in which its training ends. If that fails, it is *silent*: it still receives and merges,
-unlike an absent peer, but its neighbours do not wait for its message.
+A peer is *due* in the tick in which its training ends. If that fails, it is *silent* until a training succeeds. A
+*dropout* loses the training that is due, but does not become silent: its neighbours wait for its next training.
+
+    peer      sends its training   receives and merges   is awaited by its neighbours
+    absent    no                   no                    no
+    silent    no                   yes                   no
+    dropout   no                   yes                   yes, unless it was already silent
+    other     when it is due       yes                   yes
+
+This differs from synchronous gossip (`PeerClock.begin_round`), where dropouts and late peers also count as absent.
 """
 
 from __future__ import annotations
@@ -38,6 +46,7 @@ from fedgen.server.rounds.rule_events import log_if_inboxes_exceed_f, log_resamp
 from fedgen.server.rounds.tick_durations import draw_training_ticks, seconds_to_ticks
 from fedgen.server.rounds.tick_sending import send_messages
 from fedgen.server.rounds.tick_state import (
+    BYTES,
     MESSAGE_INDEX,
     NO_MESSAGE,
     RECEIVER,
@@ -84,7 +93,8 @@ class VirtualTime(Gossip):
         trained = train_and_send(
             session, refreshed.broadcast, blocks, tick_state.local_updates, raise_if_all_fail=False
         )
-        tick_state = tick_state.mark_silent(training_peers, trained.silent_peers)
+        non_senders = trained.silent_peers  # these include the peers that have not trained in this tick
+        tick_state = tick_state.mark_silent(training_peers, non_senders)
         tick_state, transfers = send_messages(session, tick_state, queues, trained, due_peers, is_absent)
         stopwatch.lap("train")
 
@@ -127,6 +137,9 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
         return TickState.from_tensors(upgrade_tick_state(stored, federation), broadcast.start.device)
     peer_count, model_size = broadcast.start.shape
     message_layout = federation.sent_layout(broadcast.reply_layout)
+    # A rule such as Delta-Sum sends the peer's local update after its model. For other rules, this size is 0.
+    update_size = message_layout.size - model_size
+    delivery_columns = BYTES + 1  # BYTES is the last column
     no_models = broadcast.start.new_empty(0, message_layout.size, dtype=message_layout.dtype)
     training_counts = np.zeros(peer_count, np.int64)
     return TickState(
@@ -134,10 +147,10 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
         training_counts=training_counts,
         latest_messages=np.full(peer_count, NO_MESSAGE),
         is_silent=np.zeros(peer_count, bool),
-        deliveries=np.empty((0, 6), np.int64),
+        deliveries=np.empty((0, delivery_columns), np.int64),
         mixing_weights=np.empty(0),
         messages=Messages(models=no_models, senders=np.empty(0, np.int64), weights=np.empty(0), observations={}),
-        local_updates=make_zero_table(broadcast.start, peer_count, message_layout.size - model_size),
+        local_updates=make_zero_table(broadcast.start, peer_count, update_size),
     )
 
 
@@ -169,11 +182,12 @@ def _refresh_outdated_peers(
     state, refreshes = refresh_models(session.peer_storage, session.run_state.state, tick, begins_refresh, can_answer)
     _enqueue_refreshes(session.federation, tick, queues, refreshes)
 
-    is_absent = is_away | (queues.refresh_tick > tick)
+    refresh_arrival_tick = queues.refresh_tick  # it now includes the refreshes that have just begun
+    is_absent = is_away | (refresh_arrival_tick > tick)
     has_returned = presence.is_outdated & ~is_absent
     if (begins_refresh | has_returned).any():
         broadcast = broadcast_after_refreshes(session, state, has_returned)
-    receives_refresh = (queues.refresh_tick == tick) & ~is_absent
+    receives_refresh = (refresh_arrival_tick == tick) & ~is_absent
     traffic = Traffic(up=int(refreshes.sizes.sum()), down=int(queues.refresh_bytes[receives_refresh].sum()))
     return _PeersAfterRefresh(broadcast, is_absent, has_returned, traffic)
 
@@ -191,6 +205,7 @@ def _count_needed_messages(federation: Federation, tick: int, is_sending: Array)
     network = federation.network
     sending_neighbours = np.asarray(network.graph(tick).in_weights @ is_sending.astype(np.float64))
     # On a changing graph, a peer with too few neighbours for the rule waits for those of later ticks.
+    # `needed` is the rule's smallest inbox. Without rejected messages, it does not depend on `rows`.
     needed_by_rule = 1 if network.static else federation.quorum(rows=0).needed
     return count_awaited_messages(federation.experiment, sending_neighbours).clip(min=needed_by_rule)
 

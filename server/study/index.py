@@ -9,6 +9,9 @@ The index is stored as study.json. Besides the display options of [sweep], it ha
 - `asked`: the runs that the last command has asked for.
 - `longer`: the runs that were continued for more rounds, by their new ids.
 - `other_labels`: the labels of the duplicates that were merged into a run.
+- `refused`: the runs that could not begin, with the reasons.
+- `variables`: the hashes of the variables that each run's custom code read when it began.
+- `division`: with `--part`, the part to which each run belongs.
 
 If a second command adds lr = 0.3 to a study of lr = 0.1 and 0.2, `build_index` makes the `new` index of that command,
 checks that the settings other than lr are those of the `stored` index, and merges the two.

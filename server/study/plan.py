@@ -35,8 +35,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class PlannedRun:
-    """One run of a study. Its folder's `name` ends in `id`, the hash of all settings that decide its result.
+    """One run of a study. Its `id` is the hash of all settings that decide its result.
 
+    Its folder's `name` ends in `id`, unless it continues an earlier run, whose name it then keeps.
     `other_labels` are the labels of the identical runs that were merged into it.
     """
 

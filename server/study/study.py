@@ -119,7 +119,7 @@ class Study:
 
     @property
     def selected(self) -> Sequence[Run]:
-        """The runs with the hyperparameters that validation selected; all current runs if nothing is selected."""
+        """The current runs that have begun. If validation has selected hyperparameters, only the runs with these."""
         selection = self._select_hyperparameters()
         runs = self._current_runs if selection is None else selection.runs
         return [run for run in runs if run.begun]
