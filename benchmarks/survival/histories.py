@@ -30,9 +30,9 @@ class Faulty(SerialPool):
     draw = random.Random()
 
     def map(
-        self, task: Task[Shared, Item, Result], items: Sequence[Item], shared: Shared, max_references: int = 0
+        self, task: Task[Shared, Item, Result], items: Sequence[Item], shared: Shared, keep: int = 0
     ) -> Iterator[Result | BlockFailure]:
-        for result in super().map(task, items, shared, max_references):
+        for result in super().map(task, items, shared, keep):
             fate = self.draw.random()
             if fate < 0.005:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -50,9 +50,9 @@ class Failing(SerialPool):
     blocks: frozenset[tuple[int, int]] = frozenset()
 
     def map(
-        self, task: Task[Shared, Item, Result], items: Sequence[Item], shared: Shared, max_references: int = 0
+        self, task: Task[Shared, Item, Result], items: Sequence[Item], shared: Shared, keep: int = 0
     ) -> Iterator[Result | BlockFailure]:
-        for number, result in enumerate(super().map(task, items, shared, max_references)):
+        for number, result in enumerate(super().map(task, items, shared, keep)):
             failed = isinstance(shared, ExchangeInputs) and (shared.round, number) in self.blocks
             yield BlockFailure("no worker computed it") if failed else result
 

@@ -189,7 +189,7 @@ class ReplicaPool(PoolWrapper):
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         """Run the tasks as `Pool.map` does, in up to two attempts.
 
@@ -199,17 +199,17 @@ class ReplicaPool(PoolWrapper):
         models: list[ReplicatedModel]
         _, models = extract_leaves(shared, ReplicatedModel)
         if not models:
-            return self.pool.map(task, items, shared, max_references)
+            return self.pool.map(task, items, shared, keep)
         model = models[0]
         shared_without_model = with_leaves(shared, ReplicatedModel, lambda _: ModelPlaceholder())
         call = VersionedCall(shared=shared_without_model, version=model.version, steps=model.recent_steps)
-        results: list[Any] = list(self.pool.map(TaskOnReplica(task), items, call, max_references))
+        results: list[Any] = list(self.pool.map(TaskOnReplica(task), items, call, keep))
 
         lagging_indices = [index for index, result in enumerate(results) if isinstance(result, NeedsSnapshot)]
         if lagging_indices:
             repeated_items = _select_items(items, lagging_indices)
             call = replace(call, steps=model.steps_since_snapshot, snapshot=model.snapshot)
-            repeated_results = self.pool.map(TaskOnReplica(task), repeated_items, call, max_references)
+            repeated_results = self.pool.map(TaskOnReplica(task), repeated_items, call, keep)
             for index, result in zip(lagging_indices, repeated_results, strict=True):
                 results[index] = result
         return cast("Iterator[Result | BlockFailure]", iter(results))

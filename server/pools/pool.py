@@ -81,7 +81,7 @@ class Pool(Protocol):
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         """Yield task(federation, shared, item) for every item, in order.
 
@@ -93,7 +93,7 @@ class Pool(Protocol):
             items: Frozen dataclasses, dicts, tuples or plain values. `TaskItems` name their preferred nodes. Items
                 may contain `Remote` tensors, and handles from earlier results.
             shared: The input common to all items. Each tensor is sent once, and not at all if it was in the last call.
-            max_references: The maximum number of `RemoteRef` values in a result. They stay with the workers, and the
+            keep: The maximum number of `RemoteRef` values in a result. They stay with the workers, and the
                 result has handles.
         """
         ...
@@ -241,7 +241,7 @@ class SerialPool:
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         shared = with_leaves(shared, Tensor, canonical)
         for item in items:

@@ -265,7 +265,7 @@ class ProcessPool:
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         shared = with_leaves(portable(shared), Tensor, canonical)
         first = 0
@@ -275,7 +275,7 @@ class ProcessPool:
             new = sum(leaf.nbytes for leaf in leaves if id(leaf) not in self._apart and not is_in_shared_memory(leaf))
             first = yield from self._while_cheaper_here(task, items, shared, self._costs[task], workers, new)
         if first < len(items):
-            yield from self._map_on_workers(task, items, shared, max_references, first)
+            yield from self._map_on_workers(task, items, shared, keep, first)
 
     def _map_on_workers(
         self,

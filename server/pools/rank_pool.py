@@ -84,7 +84,7 @@ class RankPool:
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Result]:
         link, placed = self.link, items if isinstance(items, TaskItems) else TaskItems.of(items, ())
         ranks = [int(node or number % link.size) for number, node in enumerate(placed.nodes or [""] * len(items))]
@@ -100,7 +100,7 @@ class RankPool:
                 self._interrupt.check()
                 results.append(self._run(task, common, item))
             self.progress = 1.0, sum(placed.sizes), len(items)
-            return with_leaves(results, RemoteRef, keep_here) if max_references else results
+            return with_leaves(results, RemoteRef, keep_here) if keep else results
 
         def keep_here(ref: RemoteRef[Any]) -> RemoteRef[RankValueKey]:
             numbers.append(next(self._numbers))

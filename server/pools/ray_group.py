@@ -76,12 +76,12 @@ class RayGroup(RayPool):
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         """End the group first, as a rank that waits for commands would never take an item."""
         if self._members:
             self.disband()
-        return super().map(task, items, shared, max_references)
+        return super().map(task, items, shared, keep)
 
     def has_newcomers(self) -> bool:
         """Return whether workers wait to join. While others still start, the group is not formed anew for each."""

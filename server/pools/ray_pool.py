@@ -124,10 +124,10 @@ class RayPool(RaySupervisor):
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         idle = [slot for slot in self._slots if slot.greeted and not slot.running]
-        job = MapJob(items, self._shared_input(task, shared, idle), max_references, deque(range(len(items))))
+        job = MapJob(items, self._shared_input(task, shared, idle), keep, deque(range(len(items))))
         self._wave.clear()
         for slot in idle:
             slot.since = monotonic()

@@ -89,7 +89,7 @@ class SlicedRows:
             return torch.cat(list(self.each(Tensor.contiguous)), dim=1)
         items = self.stripes
         items.aggregate = lambda result: result if isinstance(result, RemoteRef) else None
-        results = self.pool.map(collect_stripe, items, self.pending_computation, max_references=1)
+        results = self.pool.map(collect_stripe, items, self.pending_computation, keep=1)
         stripes: list[RemoteRef[Tensor] | Tensor] = results_or_raise(results, FAILED)
         return torch.cat(
             [self.pool.fetch(part)[None] if isinstance(part, RemoteRef) else part for part in stripes], dim=1

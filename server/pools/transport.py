@@ -62,7 +62,7 @@ class Transport:
             of_node.clear()  # frees them on the nodes
         by_stripe = TaskItems.of(list(zip(*by_node, strict=True)), round_robin(stripes, pool.nodes))
         by_stripe.aggregate = itemgetter(0)
-        results = results_or_raise(pool.map(add_stripe, by_stripe, summation, max_references=1), what)
+        results = results_or_raise(pool.map(add_stripe, by_stripe, summation, keep=1), what)
         return StripeSums.joined([StripeSums(pool.fetch(aggregate), honest) for aggregate, honest in results])
 
     def chunk_width(self, size: int, slice_width: int) -> int:

@@ -114,7 +114,7 @@ class BufferTrainer:
 
         results: _ResultsByClient = {}
         # A task leaves one value with its worker: a page that has all tensors of the update.
-        for number, result in enumerate(pool.map(train_on_version, items, inputs_by_version, max_references=1)):
+        for number, result in enumerate(pool.map(train_on_version, items, inputs_by_version, keep=1)):
             client = _first_client(blocks[number])
             if isinstance(result, BlockFailure):
                 results[client] = result

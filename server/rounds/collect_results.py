@@ -222,7 +222,7 @@ def map_blocks(
         return replace(build_inputs(pending_blocks[index]), following=next_clients)  # their samples are read ahead
 
     items = TaskItems(len(pending_blocks), build_item, sizes=[len(clients) for clients in pending_blocks])
-    results = session.pool.map(task, items, shared, max_references=max_references)
+    results = session.pool.map(task, items, shared, keep=max_references)
     for number in range(len(blocks)):
         if number in earlier_failures:
             yield earlier_failures[number]

@@ -218,7 +218,7 @@ def _merge_on_nodes(
     def send_plans(plans: list[Plan]) -> Iterator[list[PagedMerge] | BlockFailure]:
         max_pages = pages_per_block * max(len(plan) for plan in plans)
         items = build_plan_items(session, plans, blocks, build_plan_inputs)
-        return session.pool.map(merge_on_node, items, shared=paging, max_references=max_pages)
+        return session.pool.map(merge_on_node, items, shared=paging, keep=max_pages)
 
     plans = session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes)
     results = run_plans_by_block(plans, send_plans)

@@ -64,12 +64,10 @@ class Counted(PoolWrapper):
         task: Callable[[Federation, Shared, Item], Answer],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Answer | BlockFailure]:
         self.backlog.begin(items)
-        return map(
-            self.backlog.without, self.pool.map(task, items, shared, max_references)
-        )  # a generator would keep a result
+        return map(self.backlog.without, self.pool.map(task, items, shared, keep))  # a generator would keep a result
 
 
 Call = Callable[[Observer], None]

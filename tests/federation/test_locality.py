@@ -118,16 +118,14 @@ class Sites(SerialPool):
         self.pools = [SerialPool(apart(whole, client), Interrupt()) for client in range(CLIENTS)]
         self.common = server.common_state
 
-    def map(
-        self, task: Callable[..., Any], items: Sequence[Any], shared: Any, max_references: int = 0
-    ) -> Iterator[Any]:
+    def map(self, task: Callable[..., Any], items: Sequence[Any], shared: Any, keep: int = 0) -> Iterator[Any]:
         for item in items:
             who = getattr(item, "clients", getattr(item, "receivers", None))
             if who is None or isinstance(shared, StateToEvaluate):  # the server has the test set
-                yield from super().map(task, [item], shared, max_references)
+                yield from super().map(task, [item], shared, keep)
             else:
                 (client,) = who.tolist()
-                yield from self.pools[client].map(task, *self.seen(who, item, shared), max_references)
+                yield from self.pools[client].map(task, *self.seen(who, item, shared), keep)
 
     def seen(self, who: Tensor, item: Any, shared: Any) -> tuple[list[Any], Any]:
         """Items and what they share, as the one peer sees them; in a star all see the same."""

@@ -63,7 +63,7 @@ class ForkedGroup:
         data = federation.data, federation.client_split
         self._worker.federation = Federation(federation.experiment, *data, probe=federation.probe, on_host=False)
 
-    def map(self, task, items, shared, max_references=0):
+    def map(self, task, items, shared, keep=0):
         """Run tasks outside the group, as for the scoring of the saved model."""
         return iter([self._worker.run(task, shared, item) for item in items])
 

@@ -60,7 +60,7 @@ class SimulatedCluster:
             worker.federation = Federation(federation.experiment, *data, probe=federation.probe, on_host=False)
         return worker
 
-    def map(self, task, items, shared, max_references=0):
+    def map(self, task, items, shared, keep=0):
         shared = portable(shared)
         for tensor in extract_leaves(shared, Tensor)[1]:  # as in Ray's pool, a large one is sent once while it lives
             self.sent_by_coordinator += tensor.nbytes * (tensor not in self._shared)
@@ -73,7 +73,7 @@ class SimulatedCluster:
             if self.items in self._lose_at:
                 self._stores[node].clear()
                 self._workers[node] = self._worker()
-            yield self._computed(node, task, shared, portable(items[number]), max_references)
+            yield self._computed(node, task, shared, portable(items[number]), keep)
 
     def _computed(self, node, task, shared, item, max_references):
         self.sent_by_coordinator += size_of(item)

@@ -50,7 +50,7 @@ class GpuCluster:
             worker.federation = Federation(federation.experiment, probe=federation.probe, on_host=False)
         tracer.role = "coordinator"
 
-    def map(self, task: Any, items: Any, shared: Any, max_references: int = 0) -> Iterator[Any]:
+    def map(self, task: Any, items: Any, shared: Any, keep: int = 0) -> Iterator[Any]:
         shared = portable(shared)
         copies = {node: with_leaves(shared, Tensor, Tensor.clone) for node in self.nodes}
         places = items.nodes if isinstance(items, TaskItems) and items.nodes else [""] * len(items)

@@ -162,9 +162,9 @@ def test_stale_statistics_and_local_tensors_keep_their_values() -> None:
 def test_a_buffer_of_one_gives_every_worker_a_client(tiny: Tiny, run_in: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     calls, original = [], ProcessPool.map
 
-    def counted(pool: ProcessPool, task: Any, items: Any, shared: Tensors, max_references: int = 0) -> Any:
+    def counted(pool: ProcessPool, task: Any, items: Any, shared: Tensors, keep: int = 0) -> Any:
         calls.extend([len(items)] * (task is train_on_version))
-        return original(pool, task, items, shared, max_references)
+        return original(pool, task, items, shared, keep)
 
     monkeypatch.setattr(ProcessPool, "map", counted)
     server = {"buffer": 1, "concurrency": 10, "rounds": 16}

@@ -87,7 +87,7 @@ class SitePool:
         task: Callable[[Federation, Shared, Item], Result],
         items: Sequence[Item],
         shared: Shared,
-        max_references: int = 0,
+        keep: int = 0,
     ) -> Iterator[Result | BlockFailure]:
         members = cast("Sequence[BlockClients]", items)
         if task is train_block:
@@ -96,7 +96,7 @@ class SitePool:
             return cast("Iterator[Result | BlockFailure]", self._direct(cast("Sequence[DirectRequest]", items)))
         if task is measure_clients:
             return cast("Iterator[Result | BlockFailure]", self._evaluate_sites(members, cast(StateToEvaluate, shared)))
-        return self._local_pool.map(task, items, shared, max_references)
+        return self._local_pool.map(task, items, shared, keep)
 
     def fetch(self, ref: RemoteRef[Kept]) -> Kept:
         return self._local_pool.fetch(ref)

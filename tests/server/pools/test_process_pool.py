@@ -212,7 +212,7 @@ def sums(federation: Federation, shared: None, item: tuple[RemoteRef[torch.Tenso
 def test_results_kept_on_a_worker_can_be_read_by_other_processes(sparing: bool, copying: None) -> None:
     with pool_of(3, experiment(), sparing=sparing) as (pool, _):
         for size in (3, 100_000):
-            held = tuple(pool.map(keeps, range(5), torch.ones(size), max_references=1))
+            held = tuple(pool.map(keeps, range(5), torch.ones(size), keep=1))
             assert [float(pool.fetch(each)[0]) for each in held] == [1, 2, 3, 4, 5]
             assert list(pool.map(sums, [held, held[:1]], None)) == [15 * size, size]
 

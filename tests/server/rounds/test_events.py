@@ -212,11 +212,9 @@ class Recorded(SerialPool):
         super().__init__(federation, Interrupt())
         self.trace: list[tuple[Any, list[Any], Any, list[Any]]] = []
 
-    def map(
-        self, task: Callable[..., Any], items: Sequence[Any], shared: Any, max_references: int = 0
-    ) -> Iterator[Any]:
+    def map(self, task: Callable[..., Any], items: Sequence[Any], shared: Any, keep: int = 0) -> Iterator[Any]:
         items, shared = deepcopy((list(items), shared))  # their memory is used again
-        results = list(super().map(task, items, shared, max_references))
+        results = list(super().map(task, items, shared, keep))
         self.trace.append((task, items, shared, results))
         return iter(results)
 
