@@ -136,8 +136,9 @@ gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU te
 	  $$($(HAS_GPU) || echo tests/gpu/emulator/with-gpus 2) python -m pytest -n 2 $(PARALLEL) \
 	  -m 'gpu$(if $(ONLY), and ($(ONLY)))'
 
+# With these markers, extratest also runs the cases of `make test`, so that no slow case runs twice.
 releasetest: ## run every case, with more and random Hypothesis examples; this takes hours
-	$(MAKE) -k lint test flowertest extratest gputest SLOW=1
+	$(MAKE) -k lint flowertest extratest gputest SLOW=1 MARKERS='not gpu'
 
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
 NEWEST := 3.14

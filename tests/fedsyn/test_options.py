@@ -9,9 +9,11 @@ import torch
 from scipy import ndimage, stats
 from small_runs import CLASS_COUNTS, LR, SIZES, STREAMS, assert_close, small_experiment
 from torch.nn.functional import softplus
+from torch.utils.data import TensorDataset
 
 from fedgen.contracts import Inbox
 from fedgen.federation import Federation
+from fedgen.judging.classifiers import NetworkClassifier
 from fedgen.rows import LocalRows
 
 GAN = {"name": "gan", "networks": {"name": "mlp", "hidden": [5]}, "latent": 3, "output": "linear"}
@@ -100,6 +102,60 @@ def test_servergen_takes_its_steps_at_its_rate_and_averages_after_each():
         average = decay * average + (1 - decay) * model
     assert_close(found["model"], model, atol=1e-7)
     assert_close(found["ema"], average, atol=1e-7)
+
+
+# The networks and their evaluation
+
+
+IMAGES = TensorDataset(torch.rand(20, 1, 12, 12, generator=torch.Generator().manual_seed(0)), torch.arange(20) % 2)
+
+
+def on_images(networks, **options):
+    return small_experiment(
+        data={"train": [IMAGES] * 4, "test": IMAGES},
+        model=GAN | {"networks": networks},
+        training={"method": {"name": "fedsyn", **options}, "steps": 1, "engine": "sequential"},
+        federation={"rounds": 1},
+    )
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    ("networks", "generator", "discriminator"),
+    [
+        pytest.param(
+            {"name": "mlp", "hidden": [7, 4]}, [(7, 3 + 2), (4, 7), (144, 4)], [(7, 144), (4, 7), (1, 4)], id="mlp"
+        ),
+        pytest.param(
+            {"name": "dcgan28", "generator_channels": [6, 2], "discriminator_channels": [5, 4], "hidden": 7},
+            [(6 * 3 * 3, 3 + 2), (6, 2), (2, 1)],  # a transposed convolution has its inputs first
+            [(4, 1), (5, 4), (7, 5 * 3 * 3), (1, 7)],
+            id="dcgan",
+        ),
+        pytest.param(
+            {"name": "gaussian_residual", "channels": 3},
+            [(3, 1), (6, 3), (3, 6), (3, 1)],
+            [(3, 1), (6, 3), (12, 6), (1, 12 * 2 * 2)],
+            id="gaussian_residual",
+        ),
+    ],
+)
+def test_the_layers_have_the_given_widths(networks, generator, discriminator):
+    shapes = Federation(on_images(networks)).learner.model.parameters.shapes
+    widths = {name: tuple(shape[:2]) for name, shape in shapes.items() if "weight" in name and len(shape) > 1}
+    for network, expected in {"generator": generator, "discriminator": discriminator}.items():
+        assert [pair for name, pair in widths.items() if name.startswith(network)] == expected
+
+
+@pytest.mark.extra
+def test_the_classifiers_learn_from_the_given_number_of_samples_at_the_given_size(run_in, monkeypatch):
+    inputs = {}
+    monkeypatch.setattr(NetworkClassifier, "_train", lambda self, module, x, y, seed: inputs.update({len(x): x}))
+    run_in(on_images(GAN["networks"], classifiers=["cnn"], judged=37, judged_size=4))
+    assert {x.shape for x in inputs.values()} == {(37, 1, 4, 4), (80, 1, 4, 4)}
+    block_means = IMAGES.tensors[0].repeat(4, 1, 1, 1).view(80, 1, 4, 3, 4, 3).mean((3, 5))
+    centred = block_means - block_means.mean(0)
+    assert_close(inputs[80], centred / centred.square().mean().sqrt())
 
 
 # The losses

@@ -1,5 +1,7 @@
 """Whole runs of SPSA against a plain loop, for each numerical option, and the thresholds of its codes and audits."""
 
+from hashlib import sha256
+
 import numpy as np
 import pytest
 import torch
@@ -19,6 +21,7 @@ from small_runs import (
 
 from fedgen.federation import Federation
 from fedgen.spsa.codes import CODES
+from fedgen.spsa.log import read_records
 from fedgen.spsa.replica import Replica, SpsaMessages
 from fedgen.spsa.trust import Trust
 
@@ -101,6 +104,13 @@ def test_the_scale_of_a_linear_code_starts_at_the_slope_and_follows_the_numbers(
     result = run_in(spsa_experiment({"code": code, "slope": slope}))
     assert_close(final_state(result)["model"], plain_spsa(cohorts_of(result), quantise))
     assert len(set(levels)) > 2
+
+
+def test_every_third_record_has_the_hash_of_the_weights_after_its_step(run_in):
+    result = run_in(spsa_experiment({"hash_every": 3}, federation={"rounds": 6}))
+    digests = [record.digest for record in read_records((result.folder / "updates.log").read_bytes())]
+    assert [len(digest) for digest in digests] == [0, 0, 32, 0, 0, 32]
+    assert digests[-1] == sha256(final_state(result)["model"].numpy().astype("<f4").tobytes()).digest()
 
 
 def test_the_level_changes_only_beyond_its_thresholds():

@@ -142,6 +142,14 @@ def test_a_run_that_cannot_evaluate_says_that_its_metrics_are_older(interrupt, i
 
 
 @pytest.mark.extra
+def test_a_stopped_run_does_not_evaluate_a_state_that_would_fill_the_memory(interrupted, monkeypatch):
+    monkeypatch.setattr(final_evaluation, "free_bytes", lambda: 100)
+    result = interrupted(press_ctrl_c)
+    assert (result.state, result.metrics) == ("stopped", result.records[1].metrics)
+    assert is_warned(result)
+
+
+@pytest.mark.extra
 def test_a_second_ctrl_c_during_the_evaluation_leaves_a_result(interrupted, monkeypatch, tmp_path):
     monkeypatch.setattr(StarLoop, "evaluate_committed", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):

@@ -159,6 +159,14 @@ def test_tensors_that_need_not_change_are_not_named(tables, tmp_path):
     assert Topic.UNCHANGED not in topics(fedgen.run(experiment(**tables), tmp_path / "run"))
 
 
+@pytest.mark.extra
+def test_lora_is_advised_to_take_a_second_step(tmp_path):
+    lora = {"name": net, "trained": {"name": "lora", "rank": 2}}
+    one_step = experiment(model=lora, federation={"rounds": 1, "cohort": 1.0}, **rate(0.3, steps=1))
+    assert "never changed; run more rounds" in " ".join(fedgen.run(one_step, tmp_path / "a").warnings)
+    assert Topic.UNCHANGED not in topics(fedgen.run(one_step.replace(federation={"rounds": 2}), tmp_path / "b"))
+
+
 def test_embeddings_that_the_median_freezes_are_named(tmp_path):
     own_tokens = (3 * (torch.arange(360) // 50 % 6) + Y)[:, None]
     frozen = experiment(data=data(own_tokens), model=embedded, aggregation={"rule": "median", "f": 1})
