@@ -39,7 +39,7 @@ from fedgen.machine.process import prepare_process
 from fedgen.native.library import missing
 from fedgen.registry import build
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal

@@ -35,7 +35,7 @@ from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.readers import add_readers
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal

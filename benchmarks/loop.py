@@ -30,7 +30,7 @@ from benchmarks.helpers.harness import ENVIRONMENT, ROOT, header, table
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal

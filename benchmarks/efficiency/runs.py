@@ -16,7 +16,7 @@ from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.run.loops import check_federation, loop_of
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal

@@ -30,12 +30,13 @@ from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip, remove_absent_peers
 from fedgen.server.rounds.gossip_finish import note_isolation, summarise_peers
 from fedgen.server.rounds.gossip_setup import shard_state
-from fedgen.server.rounds.loop import Control, Loop, Session, Stopwatch
+from fedgen.server.rounds.loop import Control, Loop, Stopwatch
 from fedgen.server.rounds.measures import evaluate_all_peers
 from fedgen.server.rounds.outcome import Outcome
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.rule_events import log_if_cohort_exceeds_f, log_resampled_attackers, log_rule_decision
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.spsa.commutative import add_units, compute_units

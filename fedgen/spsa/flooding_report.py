@@ -12,7 +12,7 @@ from fedgen.basics.notes import WarningNote
 from fedgen.exhibits import Table
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Tensors
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.file_names import LINKS
 from fedgen.spsa.exhibits import SECTION
 from fedgen.spsa.flooding import Flood

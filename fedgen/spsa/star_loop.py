@@ -12,7 +12,8 @@ from fedgen.federation import Federation
 from fedgen.machine.device import HOST
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Interrupt, Pool, SerialPool
-from fedgen.server.rounds.loop import Control, Session
+from fedgen.server.rounds.loop import Control
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.replica_pool import ReplicaPool, ReplicatedModel, build_lazy_state

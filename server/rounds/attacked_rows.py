@@ -9,7 +9,7 @@ from fedgen.clients.compressing import DECODED_ROWS, CompressCrafted, crafted_me
 from fedgen.contracts import Broadcast, Rows
 from fedgen.rows import ComputedRows, Select
 from fedgen.server.rounds.collect_results import ExchangeResults
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 
 MAX_COMPUTED_VALUES = 1 << 24
 """The largest number of attacked values that are kept beside the original ones, which is 67 MB in float32."""

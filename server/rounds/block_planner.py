@@ -36,8 +36,8 @@ from fedgen.server.pools.placement import (
     split_into_subtrees,
 )
 from fedgen.server.pools.pool import BlockFailure, FindPrefetches, TaskItems
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.plans import Plan, run_plans
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
 
 TINY_ROW_BYTES = 256

@@ -25,9 +25,9 @@ from torch import Tensor
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.buffer_training import BufferTrainer
 from fedgen.server.rounds.dispatch import ARRIVES, LATE, LOST, TimedDispatch
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.model_versions import keep_versions
 from fedgen.server.rounds.outcome import Outcome
+from fedgen.server.rounds.session import Session
 from fedgen.tracking.record import RoundRecord
 
 FLIGHTS = "flights"

@@ -24,8 +24,8 @@ from fedgen.contracts import Broadcast
 from fedgen.server.pools.placement import assign_consecutive_to_nodes
 from fedgen.server.pools.pool import BlockFailure, Interrupt, SerialPool, TaskItems
 from fedgen.server.rounds.failures import find_earlier_failures
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.model_versions import load_version
+from fedgen.server.rounds.session import Session
 
 _ResultsByClient = dict[int, StaleUpdate | BlockFailure]
 """The first client of a block -> its result. Unlike the block's number, that key is known before its round."""

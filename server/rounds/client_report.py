@@ -13,7 +13,7 @@ from fedgen.federation import Federation
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.honest_clients import honest_among
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.file_names import CLIENTS
 from fedgen.server.words import members_of, metric_label, upper_first
 

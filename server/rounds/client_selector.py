@@ -18,7 +18,7 @@ from fedgen.errors import FedgenError
 from fedgen.parameters import Array, Tensors
 from fedgen.scheduling.selection import Candidates
 from fedgen.server.rounds.client_timing import ClientTiming
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.words import round_name
 from fedgen.settings.conflicts import why_no_losses
 

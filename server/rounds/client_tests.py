@@ -35,8 +35,8 @@ from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.client_report import log_clients
 from fedgen.server.rounds.client_summary import summarise_clients
 from fedgen.server.rounds.honest_clients import honest_participants, without_away
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
+from fedgen.server.rounds.session import Session
 from fedgen.tracking.record import Metrics
 from fedgen.training.personal_model import HAS_PERSONAL, PERSONAL
 

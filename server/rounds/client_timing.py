@@ -6,8 +6,8 @@ from math import inf
 
 from fedgen.contracts import Broadcast
 from fedgen.parameters import Array
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.message_bytes import broadcast_bytes, row_bytes
+from fedgen.server.rounds.session import Session
 
 UPLOAD_BYTES = "upload_bytes"
 """The name in `RunState.schedule` of the last round's mean message size, if the sizes vary."""

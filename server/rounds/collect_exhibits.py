@@ -16,8 +16,8 @@ from fedgen.evaluation.measure import exhibits_of
 from fedgen.exhibits import KINDS, ReportItem
 from fedgen.machine.generator import isolated_rng
 from fedgen.server.pools.pool import WorkLost
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.presence import counted_participants
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import flatten_memories
 from fedgen.settings.choice import name_with_wrappers
 from fedgen.tracking.record import RoundRecord

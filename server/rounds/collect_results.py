@@ -34,8 +34,8 @@ from fedgen.server.pools.pool import BlockFailure, Result, Shared, TaskItems
 from fedgen.server.pools.sliced_rows import Reorder
 from fedgen.server.rounds.block_planner import BlockPlanner
 from fedgen.server.rounds.failures import find_earlier_failures, note_failures
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.plans import Plan
+from fedgen.server.rounds.session import Session
 from fedgen.server.words import round_name
 
 NO_CLIENTS = torch.empty(0, dtype=torch.int64)

@@ -9,9 +9,9 @@ import numpy as np
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array
 from fedgen.server.rounds.links import Transfers
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_training import PeersAfterTraining
+from fedgen.server.rounds.session import Session
 from fedgen.topology.graph import Matrix, list_edges
 
 

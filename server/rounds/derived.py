@@ -28,7 +28,7 @@ from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism, apply_to_sent
 from fedgen.rows import LocalRows
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 
 
 class TooFewRows(Exception):

@@ -9,7 +9,7 @@ from torch import Tensor
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation.byzantine_bound import byzantine_exposure
 from fedgen.parameters import Array
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.topology.graph import Matrix
 
 

@@ -23,9 +23,9 @@ from fedgen.server.rounds.client_selector import ClientSelector, Polls
 from fedgen.server.rounds.client_timing import UPLOAD_BYTES, ClientTiming
 from fedgen.server.rounds.clock import NOW, float64_tensor, read_clock_s, with_simulated_time
 from fedgen.server.rounds.collect_results import NO_CLIENTS
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.message_bytes import message_sizes, row_bytes, static_bytes
 from fedgen.server.rounds.outcome import Outcome
+from fedgen.server.rounds.session import Session
 from fedgen.tracking.record import RoundRecord
 
 ARRIVES, LOST, LATE = range(3)

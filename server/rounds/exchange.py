@@ -26,10 +26,10 @@ from fedgen.server.rounds.attacked_rows import encode_attacked_rows
 from fedgen.server.rounds.collect_results import ExchangeResults, collect_results
 from fedgen.server.rounds.derived import TooFewRows, note_rejected
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.outcome import Outcome
 from fedgen.server.rounds.server_inbox import build_inbox, empty_inbox, with_privacy_mechanism
 from fedgen.server.rounds.server_tasks import call_on_worker_gpu, server_keeps_client_state, train_on_root_samples
+from fedgen.server.rounds.session import Session
 
 
 def exchange(session: Session, broadcast: Broadcast, blocks: list[Tensor]) -> Outcome:

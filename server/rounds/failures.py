@@ -10,8 +10,8 @@ from fedgen.clients.cohort import BlockReport
 from fedgen.errors import FedgenError
 from fedgen.server.early_stopping import REJECTED_UPDATES
 from fedgen.server.pools.pool import BlockFailure
-from fedgen.server.rounds.loop import Session
-from fedgen.server.words import round_name
+from fedgen.server.rounds.session import Session
+from fedgen.server.words import members_of, round_name
 
 SMALL_COHORT = 3
 """So few clients may all fail by chance, although the others work."""
@@ -53,7 +53,7 @@ def note_failures(
     have_all_failed = bool(failed) and len(failed) == sum(map(len, blocks))
     if raise_if_all_fail and have_all_failed and not _may_be_chance(session, len(failed)):
         client, reason = next(iter(failed.items()))
-        plural_noun = session.participant_noun  # "clients" or "peers"
+        plural_noun = members_of(session.federation.experiment.federation.mode)  # "clients" or "peers"
         raise FedgenError(
             f"{round_name(round)}: all {len(failed)} {plural_noun} failed; {plural_noun.removesuffix('s')} {client}: "
             f"{reason}{session.custom_code_hint(reason)}"

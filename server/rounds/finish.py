@@ -22,8 +22,9 @@ from fedgen.clients.cohort import BlockReport
 from fedgen.contracts import Broadcast, Inbox
 from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
-from fedgen.server.rounds.loop import Session, Stopwatch
+from fedgen.server.rounds.loop import Stopwatch
 from fedgen.server.rounds.rejections import with_rejections
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.spending import charge_exchange, explain_overspending
 from fedgen.server.rounds.undefined import screen_metrics
 from fedgen.server.store.checkpoint import RunState

@@ -29,7 +29,7 @@ from fedgen.server.rounds.gossip_setup import run_setup_exchange, shard_state
 from fedgen.server.rounds.inbox_sizes import check_inbox_sizes
 from fedgen.server.rounds.late_messages import LateMessages
 from fedgen.server.rounds.links import Transfers
-from fedgen.server.rounds.loop import Loop, Session, Stopwatch
+from fedgen.server.rounds.loop import Loop, Stopwatch
 from fedgen.server.rounds.measures import evaluate_all_peers
 from fedgen.server.rounds.method_evaluation import run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_clock import PeerClock
@@ -39,6 +39,7 @@ from fedgen.server.rounds.peer_training import train_and_send
 from fedgen.server.rounds.presence import PeerPresence, counted_after_round, counted_participants
 from fedgen.server.rounds.rejoin import Refreshes, refresh_models
 from fedgen.server.rounds.rule_events import log_if_inboxes_exceed_f, log_resampled_attackers
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 from fedgen.topology.graph import Matrix
 from fedgen.tracking.record import Metrics, RoundRecord, Traffic

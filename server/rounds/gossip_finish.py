@@ -17,7 +17,7 @@ from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.links import Transfers
-from fedgen.server.rounds.loop import Session, Stopwatch
+from fedgen.server.rounds.loop import Stopwatch
 from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers
 from fedgen.server.rounds.method_evaluation import run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_merging import PeersAfterMerge
@@ -26,6 +26,7 @@ from fedgen.server.rounds.peer_training import PeersAfterTraining
 from fedgen.server.rounds.peers import build_accounting_inbox
 from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.presence import PeerPresence
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import Metrics, RoundRecord, Traffic

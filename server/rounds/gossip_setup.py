@@ -21,9 +21,10 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.honest_clients import honest_participants
-from fedgen.server.rounds.loop import Session, Stopwatch
+from fedgen.server.rounds.loop import Stopwatch
 from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers
 from fedgen.server.rounds.peer_clock import PeerClock
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.tracking.record import Metrics, RoundRecord, Traffic
 

@@ -19,9 +19,9 @@ from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.honest_clients import without_away
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import TEST_SET, average_over_peers, join_peer_metrics
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import Metrics

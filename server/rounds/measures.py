@@ -22,8 +22,8 @@ from fedgen.federation.evaluation_sets import Evaluation, with_domain_means
 from fedgen.parameters import Tensors
 from fedgen.server.metric_directions import directions, worst_case_names
 from fedgen.server.pools.pool import TaskItems
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.undefined import FOR_SOME_BATCHES, FOR_SOME_PARTICIPANTS, may_be_undefined, note_undefined
 from fedgen.server.store.client_store import PIECE_BYTES
 from fedgen.tracking.record import Metrics

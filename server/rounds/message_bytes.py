@@ -15,8 +15,8 @@ from math import prod
 
 from fedgen.contracts import Broadcast
 from fedgen.parameters import Layout
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.outcome import Outcome
+from fedgen.server.rounds.session import Session
 from fedgen.tracking.record import Traffic
 
 

@@ -16,8 +16,8 @@ from fedgen.contracts.method import CLIENT
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.honest_clients import honest_participants
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
+from fedgen.server.rounds.session import Session
 from fedgen.tracking.record import Metrics
 
 

@@ -11,7 +11,7 @@ from fedgen.clients.remote import fetch_remote
 from fedgen.contracts import Broadcast
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 
 VERSION_PREFIX = "version."
 """`RunState.schedule` has the tensors of earlier broadcasts as "version.<number>.<name>"."""

@@ -18,8 +18,8 @@ from fedgen.clients.sharded import replace_rows, select_rows
 from fedgen.compression.channel import DecodedRows
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peers import models_as_messages
+from fedgen.server.rounds.session import Session
 
 
 @dataclass(frozen=True)

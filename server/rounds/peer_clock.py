@@ -13,8 +13,8 @@ import numpy as np
 from fedgen.parameters import Array
 from fedgen.server.rounds.clock import NOW, float64_tensor, read_clock_s, with_simulated_time
 from fedgen.server.rounds.links import Transfers
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.rejoin import Refreshes
+from fedgen.server.rounds.session import Session
 from fedgen.tracking.record import RoundRecord
 
 MIN_ONLINE_PEERS = 2

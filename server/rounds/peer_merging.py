@@ -47,9 +47,9 @@ from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.pools.shared_memory import is_in_shared_memory
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peers import TableBuilder, build_plan_items, copy_table, run_plans_by_block
 from fedgen.server.rounds.plans import Plan
+from fedgen.server.rounds.session import Session
 from fedgen.server.words import round_name
 from fedgen.topology.graph import Matrix
 

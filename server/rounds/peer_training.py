@@ -31,12 +31,12 @@ from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure
 from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.failures import note_failures
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_attack import AttackedMessages, attack_all_messages
 from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.rounds.peer_workers import BlockResult, train_blocks
 from fedgen.server.rounds.peers import TableBuilder, copy_table, models_as_messages
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit, commit_clients
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 
 

@@ -33,10 +33,10 @@ from fedgen.server.pools.pool import BlockFailure, FindPrefetches
 from fedgen.server.pools.shared_memory import is_in_shared_memory
 from fedgen.server.rounds.collect_results import map_blocks
 from fedgen.server.rounds.failures import find_earlier_failures
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.node_storage import NodePeerStorage
 from fedgen.server.rounds.peers import build_plan_items, run_plans_by_block
 from fedgen.server.rounds.plans import Plan
+from fedgen.server.rounds.session import Session
 
 BlockResult = tuple[BlockReport, Models] | BlockFailure
 

@@ -20,9 +20,9 @@ from fedgen.federation.components import Components
 from fedgen.machine.device import place_rows
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure, FindPrefetches, Item, Result, TaskItems
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_storage import PeerStorage
 from fedgen.server.rounds.plans import Plan, run_plans
+from fedgen.server.rounds.session import Session
 
 
 class TableBuilder:

@@ -18,7 +18,7 @@ from fedgen.clients.cohort import BlockReport
 from fedgen.clients.sharded import Sharded, as_sharded, select_rows, write_rows
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 
 

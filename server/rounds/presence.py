@@ -27,7 +27,7 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.clock import read_clock_s
 from fedgen.server.rounds.honest_clients import honest_participants
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 
 LAST_ACTIVE, HAS_TRAINED = "last_active", "has_trained"

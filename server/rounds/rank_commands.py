@@ -41,7 +41,7 @@ from fedgen.server.pools.rank import Rank
 from fedgen.server.pools.rank_messages import INLINE_BYTES
 from fedgen.server.pools.rank_pool import CollectiveTransport, RankPool
 from fedgen.server.rounds.checksums import compute_checksums
-from fedgen.server.rounds.loop import Loop, Session
+from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.rank_records import (
     JournalCalls,
     RankClients,
@@ -50,6 +50,7 @@ from fedgen.server.rounds.rank_records import (
     RoundReport,
     TensorPlaceholder,
 )
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import RoundRecord
 

@@ -20,7 +20,8 @@ from fedgen.clients.remote import Form
 from fedgen.clients.sharded import form_of
 from fedgen.parameters import Tensors
 from fedgen.privacy.ledger import Ledger
-from fedgen.server.rounds.loop import Loop, Session
+from fedgen.server.rounds.loop import Loop
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.client_store import ClientStore
 from fedgen.tracking.record import Event, RoundRecord
 

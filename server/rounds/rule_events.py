@@ -14,7 +14,7 @@ from fedgen.federation.byzantine_bound import byzantine_exposure
 from fedgen.parameters import Array
 from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed_in_inboxes
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.topology.graph import Matrix
 from fedgen.tracking.record import Metrics as Metrics
 

@@ -27,7 +27,7 @@ from fedgen.contracts.reply import from_private_form
 from fedgen.privacy.release import MechanismContext, private_parts
 from fedgen.rows import LocalRows, total
 from fedgen.server.rounds.derived import RowDerivation, note_rejected
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 
 
 def build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> Inbox:

@@ -15,7 +15,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import BlockFailure, Result, results_or_raise
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.words import round_name
 from fedgen.training.learner import Learner
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 
 from fedgen.clients.remote import fetch_remote
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.outcome import Outcome
+from fedgen.server.rounds.session import Session
 
 
 def explain_skip(session: Session, outcome: Outcome) -> str:

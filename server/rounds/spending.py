@@ -23,7 +23,7 @@ from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import find_derivation
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.words import round_name
 
 EPSILON_TOLERANCE = 1e-6

@@ -24,13 +24,14 @@ from fedgen.server.rounds.derived import TooFewRows
 from fedgen.server.rounds.dispatch import Dispatch, TimedDispatch
 from fedgen.server.rounds.exchange import exchange
 from fedgen.server.rounds.finish import RoundResult, finish_round
-from fedgen.server.rounds.loop import Loop, Session, Stopwatch
+from fedgen.server.rounds.loop import Loop, Stopwatch
 from fedgen.server.rounds.measures import evaluate_server
 from fedgen.server.rounds.message_bytes import count_traffic
 from fedgen.server.rounds.method_evaluation import run_method_evaluator
 from fedgen.server.rounds.outcome import Outcome
 from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.rule_events import log_if_cohort_exceeds_f, log_resampled_attackers, log_rule_decision
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.skipped_rounds import explain_skip
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.rounds.unlearning import unlearn_if_wanted

@@ -21,8 +21,8 @@ from fedgen.federation import Federation
 from fedgen.parameters import Array
 from fedgen.server.rounds.link_queues import LinkQueues
 from fedgen.server.rounds.links import Transfers
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_training import PeersAfterTraining
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.tick_durations import draw_message_delays, draw_training_ticks, seconds_to_ticks
 from fedgen.server.rounds.tick_state import NO_MESSAGE, TickState
 

@@ -13,7 +13,7 @@ from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.evaluation.metric_names import in_words
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.honest_clients import honest_among
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.undefined import FOR_SOME_PARTICIPANTS, log_divergence, may_be_undefined, note_undefined
 from fedgen.server.words import format_count
 from fedgen.tracking.record import Metrics as Metrics

@@ -18,7 +18,7 @@ from math import isfinite, isnan
 from fedgen.basics.notes import WarningNote
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.federation import Federation
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.tracking.record import Metrics
 
 FOR_SOME_BATCHES = "undefined for some batches, which its mean leaves out; for one value per set, use training.evaluate"

@@ -7,7 +7,7 @@ from torch import Tensor
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors, canonical
 from fedgen.server.pools.pool import results_or_raise
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.words import round_name
 from fedgen.training.unlearning import unlearn_backdoors
 

@@ -6,7 +6,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import results_or_raise
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import digest
 
 

@@ -36,13 +36,14 @@ from fedgen.server.rounds.gossip import Gossip, broadcast_after_refreshes
 from fedgen.server.rounds.gossip_finish import MessageCounts, finish_gossip_round
 from fedgen.server.rounds.gossip_setup import run_setup_exchange
 from fedgen.server.rounds.link_queues import LinkQueues
-from fedgen.server.rounds.loop import Session, Stopwatch
+from fedgen.server.rounds.loop import Stopwatch
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
 from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
 from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.rejoin import Refreshes, refresh_models
 from fedgen.server.rounds.rule_events import log_if_inboxes_exceed_f, log_resampled_attackers
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.tick_durations import draw_training_ticks, seconds_to_ticks
 from fedgen.server.rounds.tick_sending import send_messages
 from fedgen.server.rounds.tick_state import (

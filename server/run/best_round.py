@@ -18,8 +18,9 @@ from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation import Federation
 from fedgen.server.early_stopping import Lead, Stopping, choosers
 from fedgen.server.metric_directions import directions, reported_metrics
-from fedgen.server.rounds.loop import Loop, Session
+from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.presence import counted_participants
+from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import BEST, MODEL
 from fedgen.server.store.model_file import needs_frozen_weights, write_model

@@ -26,8 +26,9 @@ from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Pool, WorkLost
 from fedgen.server.pools.ray_group import RayGroup
 from fedgen.server.rounds import rank_commands
-from fedgen.server.rounds.loop import Loop, Session
+from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.rank_records import JournalCalls, RoundReport, TensorPlaceholder
+from fedgen.server.rounds.session import Session
 from fedgen.server.run.observers import Counted
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import PIECE_BYTES

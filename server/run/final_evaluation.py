@@ -18,7 +18,8 @@ from fedgen.errors import FedgenError, StopRequested
 from fedgen.machine.device import on_host
 from fedgen.server.pools.limits import free_bytes
 from fedgen.server.pools.pool import SerialPool
-from fedgen.server.rounds.loop import Loop, Session
+from fedgen.server.rounds.loop import Loop
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.undefined import screen_metrics
 from fedgen.server.run.scoring import Scorer, is_scored, scores_rows, with_saved_metrics
 from fedgen.server.store.checkpoint import RunState

@@ -38,7 +38,8 @@ from fedgen.server.pools.pool import Interrupt, Pool, StopRequested, TaskFailed,
 from fedgen.server.pools.shared_memory import ReusableBuffers
 from fedgen.server.pools.worker_output import append_output, copying_output
 from fedgen.server.rounds.collect_exhibits import note_exhibits
-from fedgen.server.rounds.loop import Control, Session
+from fedgen.server.rounds.loop import Control
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.spending import draws_noise, explain_overspending
 from fedgen.server.run import guard
 from fedgen.server.run.backend import Backend

@@ -38,8 +38,8 @@ from fedgen.rows import columns_of
 from fedgen.server.pools.limits import free_bytes
 from fedgen.server.pools.pool import Interrupt, Item, Pool, results_or_raise
 from fedgen.server.pools.worker_records import SHIPPED_BYTES_MOST
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import reduce_to_metrics
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.undefined import without_undefined
 from fedgen.server.run.raw_check import RawCheck, check_raw_samples, mismatch
 from fedgen.server.run.trained_model import read_preparation, saved_model

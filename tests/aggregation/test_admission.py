@@ -30,7 +30,7 @@ from fedgen.registry import members, parameters
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.report.page import write_report
 from fedgen.server.report.run_record import RunFolder
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run.result import Result
 from fedgen.server.store.checkpoint import RunState

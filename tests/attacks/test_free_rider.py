@@ -12,10 +12,10 @@ from fedgen.attacks.free_rider import FreeRider
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.gossip import Gossip
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_storage import LocalPeerStorage
 from fedgen.server.rounds.peer_training import train_and_send
 from fedgen.server.rounds.rejoin import refresh_models
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.virtual_time import VirtualTime
 from fedgen.server.store.checkpoint import RunState
 

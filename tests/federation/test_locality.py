@@ -24,7 +24,7 @@ from fedgen.federation.samples import Loaded
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.run.loops import loop_of
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal

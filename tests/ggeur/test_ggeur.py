@@ -53,7 +53,7 @@ def experiment(ggeur: dict[str, Any] | None = None, **tables: dict[str, Any]) ->
 def state_after_setup(federation: Federation) -> dict[str, Tensor]:
     """Return the server's state after the setup exchange, without starting a run."""
     from fedgen.server.pools.pool import Interrupt, SerialPool
-    from fedgen.server.rounds.loop import Session
+    from fedgen.server.rounds.session import Session
     from fedgen.server.rounds.star import StarLoop
     from fedgen.server.store.checkpoint import RunState
 

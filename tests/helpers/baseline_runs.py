@@ -11,7 +11,7 @@ from torch import nn
 from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.run.loops import loop_of
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.journal import Journal

@@ -22,7 +22,7 @@ from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeR
 from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.rounds.gossip import Gossip
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.virtual_time import VirtualTime
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import resume

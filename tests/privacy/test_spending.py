@@ -18,7 +18,7 @@ from fedgen.privacy.accountant import epsilon
 from fedgen.privacy.ledger import Ledger, epsilon_of
 from fedgen.privacy.noise import NoisySums
 from fedgen.server.rounds import star
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint

@@ -23,7 +23,7 @@ from fedgen.flower.messages import call, context_of
 from fedgen.flower.method import FlowerApp
 from fedgen.machine.generator import own_global_generators
 from fedgen.server.pools.pool import BlockFailure, TaskItems
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 
 POLLING_S = 5.0
 """A ServerApp that only sleeps and asks for the nodes for so long waits for more nodes than there are."""

@@ -32,9 +32,10 @@ from fedgen.flower.server.series import Key, MetricSeries
 from fedgen.machine.generator import seed_global_generators
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.finish import RoundResult, finish_round
-from fedgen.server.rounds.loop import Control, Session, Stopwatch
+from fedgen.server.rounds.loop import Control, Stopwatch
 from fedgen.server.rounds.peers import build_accounting_inbox
 from fedgen.server.rounds.rule_events import log_resampled_attackers
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.rounds.undefined import note_not_finite
 from fedgen.server.store.checkpoint import RunState

@@ -28,8 +28,8 @@ from fedgen.flower.server.reply_kind import ReplyKind, bypasses_arrays
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.rule_events import log_if_cohort_exceeds_f, log_rule_decision
+from fedgen.server.rounds.session import Session
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.sections import AggregationSection
 

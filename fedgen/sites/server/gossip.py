@@ -19,9 +19,10 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.failures import note_failures
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.gossip import Gossip
-from fedgen.server.rounds.loop import Session, Stopwatch
+from fedgen.server.rounds.loop import Stopwatch
 from fedgen.server.rounds.peers import build_accounting_inbox
 from fedgen.server.rounds.pending_state import PendingState, commit_clients
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.sites.client.peer import BODY

@@ -13,10 +13,10 @@ from fedgen.parameters import Tensors
 from fedgen.server.rounds.client_summary import summarise_clients
 from fedgen.server.rounds.client_tests import evaluate_blocks, evaluate_clients
 from fedgen.server.rounds.finish import RoundResult
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.measures import evaluate_server
 from fedgen.server.rounds.method_evaluation import run_method_evaluator
 from fedgen.server.rounds.pending_state import PendingState
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.tracking.record import Metrics

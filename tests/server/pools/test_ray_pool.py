@@ -32,7 +32,7 @@ from fedgen.server.pools.ray_pool import RayPool
 from fedgen.server.pools.ray_workers import WorkerPlaces
 from fedgen.server.pools.sliced_rows import SlicedRows
 from fedgen.server.rounds.exchange import exchange
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.server.run.chaos import descendants
 from fedgen.server.screen.run_view import PlainView

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from fedgen import Experiment
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 
 
 def test_a_loss_with_parameters_is_named():

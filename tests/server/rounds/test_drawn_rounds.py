@@ -14,8 +14,8 @@ from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds import gossip, star, virtual_time
-from fedgen.server.rounds.loop import Session
 from fedgen.server.rounds.peer_clock import PeerClock
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.tick_state import ARRIVAL_TICK, RECEIVER, SENDER, TickState
 from fedgen.server.run.loops import loop_of
 from fedgen.server.store import checkpoint

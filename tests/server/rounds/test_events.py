@@ -18,7 +18,7 @@ from fedgen.clients.peers import Messages
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds.loop import Session
+from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.tick_state import MESSAGE_INDEX, NO_MESSAGE, RECEIVER, SENDER, SENT_TICK, TickState
 from fedgen.server.rounds.virtual_time import VirtualTime, _weigh_deliveries
 from fedgen.server.store.checkpoint import RunState, load_newest
