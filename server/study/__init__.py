@@ -2,7 +2,8 @@
 
 `sweep.py` takes these steps: `table.py` validates [sweep], `plan.py` expands it into runs, `matching.py` finds those
 that are stored, `unchanged.py` checks their code and data, and `runner.py` executes the others on a `RunPool`.
-`study.py` reads the result. A stress test (`stress.py`) plans its cases, runs them as a study, and scores them.
+`finish.py` writes the result, and `study.py` reads it. A stress test (`stress.py`) plans its cases, runs them as a
+study, and scores them.
 
 May import the packages store, pools, screen, run, compare and report, and the modules beside these packages.
 """

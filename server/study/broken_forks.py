@@ -8,8 +8,10 @@ from functools import partial
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation.samples import load_dataset
 from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
-from fedgen.server.pools.fork_watch import ForkWatch, fails_only_in_fork
+from fedgen.server.pools.fork_watch import fails_only_in_fork
 from fedgen.server.pools.pool import Interrupt, StopRequested
+from fedgen.server.study.messages import Ended, RunMessage
+from fedgen.server.study.pool_process import PoolProcess
 from fedgen.settings.experiment import Experiment
 
 
@@ -19,15 +21,28 @@ class ForkExaminer:
     def __init__(self) -> None:
         self._tried: set[str] = set()
 
-    def is_stuck(self, watch: ForkWatch, experiment: Experiment, has_loaded_data: bool, interrupt: Interrupt) -> bool:
-        """Return whether a silent fork will never answer."""
+    def is_stuck(self, process: PoolProcess, experiment: Experiment, interrupt: Interrupt) -> bool:
+        """Return whether a silent process is a fork that will never answer."""
+        watch = process.hang_watch
+        if watch is None:  # it was spawned
+            return False
         watch.look()
         if watch.is_deadlocked:
             BROKEN_FORKS.symptom = f"a forked process was deadlocked, probably as {CAUSE}"
             return True
-        return not has_loaded_data and watch.is_suspect and self.cannot_load(experiment, interrupt)
+        return not process.has_loaded_data and watch.is_suspect and self._cannot_load(experiment, interrupt)
 
-    def cannot_load(self, experiment: Experiment, interrupt: Interrupt) -> bool:
+    def has_failed_because_forked(
+        self, process: PoolProcess, message: RunMessage | None, experiment: Experiment, interrupt: Interrupt
+    ) -> bool:
+        """Return whether a fork's message, or None for its death, shows that forks cannot load the data."""
+        if not process.is_fork or process.has_loaded_data:
+            return False
+        has_died = message is None
+        has_data_error = isinstance(message, Ended) and "data.dataset" in message.message
+        return (has_died or has_data_error) and self._cannot_load(experiment, interrupt)
+
+    def _cannot_load(self, experiment: Experiment, interrupt: Interrupt) -> bool:
         """Return whether forks are known to be broken, or fail at loading the data, which this process can do."""
         name = experiment.data.dataset.name
         if names_custom_code(name) and name not in self._tried:

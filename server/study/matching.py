@@ -5,29 +5,27 @@ differ in their settings and defaults, so one experiment can have several ids. `
 
 1. The planned runs get the defaults with which the study began.
 2. The *candidates* of a planned run are the stored runs with an id that any version would give it.
-3. Old ids leave out the settings that were added later, so these are compared by their values.
+3. Old ids leave out the settings that were added later, so these are compared by their values. The match is *exact* if
+   they are equal, and *approximate* if they differ only in settings that the stored run lacked, or in its data reader.
 
 Suppose that a study began with `aggregation.f = 0` as the default, which is now "auto". Step 1 gives the planned runs
-f = 0, steps 2 and 3 find their folders, and `StoredRuns.warnings` says that the study keeps this value.
+f = 0, and steps 2 and 3 find their folders.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from fedgen.basics.json_types import Table
-from fedgen.basics.notes import WarningNote
 from fedgen.server.compare.differences import result_affecting_settings
-from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.plan import PlannedRun, compute_run_id, short_id
 from fedgen.server.study.stored_settings import StoredSettings
 from fedgen.settings import completion
-from fedgen.settings.choice import format_value
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.identity import stored_identities
 
@@ -44,15 +42,16 @@ class StoredRuns:
     def __init__(self, folder: Path) -> None:
         exists = (folder / file_names.STUDY).exists()
         self._index = Index.read(folder) if exists else Index(folder, name="", base={}, axes=(), runs={})
-        self._stored = {name: StoredSettings.read(self._index, name) for name in self._index.runs}
-        self._earlier_defaults = {default for run in self._stored.values() for default in run.earlier_defaults}
+        self._settings_by_name = {name: StoredSettings.read(self._index, name) for name in self._index.runs}
+        all_stored = self._settings_by_name.values()
+        self._earlier_defaults = {default for run in all_stored for default in run.earlier_defaults}
         # This has one set of keys for each version that has stored runs here: those which that version lacked.
-        self._missing_keys_per_version = {run.keys_added_later for run in self._stored.values()}
+        self._missing_keys_per_version = {run.keys_added_later for run in all_stored}
         self._names_by_id = _group_names_by_id(self._index)
 
     def match(self, planned: Sequence[PlannedRun]) -> list[PlannedRun]:
-        """Give runs the study's defaults, and the names of their stored runs, which may have fewer rounds."""
-        if not self._stored:
+        """Return the runs with the study's defaults. One that has a match, even with fewer rounds, takes its name."""
+        if not self._settings_by_name:
             return list(planned)
         runs = [self._run_with_earlier_defaults(run) for run in planned]
         names: dict[int, str] = {}
@@ -82,15 +81,12 @@ class StoredRuns:
         return result.model_copy(update={"model": experiment.model})
 
     def _find_matches(self, runs: Sequence[PlannedRun]) -> list[tuple[int, str]]:
-        """Return the pairs (position in `runs`, name of a stored run) that match, the exact ones first.
-
-        An approximate match differs only in settings that the stored run's version did not have, or in the reader.
-        """
+        """Return the pairs (position in `runs`, name of a stored run) that match, the exact ones first."""
         round_counts = self._continuable_round_counts(runs)
         exact, approximate = [], []
         for position, run in enumerate(runs):
             for name in self._find_candidates(run.experiment, round_counts):
-                stored = self._stored[name]
+                stored = self._settings_by_name[name]
                 differing_keys = stored.differing_keys(run.experiment)
                 if not differing_keys:
                     exact.append((position, name))
@@ -119,41 +115,14 @@ class StoredRuns:
             for identity in sorted(identities):
                 yield from self._names_by_id.get(short_id(identity, round_count), ())
 
-    def warnings(self, planned: Sequence[PlannedRun], matched: Sequence[PlannedRun]) -> list[WarningNote]:
-        """Warn of each setting in which `matched`, the result of `match(planned)`, keeps an earlier version's value."""
-        counts = Counter[str]()
-        for planned_run, matched_run in zip(planned, matched, strict=True):
-            kept = _replaced_defaults(planned_run, matched_run) | self._differing_stored_values(matched_run)
-            counts.update(f"{key} = {format_value(value)}" for key, value in kept.items())
-        return [
-            WarningNote(
-                f"an earlier version began this study, so {count} of its {len(matched)} runs keep {setting}; write "
-                "that setting, or name another folder for the current default"
-            )
-            for setting, count in counts.items()
-        ]
-
-    def _differing_stored_values(self, run: PlannedRun) -> Table:
-        """Return {dotted key: stored value} of the differences of an approximate match that has begun."""
-        stored = self._stored.get(run.name)
+    def differing_stored_values(self, run: PlannedRun) -> Table:
+        """Return {dotted key: stored value} of the settings in which a matched run differs from its folder."""
+        stored = self._settings_by_name.get(run.name)
         if stored is None or not (self._index.folder / file_names.RUNS / run.name).is_dir():
             return {}
         reported_elsewhere = {LEGACY_ARGUMENTS_KEY, *DATA_READER_KEYS}
         keys = stored.differing_keys(run.experiment) - reported_elsewhere
         return {key: stored.compared_values.get(key) for key in sorted(keys)}
-
-
-def _replaced_defaults(planned: PlannedRun, matched: PlannedRun) -> Table:
-    """Return {dotted key: value} of the earlier defaults that step 1 has given a run."""
-    if matched.id == planned.id:
-        return {}
-    return changed_settings(_versioned_settings(planned.experiment), _versioned_settings(matched.experiment))
-
-
-def _versioned_settings(experiment: Experiment) -> dict[str, object]:
-    """Return {dotted key: value} of the settings that some version has added, or has given a new default."""
-    tables = completion.with_equivalent_defaults(experiment.model_dump())  # ignores new defaults that mean the same
-    return {setting.path: setting.value for setting in completion.declared_settings(tables)}
 
 
 def _group_names_by_id(index: Index) -> dict[str, list[str]]:

@@ -18,12 +18,7 @@ from fedgen.basics.json_types import Table
 from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.labels import format_distinctly, short_names
-from fedgen.server.study.conditions import (
-    Point,
-    Tables,
-    check_conditions,
-    check_labels,
-)
+from fedgen.server.study.conditions import Point, Tables, check_conditions, check_labels
 from fedgen.server.study.points import enumerate_points
 from fedgen.server.study.table import Sweep, parse_sweep
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides

@@ -8,12 +8,7 @@ from itertools import product
 from math import exp, log, log10
 from typing import Any
 
-from fedgen.server.study.conditions import (
-    NO_TABLES,
-    Point,
-    Tables,
-    matches,
-)
+from fedgen.server.study.conditions import NO_TABLES, Point, Tables, matches
 from fedgen.server.study.table import SEED, Random, Sweep
 
 

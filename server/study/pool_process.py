@@ -25,9 +25,9 @@ from fedgen.server.pools.fork_server import fork_server, has_fresh_server, spawn
 from fedgen.server.pools.fork_watch import ForkWatch
 from fedgen.server.pools.forks import Process, can_fork, detach_descriptors, fork, wait_and_describe_exit
 from fedgen.server.pools.pool import Share
+from fedgen.server.study.messages import Progress, RunMessage
 from fedgen.server.study.preloading import await_preloading
 from fedgen.server.study.processes import ProcessCall, RunJob, main
-from fedgen.server.study.reports import Progress, Report
 
 
 class PoolProcess:
@@ -68,16 +68,16 @@ class PoolProcess:
         with suppress(OSError):  # the process has died, which `receive` notices
             self.connection.send(message)
 
-    def receive(self) -> Report | None:
-        """Return the next report, or None if the process has died."""
+    def receive(self) -> RunMessage | None:
+        """Return the next message, or None if the process has died."""
         try:
-            report: Report = self.connection.recv()
+            message: RunMessage = self.connection.recv()
         except (EOFError, OSError):
             return None
-        self.has_loaded_data = self.has_loaded_data or isinstance(report, Progress)
+        self.has_loaded_data = self.has_loaded_data or isinstance(message, Progress)
         if self.hang_watch is not None:
             self.hang_watch.restart()
-        return report
+        return message
 
     def receive_answer(self) -> Any:
         """Return the answer to a `ProcessCall`, or None if the process has died."""

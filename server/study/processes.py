@@ -1,6 +1,6 @@
 """The main loop of a process that executes the runs of a study.
 
-The study sends it a `RunJob` at a time over a socket. It answers with progress reports, and finally with `Ended`.
+The study sends it a `RunJob` at a time over a socket. It answers with progress messages, and finally with `Ended`.
 The user's *project* is the custom code of the experiment, with its variables and objects.
 """
 
@@ -32,11 +32,7 @@ from fedgen.server.pools.worker_output import copying_output
 from fedgen.server.screen.warning_log import sending_warnings_to
 from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import RESOLVED
-from fedgen.server.study.reports import (
-    Ended,
-    Reporter,
-    format_leading_metric,
-)
+from fedgen.server.study.messages import Ended, MessageSender, format_leading_metric
 
 if TYPE_CHECKING:
     from fedgen.server.run.result import Result
@@ -107,16 +103,16 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     from fedgen.server.run.changes import compared_by_study
     from fedgen.server.run.result import RunFailed, RunStopped
 
-    reporter = Reporter(job.name, connection, job.hides_test)
+    sender = MessageSender(job.name, connection, job.hides_test)
     try:
         _prepare(job)
         with (
             compared_by_study(job.variables),  # the run records these hashes, and does not check them again
-            copying_output(reporter.on_output),
-            reporting_to(reporter.on_preparation),
-            sending_warnings_to(reporter.on_warning),
+            copying_output(sender.on_output),
+            reporting_to(sender.on_preparation),
+            sending_warnings_to(sender.on_warning),
         ):
-            result = _start_or_resume(job, reporter)
+            result = _start_or_resume(job, sender)
     except (RunFailed, RunStopped) as ended:
         result = ended.result
     except FedgenError as error:
@@ -135,7 +131,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     return Ended(job.name, result.state, result.message, metric)
 
 
-def _start_or_resume(job: RunJob, reporter: Reporter) -> Result:
+def _start_or_resume(job: RunJob, sender: MessageSender) -> Result:
     from fedgen.server.run.loops import loop_of
     from fedgen.server.run.start import resume, run
 
@@ -145,12 +141,12 @@ def _start_or_resume(job: RunJob, reporter: Reporter) -> Result:
             job.folder,
             rounds=job.experiment.federation.rounds,
             overrides=_resume_overrides(job.experiment),
-            observers=[reporter],
+            observers=[sender],
             accept_code=job.accept_code,
             progress=False,
         )
     shutil.rmtree(job.folder, ignore_errors=True)  # left by an attempt that cannot be resumed
-    return run(job.experiment, job.folder, observers=[reporter], search_path=job.search_path, progress=False)
+    return run(job.experiment, job.folder, observers=[sender], search_path=job.search_path, progress=False)
 
 
 def _resume_overrides(experiment: Experiment) -> dict[str, object]:

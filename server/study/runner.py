@@ -1,53 +1,38 @@
-"""Executes the missing runs of a study, shows their progress, and writes the study's results.
+"""Executes the missing runs of a study, and shows their progress.
 
-`run_sweep` calls these methods of a `StudyRunner` in order: `run_study`, `measure`, `warn_of_changed_files`,
-`write_results` and `log_warnings`. On the way, a run takes three forms:
-
-- A `PlannedRun` has its name and settings. The study's `index`, which is stored as study.json, lists these names.
-- A `RunJob` adds all that another process needs to execute it. That process sends a `Report` for each event, such as
-  progress or a warning, which the `view` shows. These messages are unrelated to a run's HTML report.
-- A `Study` reads its results back from its folder. It caches them, so each step opens the study again.
+A `PlannedRun` has a run's name and settings. `StudyRunner` turns it into a `RunJob`, which adds all that another
+process needs, and gives that to a `RunPool`. The pool's processes send messages back, which the `view` shows. The
+study's `index`, which is stored as study.json, lists the names of all runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.notes import Topic, WarningNote, reworded, topic_of
-from fedgen.files.atomic import write_json
 from fedgen.files.reading_day import reading_day
 from fedgen.machine.device import chosen_gpu, device_name
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.project.notes import changed_file_warnings
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.run.backend import uses_cluster
 from fedgen.server.screen.study_view import StudyView
-from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import file_names, run_folder
-from fedgen.server.store.guarantee import SEARCH, privacy_cost_of_search
 from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.concurrency import AtOnce, count_concurrent_runs, gpus_to_divide, names_cluster, size_of_job
-from fedgen.server.study.earlier_runs import (
-    begun_folders,
-    is_done,
-    was_continued,
-    with_rounds,
-)
+from fedgen.server.study.earlier_runs import begun_folders, is_done, was_continued, with_rounds
 from fedgen.server.study.hub_revisions import HubRevisions
 from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_expected
-from fedgen.server.study.measurements import MEASURED_AFTER_RUNS, measure_runs
+from fedgen.server.study.messages import Ended, RunMessage, RunWarning
 from fedgen.server.study.plan import PlannedRun
 from fedgen.server.study.preloading import importing_in_background
 from fedgen.server.study.processes import RunJob
 from fedgen.server.study.project import StudyProject
-from fedgen.server.study.reports import Ended, Progress, Report, RunEvent, RunWarning, TerminalMessage
 from fedgen.server.study.run_pool import RunPool
 from fedgen.server.study.study import Study
 from fedgen.server.study.table import SelectSection
+from fedgen.server.study.views import show_message
 from fedgen.settings.experiment import with_reading_day
 
 
@@ -101,7 +86,7 @@ class StudyRunner:
         self._hub_revisions = HubRevisions(index, runs)
 
     @lazy_property
-    def _project(self) -> StudyProject:
+    def project(self) -> StudyProject:
         """The user's code and objects, which the processes of the runs need."""
         return StudyProject(list(self.experiments.values()), self.options.search_path)
 
@@ -117,6 +102,7 @@ class StudyRunner:
         index = self.index
         folder = index.folder
         index.write()
+        # A run that an earlier selection has continued is already past the planned rounds.
         pending = [run for run in self.runs if not is_done(folder, run) and not was_continued(folder, run)]
         self._execute(name, self.runs, pending)
         if selection and selection.rounds and not self.interrupt.requested:
@@ -126,23 +112,6 @@ class StudyRunner:
         refused_earlier = {run: reason for run, reason in index.refused.items() if run not in index.asked}
         replace(index, refused=refused_earlier | self.refused).write()
 
-    def measure(self, metrics: Sequence[str]) -> None:
-        """Compute those of the metrics that no run records by itself, such as memory_MB, and report any that fail."""
-        if MEASURED_AFTER_RUNS.keys().isdisjoint(metrics):
-            return
-        for note in measure_runs(Study.open(self.index.folder).selected, metrics):
-            self.view.alert(WarningNote(note))
-            _store_warning(self.index.folder, note)
-
-    def write_results(self) -> Study:
-        """Write the comparison and the privacy cost of the search, if any run has something to show."""
-        study = Study.open(self.index.folder)
-        if self.refused or any(run.is_usable or run.state == "failed" for run in study.runs):
-            if not self.options.hides_test:
-                study.write()
-            _record_search_cost(study)
-        return study
-
     def _execute(self, title: str, runs: Sequence[PlannedRun], pending: Sequence[PlannedRun]) -> None:
         """Execute `pending`, the subset of `runs` that is not done yet, and show the progress."""
         if not runs:
@@ -150,9 +119,10 @@ class StudyRunner:
         on_gpus = (run.experiment for run in runs if device_name(run.experiment.training.device) != "cpu")
         limiting_experiment = next(on_gpus, runs[0].experiment)  # if any run needs a GPU, the GPUs set the limit
         at_once = count_concurrent_runs(self.options.runs_at_once, limiting_experiment, len(pending))
-        self._project.pickle_objects([run.experiment for run in pending])
+        self.project.pickle_objects([run.experiment for run in pending])
         jobs = [self._build_job(run) for run in pending]
-        with RunPool(jobs, at_once, self.index.folder / file_names.PRINTED, self._receive) as pool:
+        log_file = self.index.folder / file_names.PRINTED
+        with RunPool(jobs, at_once, log_file, self._receive) as pool:
             if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(limiting_experiment):
                 pool.fill_cluster(max(jobs, key=size_of_job), self.interrupt)
                 at_once = pool.at_once
@@ -162,23 +132,17 @@ class StudyRunner:
             with importing_in_background():  # the plotting libraries, which the results need
                 pool.run(self.interrupt)
 
-    def _receive(self, report: Report) -> None:
-        """Show a report at once, unless it is a warning. Those are collected, as many runs may have the same."""
-        if isinstance(report, RunWarning):
-            settings = self.experiments[report.name].model_dump()
-            if not self.options.is_expected(settings, report.warning):
-                self._warnings.add(report.name, report.warning)
+    def _receive(self, message: RunMessage) -> None:
+        """Show a message at once, unless it is a warning. Those are collected, as many runs may have the same."""
+        if isinstance(message, Ended) and message.state == "refused":
+            self.refused[message.name] = message.message
+        if isinstance(message, RunWarning):
+            settings = self.experiments[message.name].model_dump()
+            if not self.options.is_expected(settings, message.warning):
+                self._warnings.add(message.name, message.warning)
         else:
-            _on_report(self.view, self.refused, report)
+            show_message(self.view, message)
         self._warnings.log_if_due()
-
-    def warn_of_changed_files(self) -> None:
-        """Name the user's files that were edited during the study, unless a run has warned of them already."""
-        study = Study.open(self.index.folder)
-        for warning in changed_file_warnings(self._project.initial_snapshot):
-            if not any(warning in run.warnings for run in study.asked):
-                print_notes([warning])
-                _store_warning(study.folder, warning)
 
     def log_warnings(self, study: Study) -> None:
         """Log the remaining warnings of this command's runs."""
@@ -195,12 +159,12 @@ class StudyRunner:
             self.index.folder / file_names.RUNS / run.name,
             with_reading_day(experiment, self._reading_day),
             search_path=tuple(self.options.search_path),
-            study_project=self._project,
+            study_project=self.project,
             cluster=JoinedCluster.of_this_process() if uses_cluster(experiment) else None,
             accept_code=self.options.accept_code,
             writes_report=self.writes_reports,
             hides_test=self.options.hides_test,
-            sources=self._project.sources,
+            sources=self.project.sources,
             variables=self.index.variables.get(run.name, {}),
             gpus=gpus_to_divide(experiment),
         )
@@ -212,44 +176,3 @@ def _extend_selected_runs(study: Study, runs: Sequence[PlannedRun], select: Sele
     rounds = select.rounds
     chosen = {run.folder.name for run in study.selected if select.on in run.metrics}
     return [with_rounds(run, rounds) for run in runs if run.name in chosen]
-
-
-def _on_report(view: StudyView, refused: dict[str, str], report: Report) -> None:
-    """Show a process's report, and add a run that could not begin to `refused`."""
-    if isinstance(report, Ended) and report.state == "refused":
-        refused[report.name] = report.message
-    if isinstance(report, TerminalMessage):
-        _show_message(view, report)
-    elif isinstance(report, Ended):
-        view.on_run_ended(report.name, report.state, report.metric, report.message)
-    elif isinstance(report, RunEvent):
-        view.on_run_event(report.name, report.what)
-    elif isinstance(report, Progress):
-        view.progress(report.name, report.done, report.rounds, report.metric)
-
-
-def _show_message(view: StudyView, message: TerminalMessage) -> None:
-    """Show the lines after the name of their run."""
-    show: Callable[[str], None] = view.on_output
-    if message.is_note:
-        show = view.note if topic_of(message.text) == Topic.COMMON else view.alert
-    for line in message.text.splitlines():
-        show(reworded(message.text, f"{message.name}: {line}"))  # which keeps a note's topic and level
-
-
-def _store_warning(folder: Path, warning: str) -> None:
-    index = Index.read(folder)
-    replace(index, warnings=(*index.warnings, warning)).write()
-
-
-def _record_search_cost(study: Study) -> None:
-    """Add to each run's privacy record the cost of the other runs, because selecting one run depends on all of them."""
-    evaluated = [run for run in study.runs if run.points]  # the points of its learning curve
-    if len(evaluated) < 2:
-        return
-    for run in evaluated:
-        if run.privacy and run.state != "running":
-            privacy_of_others = [other.privacy for other in evaluated if other is not run]
-            search = privacy_cost_of_search(run.privacy, privacy_of_others)
-            path = run.folder / file_names.PRIVACY
-            write_json(path, {**run_folder.read_object(path), SEARCH: search})

@@ -20,10 +20,7 @@ from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
 from fedgen.server.compare.runs import Run
-from fedgen.server.compare.stress_criteria import (
-    ATTACK_FREE,
-    NO_ATTACK,
-)
+from fedgen.server.compare.stress_criteria import ATTACK_FREE, NO_ATTACK
 from fedgen.server.compare.stress_paper import write_for_paper
 from fedgen.server.compare.stress_result import UNDEFENDED, StressResult
 from fedgen.server.pools.fork_server import keep_fork_server
@@ -40,13 +37,7 @@ from fedgen.server.study.stress_conditions import describe_conditions
 from fedgen.server.study.stress_runs import CaseRunner, is_provoked
 from fedgen.server.study.stress_scoring import build_result
 from fedgen.server.study.stress_start import read_tables_of_finished_run
-from fedgen.server.study.stress_suite import (
-    NO_RULE,
-    QUICK_ROUNDS,
-    Case,
-    Split,
-    StressRequest,
-)
+from fedgen.server.study.stress_suite import NO_RULE, QUICK_ROUNDS, Case, Split, StressRequest
 from fedgen.server.study.table import parse_sweep
 from fedgen.server.study.views import study_view
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides

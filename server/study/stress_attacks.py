@@ -24,9 +24,7 @@ from fedgen.basics.json_types import Table
 from fedgen.custom.origin import names_custom_code
 from fedgen.errors import SettingError, suggest
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY, NO_ATTACK
-from fedgen.server.study.stress_rules import (
-    default_label,
-)
+from fedgen.server.study.stress_rules import default_label
 from fedgen.server.study.stress_suite import SUITE, WHOLE_SUITE, AttackSpec, Threat
 from fedgen.settings.experiment import Experiment
 

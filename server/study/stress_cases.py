@@ -22,9 +22,7 @@ from fedgen.server.study.stress_attacks import (
     needs_own_baseline,
     split_attacks,
 )
-from fedgen.server.study.stress_rules import (
-    settings_by_rule,
-)
+from fedgen.server.study.stress_rules import settings_by_rule
 from fedgen.server.study.stress_suite import (
     MEAN_SETTINGS,
     NO_RULE,

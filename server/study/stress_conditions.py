@@ -5,17 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from fedgen.server.compare.runs import Run
-from fedgen.server.compare.stress_criteria import (
-    NO_ATTACK,
-)
+from fedgen.server.compare.stress_criteria import NO_ATTACK
 from fedgen.server.study.stress_app import find_note_about
-from fedgen.server.study.stress_suite import (
-    NO_RULE,
-    VERSION,
-    Case,
-    StressPlan,
-    StressRequest,
-)
+from fedgen.server.study.stress_suite import NO_RULE, VERSION, Case, StressPlan, StressRequest
 from fedgen.server.words import format_count, join_words
 from fedgen.settings.experiment import Experiment
 

@@ -7,9 +7,7 @@ import re
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.server.compare.runs import Run
-from fedgen.server.study.stress_suite import (
-    StressRequest,
-)
+from fedgen.server.study.stress_suite import StressRequest
 from fedgen.server.words import leading_metric
 
 HIGHER_IS_BETTER = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"

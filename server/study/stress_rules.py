@@ -34,54 +34,26 @@ def settings_by_rule(
     """
     section = experiment.aggregation
     labelled_rules = [_parse_rule(rule) for rule in rules] or [_settings_of_experiments_rule(section)]
-    app_attackers = 0
+    attackers_in_app_round = 0
     if schedule is not None:
-        app_attackers = schedule.max_attackers(experiment.replace(byzantine={"clients": threat.clients}))
+        attackers_in_app_round = schedule.max_attackers(experiment.replace(byzantine={"clients": threat.clients}))
     defences: dict[str, Table] = {}
     for labelled in labelled_rules:
         label = str(labelled.pop("label"))
         if label in (*defences, UNDEFENDED, UNATTACKED, NO_RULE):
             raise SettingError(f'rules: {label!r} is given twice, reserved or empty; name the rule with label = "..."')
+        # A table of settings that names no rule applies to the experiment's rule, without its wrappers.
         settings = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": [], **labelled}
         if schedule is not None and not _is_plain_mean(settings):
-            f: int | str = _choose_f_for_app(experiment, label, settings, app_attackers, schedule)
+            f: int | str = _choose_f_for_app(experiment, label, settings, attackers_in_app_round, schedule)
         else:
-            f = _choose_f_for_threat(experiment, label, settings, threat, keeps_zero_f)
+            f = _choose_f(experiment, label, settings, threat, keeps_zero_f)
         settings.pop("aggregation.f", None)  # the user's value, which the choice of f has taken into account
         defences[label] = {"aggregation.f": f, **settings}
     return defences
 
 
-def _is_plain_mean(settings: Table) -> bool:
-    return _name(settings["aggregation.rule"]) == "mean" and not settings["aggregation.wrappers"]
-
-
-def _choose_f_for_threat(
-    experiment: Experiment, label: str, settings: Table, threat: Threat, keeps_zero_f: bool
-) -> int | str:
-    """Return the f that the user has set for this rule or for the experiment, or else one that fits the threat."""
-    requested: int | str = settings.get("aggregation.f", experiment.aggregation.model_dump()["f"])
-    if requested != "auto":
-        return requested
-    if _is_plain_mean(settings):
-        return 0
-    rule = _name(settings["aggregation.rule"])
-    is_gossip = experiment.merges_models
-    if keeps_zero_f and (is_gossip or rule == "mean"):
-        return 0
-    if rule == "auto" and not is_gossip:  # this rule chooses its own f
-        return "auto"
-    return _f_of_attacked_run(experiment, label, settings, threat)
-
-
-def _f_of_attacked_run(experiment: Experiment, label: str, settings: Table, threat: Threat) -> int:
-    """Return the f that an attacked run derives, so that the rule's run without an attack can have it too."""
-    attacked = {**settings, **threat.settings, "byzantine.attack": "none"}  # only the number of attackers matters
-    try:
-        federation = build_on_host(_with_settings(experiment, label, attacked))
-    except SettingError:  # the study reports why it refuses these runs
-        return threat.per_round
-    return federation.experiment.aggregation.f
+# Reading the rules.
 
 
 def _settings_of_experiments_rule(section: AggregationSection) -> Table:
@@ -114,6 +86,49 @@ def _parse_rule(rule: Any) -> Table:
     return {**named, "label": label, "aggregation.rule": {**table, "name": named["aggregation.rule"]}}
 
 
+def default_label(table: Mapping[str, object]) -> str:
+    """Name a rule or an attack with its parameters."""
+    parameters = ", ".join(f"{key}={value}" for key, value in table.items() if key != "name")
+    return _name(table) + (f"({parameters})" if parameters else "")
+
+
+def _name(rule: Any) -> str:
+    return str(rule["name"] if isinstance(rule, Mapping) else rule).removeprefix("__main__:")
+
+
+# Choosing f.
+
+
+def _is_plain_mean(settings: Table) -> bool:
+    return _name(settings["aggregation.rule"]) == "mean" and not settings["aggregation.wrappers"]
+
+
+def _choose_f(experiment: Experiment, label: str, settings: Table, threat: Threat, keeps_zero_f: bool) -> int | str:
+    """Return the f that the user has set for this rule or for the experiment, or else one that fits the threat."""
+    requested: int | str = settings.get("aggregation.f", experiment.aggregation.model_dump()["f"])
+    if requested != "auto":
+        return requested
+    if _is_plain_mean(settings):
+        return 0
+    rule = _name(settings["aggregation.rule"])
+    is_gossip = experiment.merges_models
+    if keeps_zero_f and (is_gossip or rule == "mean"):
+        return 0
+    if rule == "auto" and not is_gossip:  # this rule chooses its own f
+        return "auto"
+    return _f_of_attacked_run(experiment, label, settings, threat)
+
+
+def _f_of_attacked_run(experiment: Experiment, label: str, settings: Table, threat: Threat) -> int:
+    """Return the f that an attacked run derives, so that the rule's run without an attack can have it too."""
+    attacked = {**settings, **threat.settings, "byzantine.attack": "none"}  # only the number of attackers matters
+    try:
+        federation = build_on_host(_with_settings(experiment, label, attacked))
+    except SettingError:  # the study reports why it refuses these runs
+        return threat.per_round
+    return federation.experiment.aggregation.f
+
+
 def _choose_f_for_app(
     experiment: Experiment, label: str, settings: Table, attackers: int, schedule: CohortSchedule
 ) -> int:
@@ -125,13 +140,3 @@ def _choose_f_for_app(
 
 def _with_settings(experiment: Experiment, label: str, settings: Table) -> Experiment:
     return experiment_of(experiment.model_dump(), source=f"rule {label}", overrides=deepcopy(settings))
-
-
-def default_label(table: Mapping[str, object]) -> str:
-    """Name a rule or an attack with its parameters."""
-    parameters = ", ".join(f"{key}={value}" for key, value in table.items() if key != "name")
-    return _name(table) + (f"({parameters})" if parameters else "")
-
-
-def _name(rule: Any) -> str:
-    return str(rule["name"] if isinstance(rule, Mapping) else rule).removeprefix("__main__:")

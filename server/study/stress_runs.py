@@ -17,21 +17,14 @@ from fedgen.files.keys import get
 from fedgen.server.compare.labels import LABEL
 from fedgen.server.compare.run_warnings import BAD_OUTCOME_TOPICS
 from fedgen.server.compare.runs import Run
-from fedgen.server.compare.stress_criteria import (
-    ATTACK_FREE,
-    HONEST_ONLY,
-)
+from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY
 from fedgen.server.compare.stress_result import UNDEFENDED
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.study.live_warnings import IsExpected, without_expected
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import compute_run_id
 from fedgen.server.study.runner import StudyOptions
-from fedgen.server.study.stress_suite import (
-    MEAN_SETTINGS,
-    NO_RULE,
-    Case,
-)
+from fedgen.server.study.stress_suite import MEAN_SETTINGS, NO_RULE, Case
 from fedgen.server.study.study import Study
 from fedgen.server.study.sweep import run_sweep
 from fedgen.server.study.table import SEED

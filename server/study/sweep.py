@@ -28,23 +28,16 @@ from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import run_folder
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.concurrency import AtOnce
-from fedgen.server.study.earlier_runs import (
-    legacy_notes,
-)
+from fedgen.server.study.earlier_runs import legacy_notes
+from fedgen.server.study.finish import add_measurements, warn_of_changed_files, write_results
 from fedgen.server.study.index import build_index
-from fedgen.server.study.inputs import (
-    read_tables,
-    replace_objects_in_value_lists,
-    with_study_defaults,
-)
+from fedgen.server.study.inputs import read_tables, replace_objects_in_value_lists, with_study_defaults
+from fedgen.server.study.kept_defaults import kept_default_warnings
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.overrides import keys_named_in_sweep
 from fedgen.server.study.parts import select_part
 from fedgen.server.study.plan import PlannedRun, plan_runs
-from fedgen.server.study.runner import (
-    StudyOptions,
-    StudyRunner,
-)
+from fedgen.server.study.runner import StudyOptions, StudyRunner
 from fedgen.server.study.study import Study, StudyStopped
 from fedgen.server.study.table import Sweep, parse_sweep
 from fedgen.server.study.unchanged import check_unchanged
@@ -168,15 +161,16 @@ def run_sweep(
 
     # 3. Execute the missing runs, and write the comparison.
     interrupt = Interrupt()
-    writes_reports = "report" not in tables.get("tracking", {})  # otherwise each run follows that setting
+    # By default, a run's HTML report is written once, at its end. If tracking.report is set, the run follows that.
+    writes_reports = "report" not in tables.get("tracking", {})
     runner = StudyRunner(index, runs, options, view, interrupt, writes_reports)
     folder.mkdir(parents=True, exist_ok=True)
     with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, view.note):
         runner.run_study(first_experiment.experiment.name, selection)
         if not interrupt.requested:
-            runner.measure(sweep_table.metrics)
-        runner.warn_of_changed_files()
-        study = runner.write_results()
+            add_measurements(folder, sweep_table.metrics, view)
+        warn_of_changed_files(folder, runner.project)
+        study = write_results(folder, has_refused_runs=bool(runner.refused), writes_comparison=not options.hides_test)
         runner.log_warnings(study)
     if interrupt.requested:
         raise StudyStopped(study)
@@ -219,7 +213,7 @@ def _plan_part(
     index = build_index(folder, runs_of_part, sweep_table)
     no_longer_planned = index.runs.keys() - {run.name for run in matched}
     index = replace(index, earlier=tuple(sorted(no_longer_planned)), division=part_by_run)
-    return _PartPlan(first_experiment, runs_of_part, index, stored_runs.warnings(planned, matched))
+    return _PartPlan(first_experiment, runs_of_part, index, kept_default_warnings(stored_runs, planned, matched))
 
 
 def _old_key_warnings(tables: Mapping[str, Any], experiment: Experiment) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Chooses how a script or notebook shows the progress of a study, and draws it in a notebook."""
+"""Shows the progress of a study: chooses a view, passes the runs' messages to it, and draws it in a notebook."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from dataclasses import replace
 from html import escape
 from pathlib import Path
 
+from fedgen.basics.notes import Topic, reworded, topic_of
 from fedgen.custom.origin import notebook
 from fedgen.server.run.notebook import LiveOutput, RateLimiter
 from fedgen.server.screen.script_views import ScriptStudyView, script_study_view
 from fedgen.server.screen.study_view import SUCCESSFUL_STATES, StudyTally, StudyView
 from fedgen.server.screen.view_base import Clock
+from fedgen.server.study.messages import Ended, Progress, RunEvent, TerminalMessage
 from fedgen.server.study.study import Study
 from fedgen.server.words import human_seconds
 
@@ -21,6 +23,30 @@ def study_view(progress: bool) -> StudyView:
     if not progress:
         return ScriptStudyView()  # the base class, which shows no progress
     return script_study_view() if notebook() is None else NotebookStudyView()
+
+
+def show_message(view: StudyView, message: Progress | RunEvent | TerminalMessage | Ended) -> None:
+    match message:
+        case Progress():
+            view.progress(message.name, message.done, message.rounds, message.metric)
+        case RunEvent():
+            view.on_run_event(message.name, message.what)
+        case TerminalMessage():
+            _show_lines(view, message)
+        case Ended():
+            view.on_run_ended(message.name, message.state, message.metric, message.message)
+
+
+def _show_lines(view: StudyView, message: TerminalMessage) -> None:
+    """Show each line after the name of its run."""
+    for line in message.text.splitlines():
+        text = reworded(message.text, f"{message.name}: {line}")  # which keeps a note's topic and level
+        if not message.is_note:
+            view.on_output(text)
+        elif topic_of(message.text) == Topic.COMMON:  # general information that applies to all runs
+            view.note(text)
+        else:
+            view.alert(text)
 
 
 class NotebookStudyView(StudyView):

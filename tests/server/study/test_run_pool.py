@@ -7,8 +7,8 @@ from fedgen import Experiment
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.study import run_pool
 from fedgen.server.study.capacity import Capacity
+from fedgen.server.study.messages import Ended
 from fedgen.server.study.processes import RunJob
-from fedgen.server.study.reports import Ended
 
 
 def test_processes_do_not_accumulate_while_a_cluster_shrinks_and_grows(tmp_path, monkeypatch):

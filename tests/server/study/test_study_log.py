@@ -10,8 +10,8 @@ from rich.console import Console
 from studies import SMALL
 
 from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
-from fedgen.server.study.reports import Progress, Reporter, RunEvent
-from fedgen.server.study.runner import _on_report
+from fedgen.server.study.messages import MessageSender, Progress, RunEvent
+from fedgen.server.study.views import show_message
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Plan
 
@@ -59,11 +59,11 @@ def test_a_log_of_short_runs_has_a_line_for_each() -> None:
 def test_a_lost_worker_is_logged_at_once() -> None:
     view, stream, _ = logged()
     lost = RunEvent("lr=0.1", "worker 7 on node 10.0.0.6 died; its blocks are computed again")
-    _on_report(view, {}, lost)
+    show_message(view, lost)
     assert stream.getvalue().splitlines()[1:] == [f"lr=0.1: {lost.what}"]
     terminal = io.StringIO()
     live: StudyView = LiveStudyView(Console(file=terminal))
-    _on_report(live, {}, lost)
+    show_message(live, lost)
     assert terminal.getvalue() == ""
 
 
@@ -75,9 +75,9 @@ def test_notes_before_the_first_round_are_those_of_every_run() -> None:
         def send(self, what: object) -> None:
             sent.append(what)
 
-    reporter = Reporter("lr=0.1", Connection())  # type: ignore[arg-type]
-    reporter.start(Plan(Experiment(**SMALL), Path("runs")))
-    reporter.note("a client has few samples")
-    reporter.doing("")
-    reporter.note("worker 7 died")
+    sender = MessageSender("lr=0.1", Connection())  # type: ignore[arg-type]
+    sender.start(Plan(Experiment(**SMALL), Path("runs")))
+    sender.note("a client has few samples")
+    sender.doing("")
+    sender.note("worker 7 died")
     assert sent == [Progress("lr=0.1", 0, 1), RunEvent("lr=0.1", "worker 7 died")]

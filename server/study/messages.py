@@ -1,4 +1,4 @@
-"""The reports that a run's process sends to its study. `name` is always the name of the run."""
+"""The messages that a run's process sends to its study. `name` is always the name of the run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fedgen.tracking.observer import Observer, Plan
 from fedgen.tracking.record import RoundRecord
 
 PROGRESS_INTERVAL_S = 0.5
-"""Seconds between reports of a run's progress."""
+"""The minimum time between two `Progress` messages of a run."""
 
 TOPICS_OF_ALL_RUNS = (Topic.PROJECT, Topic.COMMON)
 """The topics of the notes that every run would repeat, such as those on the user's code. A study shows each once."""
@@ -64,11 +64,15 @@ class RunWarning:
     warning: WarningNote
 
 
-Report = Progress | RunEvent | RunWarning | TerminalMessage | Ended
+RunMessage = Progress | RunEvent | RunWarning | TerminalMessage | Ended
 
 
-class Reporter(Observer):
-    """Sends a run's progress and warnings to the study. It skips information from before the workers start."""
+class MessageSender(Observer):
+    """Sends the events of a run to its study.
+
+    The run calls `start`, `doing`, `note` and `round`, as for any observer. Warnings, the steps of its preparation and
+    its workers' output do not reach observers, so `run_job` passes these to the methods `on_...`.
+    """
 
     def __init__(self, name: str, connection: Connection, hides_test: bool = False) -> None:
         self.name = name
@@ -76,7 +80,7 @@ class Reporter(Observer):
         self.connection = connection
         self.rounds = 0
         self._sent_at = 0.0
-        self._has_started = False
+        self._is_past_introduction = False
         self._leading_metric = ""
 
     def start(self, plan: Plan) -> None:
@@ -87,12 +91,13 @@ class Reporter(Observer):
 
     def doing(self, what: str) -> None:
         """Take the first activity that a run announces as the end of its introductory notes."""
-        self._has_started = True
+        self._is_past_introduction = True
 
     def note(self, message: str) -> None:
+        """Send a note. Most introductory ones are dropped, as they would appear once for each run."""
         if topic_of(message) in (Topic.WAITING, *TOPICS_OF_ALL_RUNS):
             self.connection.send(TerminalMessage(self.name, message, is_note=True))
-        elif self._has_started and not isinstance(message, WarningNote):
+        elif self._is_past_introduction and not isinstance(message, WarningNote):
             self.connection.send(RunEvent(self.name, message))
 
     def on_warning(self, warning: WarningNote) -> None:

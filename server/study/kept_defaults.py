@@ -1,0 +1,45 @@
+"""Warns if a study keeps the defaults of the earlier version of fedgen that began it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from fedgen.basics.json_types import Table
+from fedgen.basics.notes import WarningNote
+from fedgen.server.compare.runs import changed_settings
+from fedgen.server.study.matching import StoredRuns
+from fedgen.server.study.plan import PlannedRun
+from fedgen.settings import completion
+from fedgen.settings.choice import format_value
+from fedgen.settings.experiment import Experiment
+
+
+def kept_default_warnings(
+    stored: StoredRuns, planned: Sequence[PlannedRun], matched: Sequence[PlannedRun]
+) -> list[WarningNote]:
+    """Warn of each setting in which `matched`, the result of `stored.match(planned)`, keeps an earlier value."""
+    counts = Counter[str]()
+    for planned_run, matched_run in zip(planned, matched, strict=True):
+        kept = _replaced_defaults(planned_run, matched_run) | stored.differing_stored_values(matched_run)
+        counts.update(f"{key} = {format_value(value)}" for key, value in kept.items())
+    return [
+        WarningNote(
+            f"an earlier version began this study, so {count} of its {len(matched)} runs keep {setting}; write "
+            "that setting, or name another folder for the current default"
+        )
+        for setting, count in counts.items()
+    ]
+
+
+def _replaced_defaults(planned: PlannedRun, matched: PlannedRun) -> Table:
+    """Return {dotted key: value} of the earlier defaults that `StoredRuns.match` has given a run."""
+    if matched.id == planned.id:
+        return {}
+    return changed_settings(_versioned_settings(planned.experiment), _versioned_settings(matched.experiment))
+
+
+def _versioned_settings(experiment: Experiment) -> dict[str, object]:
+    """Return {dotted key: value} of the settings that some version has added, or has given a new default."""
+    tables = completion.with_equivalent_defaults(experiment.model_dump())  # ignores new defaults that mean the same
+    return {setting.path: setting.value for setting in completion.declared_settings(tables)}
