@@ -161,41 +161,36 @@ class CustomCallable:
             state: From the last call, {"memory": that argument, "attributes": those of an object}, encoded as tensors.
             seed: The seed of the global random generators during the call.
         """
-        memory, old_attributes = self._decode_state(state)  # the function changes `memory` in place
+        memory, old_attributes = _decode_state(state)  # the function changes `memory` in place
         positional, keywords = self.binding.arguments({**offered, "memory": memory})
         try:
             with own_global_generators():
                 seed_global_generators(seed)
                 function = self._instantiate(old_attributes, offered["f"])
-                before = _pickle_attributes(self._attributes_of(function))
+                before = _comparable_contents(self._attributes_of(function))
                 result = function(matrix, *positional, **keywords)
         except Exception as error:
             raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
         # Store only the attributes that this or an earlier call has changed. A new object has the others already.
         attributes = self._attributes_of(function)
-        after = _pickle_attributes(attributes)
+        after = _comparable_contents(attributes)
         changed = [name for name in after if name in old_attributes or after[name] != before.get(name)]
-        return result, self._encode_state(memory, {name: attributes[name] for name in changed}, matrix.device)
+        try:
+            return result, _encode_state(memory, {name: attributes[name] for name in changed}, matrix.device)
+        except FedgenError as error:
+            raise FedgenError(f"{self.name} cannot keep its state for the next round: {error}") from error
+
+    def _instantiate(self, attributes: Mapping[str, object], f: int) -> Any:
+        """Return the function, or a new object with the attributes that its earlier calls have changed."""
+        if not self._saves_attributes:
+            return self._given
+        instance = deepcopy(self._given.build(f) if isinstance(self._given, Constructor) else self._given)
+        for name, value in attributes.items():
+            object.__setattr__(instance, name, value)  # which a frozen dataclass allows
+        return instance
 
     def _attributes_of(self, function: object) -> dict[str, object]:
         return vars(function) if self._saves_attributes and hasattr(function, "__dict__") else {}
-
-    def _decode_state(self, state: Tensors) -> tuple[object, Mapping[str, object]]:
-        """Return the memory and the attributes. They are stored like the state of a single client, number 0."""
-        tree = read_tree(state, 0)
-        return tree.get("memory", {}), tree.get("attributes", {})
-
-    def _encode_state(self, memory: object, attributes: Mapping[str, object], device: torch.device) -> Tensors:
-        """Encode the state in the format of client state, as if for a single client."""
-        state = {}
-        if memory:
-            state["memory"] = memory
-        if attributes:
-            state["attributes"] = attributes
-        try:
-            return write_trees([state], before={}, device=device)
-        except FedgenError as error:
-            raise FedgenError(f"{self.name} cannot keep its state for the next round: {error}") from error
 
     def as_tensor(self, result: Any, device: torch.device) -> Tensor:
         """Convert what the callable has returned. Raises FedgenError."""
@@ -208,24 +203,30 @@ class CustomCallable:
                 f"{self.name} must return a tensor or an array; it returned a {type(result).__name__} ({error})"
             ) from error
 
-    def _instantiate(self, attributes: Mapping[str, object], f: int) -> Any:
-        """Return the function, or a new object with the attributes that its earlier calls have changed."""
-        if not self._saves_attributes:
-            return self._given
-        instance = deepcopy(self._given.build(f) if isinstance(self._given, Constructor) else self._given)
-        for name, value in attributes.items():
-            object.__setattr__(instance, name, value)  # which a frozen dataclass allows
-        return instance
+
+def _encode_state(memory: object, attributes: Mapping[str, object], device: torch.device) -> Tensors:
+    """Encode the state in the format of client state, as if for a single client. Raises FedgenError."""
+    tree = {}
+    if memory:
+        tree["memory"] = memory
+    if attributes:
+        tree["attributes"] = attributes
+    return write_trees([tree], before={}, device=device)
 
 
-def _pickle_attributes(attributes: Mapping[str, object]) -> dict[str, object]:
-    """Return for each attribute of an object a value that changes with it."""
+def _decode_state(state: Tensors) -> tuple[object, Mapping[str, object]]:
+    """Return the memory and the attributes, which are empty before the first call."""
+    tree = read_tree(state, row=0)
+    return tree.get("memory", {}), tree.get("attributes", {})
 
-    def contents(value: object) -> object:
+
+def _comparable_contents(attributes: Mapping[str, object]) -> dict[str, object]:
+    """Return a value for each attribute that differs after it has changed, even in place."""
+    contents: dict[str, object] = {}
+    for name, value in attributes.items():
         try:
-            return pickle.dumps(value)
+            contents[name] = pickle.dumps(value)
         except Exception:  # such as a lambda
             raise_if_bug()
-            return id(value)
-
-    return {name: contents(value) for name, value in attributes.items()}
+            contents[name] = id(value)
+    return contents

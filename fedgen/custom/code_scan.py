@@ -64,11 +64,26 @@ class CodeScan:
             return dict(vars(module))
         return {name: value for name, value in vars(module).items() if name in self._names_and_strings}
 
-    def environment_variables(self) -> dict[str, str]:
+    def variables(self) -> dict[str, object]:
+        """Return all that the code may read of modules and the environment, by names such as "config.LR"."""
+        values = {}
+        for module in self.accessible_modules.values():
+            for name, value in self.attributes_read_from(module).items():
+                if not name.startswith("__"):
+                    values[qualified_name(module.__name__, name)] = value
+        for name, text in self._environment_variables().items():
+            values[f"os.environ[{name!r}]"] = text
+        return values
+
+    def _environment_variables(self) -> dict[str, str]:
         """Return the environment variables that the code may read."""
         if self._names_and_strings.isdisjoint(READS_ENVIRONMENT):
             return {}
         return {name: os.environ[name] for name in self._names_and_strings & os.environ.keys()}
+
+
+def qualified_name(module: str, name: str) -> str:
+    return name if module == "__main__" else f"{module}.{name}"
 
 
 def _possible_imports(code: CodeType, package: str) -> set[str]:

@@ -179,16 +179,7 @@ class Hasher:
 
     def _visit_function(self, function: FunctionType) -> object:
         """Return what a function depends on besides its code, defaults and closure. Here, these are its globals."""
-        return self._globals_of(function)
-
-    @staticmethod
-    def _globals_of(function: FunctionType) -> dict[str, object]:
-        """Return the globals that a function reads; none for a function of a library."""
-        namespace = function.__globals__
-        if namespace.get("__name__") != "__main__" and not is_user_code(function.__code__.co_filename):
-            return {}
-        names = (name for code in walk_code(function.__code__) for name in global_names_in(code))
-        return {name: namespace[name] for name in names if name in namespace}
+        return globals_read_by(function)
 
     def _array_parts(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
         """Yield the dtype, the shape and the values of an array."""
@@ -226,6 +217,15 @@ class Hasher:
                 generators.seed(0)
                 samples = [data[index] for index in sorted({0, size // 2, size - 1})]
             yield samples
+
+
+def globals_read_by(function: FunctionType) -> dict[str, object]:
+    """Return the globals that a function reads; none for a function of a library."""
+    namespace = function.__globals__
+    if namespace.get("__name__") != "__main__" and not is_user_code(function.__code__.co_filename):
+        return {}
+    names = (name for code in walk_code(function.__code__) for name in global_names_in(code))
+    return {name: namespace[name] for name in names if name in namespace}
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:

@@ -29,62 +29,6 @@ REFERENCE = re.compile(r"object:\w+-[0-9a-f]{12}")
 _PRIORITIES = count()
 
 
-@dataclass(eq=False)
-class HeldObject:
-    """An object that can be found by its reference, for as long as an experiment or a result has this record.
-
-    Attributes:
-        reference: Its name in the settings.
-        value: The object.
-        modules: The Python modules whose code it uses.
-        may_change: Whether it is the user's own function or callable object, rather than a copy or data.
-        priority: Of several records with the same reference, `lookup` returns the one with the highest priority.
-    """
-
-    reference: str
-    value: Any = field(repr=False)
-    modules: frozenset[str] = frozenset()
-    may_change: bool = False
-    priority: int = 0
-
-    def __post_init__(self) -> None:
-        prefer([self])
-        _HELD.add(self)
-
-    @cached_property
-    def maker(self) -> Callable[..., Any]:
-        """A function that takes the place of a component's class, which fedgen calls with the component's parameters.
-
-        If the object is a factory, such as `lambda width: Net(width)`, then `maker(width=8)` calls it. If it is a
-        module or a data set, `maker()` returns it.
-
-        The function holds only the reference, so it neither keeps the object alive nor pickles it.
-        """
-        reference, value = self.reference, self.value
-        is_factory = callable(value) and not is_module(value) and not is_collection(value)
-
-        def make(**keywords: object) -> Any:
-            return get(reference)(**keywords) if is_factory else get(reference)
-
-        make.__qualname__ = reference  # pickle looks this up, through the `__getattr__` of this module
-        make.__name__ = reference.removeprefix("object:").rpartition("-")[0]  # such as "Net"
-        vars(make)["__signature__"] = inspect.signature(value) if is_factory else inspect.Signature()
-        return make
-
-    def __deepcopy__(self, memo: object) -> HeldObject:
-        return self
-
-    def __reduce__(self) -> tuple[type[None], tuple[()]]:
-        """Become None in a pickled experiment. The objects travel separately, and arrive through `receive`."""
-        return type(None), ()
-
-
-_HELD: WeakSet[HeldObject] = WeakSet()
-"""All records of this process."""
-_RECEIVED: dict[int, HeldObject] = {}
-"""The records that another process has sent, by the hash of their pickle."""
-
-
 def is_reference(value: object) -> bool:
     return isinstance(value, str) and REFERENCE.fullmatch(value) is not None
 
@@ -105,15 +49,68 @@ def references_in(value: object, key: str = "") -> Iterator[tuple[str, str]]:
         yield key, str(value)
 
 
-def prefer(objects: Iterable[HeldObject]) -> None:
-    """Let `lookup` choose these. Two data sets may have one reference, as only a few samples are hashed."""
-    for held in objects:
-        held.priority = next(_PRIORITIES)
+def is_module(value: object) -> bool:
+    """Return whether a value is a `torch.nn.Module`, without importing torch."""
+    return any(base.__module__ == "torch.nn.modules.module" for base in type(value).__mro__)
 
 
-def forget(objects: Iterable[HeldObject]) -> None:
-    """Keep `lookup` from finding these, even if something still has them."""
-    _HELD.difference_update(objects)
+def is_graph(value: object) -> bool:
+    """Return whether a value is a graph of networkx, without importing that."""
+    return any(base.__module__ == "networkx.classes.graph" for base in type(value).__mro__)
+
+
+def is_collection(value: object) -> bool:
+    """Return whether a value can be indexed or iterated, and is no text, class or torch module."""
+    has_items = hasattr(type(value), "__getitem__") or hasattr(type(value), "__iter__")
+    return has_items and not (isinstance(value, str | bytes | type) or is_module(value))
+
+
+@dataclass(eq=False)
+class HeldObject:
+    """An object that can be found by its reference, for as long as an experiment or a result has this record.
+
+    Attributes:
+        reference: Its name in the settings.
+        value: The object.
+        modules: The Python modules whose code it uses.
+        may_change: Whether it is the user's own function or callable object, rather than a copy or data.
+        priority: Of several records with the same reference, `lookup` returns the one with the highest priority.
+    """
+
+    reference: str
+    value: Any = field(repr=False)
+    modules: frozenset[str] = frozenset()
+    may_change: bool = False
+    priority: int = 0
+
+    def __post_init__(self) -> None:
+        self.priority = next(_PRIORITIES)  # the highest so far
+        _HELD.add(self)
+
+    @cached_property
+    def maker(self) -> Callable[..., Any]:
+        """A function that takes the place of a component's class, which fedgen calls with the component's parameters.
+
+        If the object is a factory, such as `lambda width: Net(width)`, then `maker(width=8)` calls it. If it is a
+        module or a data set, `maker()` returns it.
+        """
+        return _create_maker(self.reference, self.value)
+
+    def __deepcopy__(self, memo: object) -> HeldObject:
+        return self
+
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        """Become None in a pickled experiment. The objects travel separately, and arrive through `receive`."""
+        return type(None), ()
+
+
+_HELD: WeakSet[HeldObject] = WeakSet()
+"""All records of this process."""
+_RECEIVED: dict[int, HeldObject] = {}
+"""The records that another process has sent, by the hash of their pickle."""
+
+
+# Finding objects.
 
 
 def lookup(reference: str) -> HeldObject | None:
@@ -155,6 +152,30 @@ def absent(reference: str) -> type:
     return type("Absent", (), {"accepts_any_parameter": True, "__init__": refuse})
 
 
+# Changing which object a reference means.
+
+
+def prefer(objects: Iterable[HeldObject]) -> None:
+    """Let `lookup` choose these. Two data sets may have one reference, as only a few samples are hashed."""
+    for held in objects:
+        held.priority = next(_PRIORITIES)
+
+
+def forget(objects: Iterable[HeldObject]) -> None:
+    """Keep `lookup` from finding these, even if something still has them."""
+    _HELD.difference_update(objects)
+
+
+@contextmanager
+def standing_in(reference: str, value: object) -> Iterator[None]:
+    """Let a reference mean another object for a while."""
+    held = HeldObject(reference, value)  # a new record registers itself, with the highest priority
+    try:
+        yield
+    finally:
+        _HELD.discard(held)
+
+
 def receive(pickled: Mapping[str, bytes]) -> None:
     """Hold the objects that another process has sent, in place of those that it sent before."""
     received = {}
@@ -170,34 +191,24 @@ def receive(pickled: Mapping[str, bytes]) -> None:
     prefer(received.values())
 
 
-@contextmanager
-def standing_in(reference: str, value: object) -> Iterator[None]:
-    """Let a reference mean another object for a while."""
-    held = HeldObject(reference, value)  # a new record registers itself, with the highest priority
-    try:
-        yield
-    finally:
-        _HELD.discard(held)
+# Makers. Pickle stores a function as its module and its name. A maker is named by its reference, so pickle asks this
+# module for an attribute such as "object:Net-3fa9c1d2e4b5", which `__getattr__` provides.
 
 
-def is_module(value: object) -> bool:
-    """Return whether a value is a `torch.nn.Module`, without importing torch."""
-    return any(base.__module__ == "torch.nn.modules.module" for base in type(value).__mro__)
+def _create_maker(reference: str, value: Any) -> Callable[..., Any]:
+    """Return `HeldObject.maker`. It holds only the reference, so it neither keeps the object alive nor pickles it."""
+    is_factory = callable(value) and not is_module(value) and not is_collection(value)
 
+    def make(**keywords: object) -> Any:
+        return get(reference)(**keywords) if is_factory else get(reference)
 
-def is_graph(value: object) -> bool:
-    """Return whether a value is a graph of networkx, without importing that."""
-    return any(base.__module__ == "networkx.classes.graph" for base in type(value).__mro__)
-
-
-def is_collection(value: object) -> bool:
-    """Return whether a value can be indexed or iterated, and is no text, class or torch module."""
-    has_items = hasattr(type(value), "__getitem__") or hasattr(type(value), "__iter__")
-    return has_items and not (isinstance(value, str | bytes | type) or is_module(value))
+    make.__qualname__ = reference
+    make.__name__ = reference.removeprefix("object:").rpartition("-")[0]  # such as "Net"
+    vars(make)["__signature__"] = inspect.signature(value) if is_factory else inspect.Signature()
+    return make
 
 
 def __getattr__(name: str) -> Callable[..., Any]:
-    """Let pickle find the functions of `HeldObject.maker`."""
     held = lookup(name)
     if held is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -19,11 +19,15 @@ import re
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType
 from typing import Any
 
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.bytecode import global_names_in, walk_code, written_globals
-from fedgen.custom.variables import VariableReader, is_user_module
+from fedgen.custom.code_scan import CodeScan, qualified_name
+from fedgen.custom.fingerprint import globals_read_by
+from fedgen.custom.object_graph import ObjectGraph
+from fedgen.custom.variables import is_user_module
 
 DYNAMIC_IMPORTS = {"import_module", "__import__"}
 
@@ -56,21 +60,24 @@ class Reach:
 def find_reach(roots: Iterable[object], user_modules: Iterable[str] = (), strings: Iterable[str] = ()) -> Reach:
     """Follow these objects into the user's code.
 
-    That code may import `user_modules` inside its functions, also by names among its own or the given `strings`.
+    `user_modules` are the modules that this code may import inside its functions. `strings` are texts from outside the
+    code, such as settings and command-line arguments, which may name one of these modules.
     """
     return _Walker(roots, user_modules, strings).walk()
 
 
-class _Walker(VariableReader):
-    """Records in `reach` the objects that `VariableReader` would hash.
+class _Walker:
+    """Visits the variables of a work list with all objects inside them, and records these in `reach`.
 
-    It inherits the traversal: `read` calls `digest` on each variable of `_work_list`, and that recurses into an
-    object's `_parts`. A function on the way adds its globals to the work list, and its bytecode to `_scan`.
+    The list begins with the roots. Each function that is found adds the variables that it reads.
     """
 
     def __init__(self, roots: Iterable[object], user_modules: Iterable[str], strings: Iterable[str]) -> None:
-        super().__init__({str(index): root for index, root in enumerate(roots)}, user_modules)
         self.reach = Reach(strings=set(strings))
+        self._work_list = {str(index): root for index, root in enumerate(roots)}  # all variables so far, by name
+        self._visited_ids: set[int] = set()
+        self._graph = ObjectGraph()
+        self._scan = CodeScan(user_modules)  # finds in bytecode what is imported, or read as `module.name`
         self._functions_with_unscanned_imports: list[FunctionType] = []
         self._has_dynamic_imports = False
 
@@ -93,10 +100,66 @@ class _Walker(VariableReader):
 
     def _visit_work_list(self) -> None:
         """Visit all variables found so far, and record those that the code may read as `module.name`."""
-        self.read()
+        done: set[str] = set()
+        while pending := sorted(self._work_list.keys() - done):
+            for name in pending:
+                with suppress_unless_bug():  # the user's objects may fail when they are read, or be nested too deeply
+                    self._visit(self._work_list[name])
+            done.update(pending)
+            self._work_list |= self._scan.variables()
         for module_name, module in self._scan.accessible_modules.items():
             self.reach.modules.add(module_name)
             self.reach.variables.update((module_name, name) for name in self._scan.attributes_read_from(module))
+
+    def _visit(self, value: Any) -> None:
+        """Record an object, and then the objects to which it refers."""
+        if isinstance(value, str):
+            self.reach.strings.add(value)
+            return
+        if isinstance(value, int | float | bytes | None) or id(value) in self._visited_ids:
+            return
+        self._visited_ids.add(id(value))
+        self.reach.objects.append(value)  # which also keeps its id from being reused
+        if is_user_module(value):
+            self._scan.accessible_modules[value.__name__] = value
+        elif isinstance(value, type):
+            self._record_definition(value)
+        elif isinstance(value, FunctionType) and not self._graph.is_from_library(value):
+            self._record_definition(value)
+            self._follow_function(value)
+        for child in self._graph.children_of(value):
+            self._visit(child)
+
+    def _record_definition(self, definition: type | FunctionType) -> None:
+        """Record the user's module that defines a class or function, and the global that holds it."""
+        module = sys.modules.get(definition.__module__)
+        if is_user_module(module):
+            self.reach.modules.add(definition.__module__)
+            name = definition.__qualname__.partition(".")[0]
+            if name in vars(module):
+                self.reach.variables.add((definition.__module__, name))
+
+    def _follow_function(self, function: FunctionType) -> None:
+        """Add a function's globals to the work list. If it is the user's, also record it and scan its code."""
+        module = function.__globals__.get("__name__", "")
+        if is_user_module(sys.modules.get(module)):
+            self._record_user_function(function, module)
+            self._scan.scan_names(function)
+            self._functions_with_unscanned_imports.append(function)
+        for name, value in globals_read_by(function).items():
+            self._work_list[qualified_name(module, name)] = value
+
+    def _record_user_function(self, function: FunctionType, module: str) -> None:
+        """Record a function of the user's, and the globals that it reads and writes."""
+        self.reach.modules.add(module)
+        self.reach.functions.append(function)
+        self.reach.variables.update((module, name) for name in globals_read_by(function))
+        self.reach.written.update((module, name) for name in written_globals(function))
+        for code in walk_code(function.__code__):
+            if DYNAMIC_IMPORTS.intersection(code.co_names):
+                self._has_dynamic_imports = True
+            if module != "__main__" and "globals" in global_names_in(code):  # `globals()` reaches all of the module
+                self._add_variables(module, vars(sys.modules[module]))
 
     def _follow_strings(self) -> None:
         """Reach what a string names as in "lab.nets.Dense", and the modules whose names the code may compute."""
@@ -116,77 +179,6 @@ class _Walker(VariableReader):
             if not name.startswith("__"):
                 self.reach.variables.add((module, name))
                 self._work_list[f"{module}.{name}"] = vars(sys.modules[module])[name]
-
-    def _record_function(self, function: FunctionType, module: str) -> None:
-        """Record a function of the user's, and the globals that it reads and writes."""
-        self.reach.modules.add(module)
-        self.reach.functions.append(function)
-        self.reach.variables.update((module, name) for name in self._globals_of(function))
-        self.reach.written.update((module, name) for name in written_globals(function))
-        for code in walk_code(function.__code__):
-            if DYNAMIC_IMPORTS.intersection(code.co_names):
-                self._has_dynamic_imports = True
-            if module != "__main__" and "globals" in global_names_in(code):  # `globals()` reaches all of the module
-                self._add_variables(module, vars(sys.modules[module]))
-
-    # The remaining methods override steps of the traversal.
-
-    def digest(self, value: object) -> bytes:
-        """Record an object, and visit its parts. No hash is needed, so each is b""."""
-        if isinstance(value, str):
-            self.reach.strings.add(value)
-        elif not isinstance(value, int | float | bytes | None) and id(value) not in self._visited:
-            self._visited[id(value)] = value, b""
-            self.reach.objects.append(value)
-            for part in self._parts(value):
-                self.digest(part)
-        return b""
-
-    def _parts(self, value: Any) -> Iterable[object]:
-        """Return what an object refers to, without mere names, which would end up in `reach.strings`."""
-        if isinstance(value, CodeType):
-            return value.co_consts
-        if isinstance(value, dict):
-            keys = [key for key in value if not (isinstance(key, str) and key.isidentifier())]
-            return type(value), *keys, *value.values()
-        parts = super()._parts(value)  # which also hands a module to `_scan`; its only part is its name
-        return () if isinstance(value, ModuleType) else parts
-
-    def _scan_function(self, function: FunctionType) -> None:
-        """Leave the imports inside a function to the second step of `walk`."""
-        self._scan.scan_names(function)
-        self._functions_with_unscanned_imports.append(function)
-
-    def _is_kept_whole(self, variable: str) -> bool:
-        """Visit all fields of options such as `args`, and not only those that are read."""
-        return True
-
-    def _array_parts(self, value: Any) -> Iterator[object]:
-        """Skip the values of an array."""
-        return iter(())
-
-    def _data_set_parts(self, data: Any) -> Iterator[object]:
-        """Visit the class and the attributes of a data set, instead of its samples."""
-        return iter((type(data), getattr(data, "__dict__", None)))
-
-    def _definition_parts(self, value: type | FunctionType) -> Iterable[object]:
-        """Record the module that defines a class or function, and the global that holds it."""
-        module = sys.modules.get(value.__module__)
-        if is_user_module(module):
-            self.reach.modules.add(value.__module__)
-            name = value.__qualname__.partition(".")[0]
-            if name in vars(module):
-                self.reach.variables.add((value.__module__, name))
-        return super()._definition_parts(value)
-
-    def _visit_function(self, function: FunctionType) -> object:
-        """Record a function, and return the objects to visit next."""
-        module = function.__globals__.get("__name__", "")
-        if is_user_module(sys.modules.get(module)):
-            self._record_function(function, module)
-        attributes = super()._visit_function(function)
-        # The work list has one value per name, but each unpickled function may have its own copy of a global.
-        return attributes, self._globals_of(function)
 
 
 def _modules_with_computable_names(modules: Iterable[str], strings: set[str]) -> Iterator[str]:

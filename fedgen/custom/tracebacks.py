@@ -1,13 +1,14 @@
 """Describes the errors of custom code by the user's own lines, also after they have left their process.
 
-Python's tracebacks cannot be pickled, so a `Trace` keeps one as text. It travels in one of two ways:
+Python's tracebacks cannot be pickled, so a `Trace` keeps one as text. Suppose that a user's rule raises a KeyError in
+a worker. Its trace reaches the coordinator in one of two ways:
 
-- An exception that is sent to another process carries it as an attribute (`keep_trace`).
-- An exception that becomes part of a message is described by an `ExceptionText`. The process remembers its recent
-  descriptions, so `trace_in` can find the trace for any longer message that quotes one.
+- The worker sends the exception. `keep_trace` has then attached the trace to it as an attribute.
+- The worker sends the description "mine.py:3: KeyError: 'a'", which is an `ExceptionText`, a string with a trace. A
+  longer message, such as "the rule failed (mine.py:3: KeyError: 'a')", is a plain string again. Each process therefore
+  remembers its recent descriptions, and `trace_in` finds the one that a message quotes.
 
-`Trace.of(error)` describes exactly that exception. `trace_of(error)` looks for the user's exception behind it: if
-fedgen raises "the rule failed (mine.py:3: KeyError: 'a')", it returns the trace of the KeyError.
+`trace_of(error)` tries both ways to find the KeyError behind an error. `Trace.of(error)` describes only that error.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from fedgen.custom.bugs import IS_BUG, is_bug
 from fedgen.custom.origin import cell_of, is_user_code
 from fedgen.errors import GPU_ASSERTION, GPU_ASSERTION_ADVICE, FedgenError
 
-TRACE = "fedgen_trace"
+TRACE_ATTRIBUTE = "fedgen_trace"
 """Attribute that carries the `Trace` of an exception across processes, where tracebacks are lost."""
 
 
@@ -48,7 +49,7 @@ class Trace:
 
     @classmethod
     def of(cls, error: BaseException) -> Trace:
-        if isinstance(stored := getattr(error, TRACE, None), Trace):
+        if isinstance(stored := getattr(error, TRACE_ATTRIBUTE, None), Trace):
             return stored
         places = _user_places(error)
         summary = TracebackException.from_exception(error)
@@ -59,12 +60,24 @@ class Trace:
         return cls(places, origin, user, full)
 
 
+def _user_places(error: BaseException) -> tuple[tuple[str, int], ...]:
+    """Return the file and line of each of an exception's frames in user code, the outermost first."""
+    if isinstance(stored := getattr(error, TRACE_ATTRIBUTE, None), Trace):
+        return stored.places
+    places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__)]
+    if isinstance(error, SyntaxError) and error.filename:
+        places.append((error.filename, error.lineno or 0))
+    return tuple((file, line) for file, line in places if is_user_code(file))
+
+
 def _remove_library_frames(summary: TracebackException | None) -> None:
     """Keep only the user's frames, in an exception's summary and in those of its causes."""
     while summary is not None:
         summary.stack[:] = [frame for frame in summary.stack if is_user_code(frame.filename)]
         summary = summary.__cause__ or summary.__context__
 
+
+# Describing an exception in a message.
 
 _RECENT_DESCRIPTIONS: deque[ExceptionText] = deque(maxlen=64)
 """The newest descriptions that this process has made or received."""
@@ -133,13 +146,7 @@ def place_of(error: BaseException) -> str:
     return " -> ".join(f"{cell_of(file) or Path(file).name}:{line}" for file, line in first_and_last)
 
 
-def _user_places(error: BaseException) -> tuple[tuple[str, int], ...]:
-    if isinstance(stored := getattr(error, TRACE, None), Trace):
-        return stored.places
-    places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__)]
-    if isinstance(error, SyntaxError) and error.filename:
-        places.append((error.filename, error.lineno or 0))
-    return tuple((file, line) for file, line in places if is_user_code(file))
+# Finding the trace behind a message or an error.
 
 
 def trace_in(message: str) -> Trace | None:
@@ -172,11 +179,14 @@ def print_user_frames(error: BaseException) -> None:
         print(trace.user, end="", file=sys.stderr)
 
 
+# Attaching the trace to an exception.
+
+
 def keep_trace(error: BaseException) -> None:
     """Store the traceback on an exception that leaves its process, and as a note that Python prints."""
-    if not hasattr(error, TRACE):
+    if not hasattr(error, TRACE_ATTRIBUTE):
         trace = trace_of(error) or Trace.of(error)
-        vars(error)[TRACE] = trace
+        vars(error)[TRACE_ATTRIBUTE] = trace
         vars(error)[IS_BUG] = is_bug(error)
         if trace.user or not isinstance(error, FedgenError):
             error.add_note(trace.user or trace.full)

@@ -15,8 +15,8 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.code_scan import CodeScan
-from fedgen.custom.fingerprint import Hasher
+from fedgen.custom.code_scan import CodeScan, qualified_name
+from fedgen.custom.fingerprint import Hasher, globals_read_by
 from fedgen.custom.option_fields import fields_read
 from fedgen.custom.origin import is_user_code
 
@@ -79,14 +79,14 @@ class VariableReader(Hasher):
         self._hashed_whole = hashed_whole
         self._work_list = dict(roots)  # all variables found so far, by name
         self._scan = CodeScan(user_modules)  # finds what is read as `module.name`, or from the environment
-        self._current_variable = ""
+        self._current_variable = ""  # the name of the one that is being hashed, for messages
 
     def read(self) -> Variables:
         """Hash the variables until no new ones appear."""
         hashes: dict[str, str] = {}
         while unhashed := sorted(self._work_list.keys() - hashes.keys()):
             hashes |= {name: self._hash_variable(name) for name in unhashed}
-            self._queue_scanned_variables()
+            self._work_list |= self._scan.variables()
         return Variables(hashes, sorted(self._scan.unknown_inputs), imports_late=bool(self._scan.imported_in_functions))
 
     def _hash_variable(self, name: str) -> str:
@@ -98,31 +98,15 @@ class VariableReader(Hasher):
             self._scan.unknown_inputs.add(f"{name} cannot be hashed")
             return ""
 
-    def _queue_scanned_variables(self) -> None:
-        """Add the module attributes and environment variables that the scanned code may read to the work list."""
-        for module in self._scan.accessible_modules.values():
-            for name, value in self._scan.attributes_read_from(module).items():
-                if not name.startswith("__"):
-                    self._work_list[_qualified_name(module.__name__, name)] = value
-        for name, text in self._scan.environment_variables().items():
-            self._work_list[f"os.environ[{name!r}]"] = text
-
     def _queue_globals(self, function: FunctionType, module: str) -> None:
         """Add a function's globals to the work list. Of options such as `args`, add only the fields that it reads."""
-        for name, value in self._globals_of(function).items():
-            variable = _qualified_name(module, name)
-            fields = {} if self._is_kept_whole(variable) else fields_read(function.__code__, name, value)
+        for name, value in globals_read_by(function).items():
+            variable = qualified_name(module, name)
+            fields = {} if variable in self._hashed_whole else fields_read(function.__code__, name, value)
             if fields:  # such as {".lr": 0.1}
                 self._work_list |= {variable + suffix: field for suffix, field in fields.items()}
             else:
                 self._work_list[variable] = value
-
-    def _is_kept_whole(self, variable: str) -> bool:
-        return variable in self._hashed_whole
-
-    def _scan_function(self, function: FunctionType) -> None:
-        self._scan.scan_names(function)
-        self._scan.scan_imports(function)
 
     # The remaining methods override steps of `Hasher`.
 
@@ -154,7 +138,8 @@ class VariableReader(Hasher):
         module = function.__globals__.get("__name__", "")
         self._queue_globals(function, module)
         if is_user_module(sys.modules.get(module)):
-            self._scan_function(function)
+            self._scan.scan_names(function)
+            self._scan.scan_imports(function)
         return vars(function)
 
     def _reduce(self, value: Any) -> Any:
@@ -165,7 +150,3 @@ class VariableReader(Hasher):
         """Record that the current variable has an object whose contents are unknown, such as an open file."""
         self._scan.unknown_inputs.add(f"{self._current_variable} holds a {type(value).__name__}")
         return super()._opaque_parts(value)
-
-
-def _qualified_name(module: str, name: str) -> str:
-    return name if module == "__main__" else f"{module}.{name}"

@@ -17,10 +17,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.data.hub import HUGE_MODEL_PARAMETERS
 from fedgen.diagnostics.allocations import AllocationCounter, longest_sample, repeat_sample
-from fedgen.diagnostics.step_memory import (
-    MemoryPlan,
-    count_frozen_bytes,
-)
+from fedgen.diagnostics.step_memory import MemoryPlan, count_frozen_bytes
 from fedgen.engines.vmap_on_gpu import AsProducts
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
@@ -29,6 +26,7 @@ from fedgen.federation.probing import count_parameters
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.generator import own_global_generators
 from fedgen.models.in_parts import evaluation_batch_size
+from fedgen.models.model import Model
 from fedgen.privacy.dp_sgd import unfused_attention
 from fedgen.training.torch_optimizers import TorchOptimizer
 
@@ -81,50 +79,62 @@ def optimizer_rows(federation: Federation) -> int:
 
 
 def _from_trial(federation: Federation) -> PassMemory | None:
-    """Run one step and a short evaluation on the CPU."""
+    """Run one step and a short evaluation on the CPU, with copies of the longest of the first samples."""
     model = federation.learner.model.replace(device=HOST)
     training = federation.experiment.training
-    on_gpu = training.on_gpu
-    has_gradients = federation.method_traits.gradients
-    uses_dp_sgd = federation.learner.trainer.noisy is not None
     x, y = longest_sample(federation.dataset.x[:TRIAL_SAMPLES], federation.dataset.y[:TRIAL_SAMPLES])
     batch_size = min(training.micro_batch_size or training.batch_size, int(federation.counts.max()))
-    largest_set_size = max(len(federation.dataset.test_y), len(federation.validation_indices))
-    evaluation_size = min(largest_set_size, BLOCK)
-    if x.dim() > 3 or not x.is_floating_point():  # images and tokens are evaluated in smaller batches
-        evaluation_size = min(evaluation_size, evaluation_batch_size(x, on_gpu))
-
-    def peak_of(module: nn.Module, samples: int, trains: bool) -> int:
-        """Return the peak bytes of a pass over so many copies of x, minus those of the weights' gradients."""
-        # If the run uses torch's vmap, imitate what that costs: the backward pass keeps its graph, attention is not
-        # fused, and a GPU computes convolutions as matrix products.
-        uses_vmap = trains and (training.engine == "vmap" or uses_dp_sgd)
-        convolution_mode = AsProducts() if uses_vmap and on_gpu and not uses_dp_sgd else nullcontext()
-        attention_mode = unfused_attention() if uses_vmap else nullcontext()
-        weights = [*module.parameters(), *module.buffers()]
-        with (
-            AllocationCounter(weights) as allocations,
-            torch.set_grad_enabled(trains),
-            convolution_mode,
-            attention_mode,
-        ):
-            loss = model.batch_loss(module, repeat_sample(x, samples), repeat_sample(y, samples))
-            trained = [weight for weight in weights if trains and weight.requires_grad]
-            gradients: tuple[Tensor, ...] = ()
-            if trained:
-                gradients = torch.autograd.grad(loss, trained, create_graph=uses_vmap, materialize_grads=True)
-        return int(allocations.peak) - sum(gradient.nbytes for gradient in gradients)
-
+    may_call_cuda = training.on_gpu and bool(custom_model_keys(federation.experiment))  # as in x.cuda()
     try:
         with (
             own_global_generators(),
             model.trial_module() as module,
             computing_in(training.precision, HOST),
-            cuda_as_host(on_gpu and bool(custom_model_keys(federation.experiment))),  # custom code may call x.cuda()
+            cuda_as_host(may_call_cuda),
         ):
-            step_bytes = peak_of(module, batch_size, has_gradients)
-            evaluation_bytes = peak_of(module.eval(), TRIAL_SAMPLES, trains=False) * evaluation_size // TRIAL_SAMPLES
+            if federation.method_traits.gradients:
+                step_bytes = _peak_of_step(federation, model, module, x, y, batch_size)
+            else:
+                step_bytes = _peak_of_forward_pass(model, module, x, y, batch_size)
+            trial_bytes = _peak_of_forward_pass(model, module.eval(), x, y, TRIAL_SAMPLES)
     except Exception:  # the model has no single loss, as with a GAN or a custom training loop
         raise_if_bug()
         return None
+    evaluation_bytes = trial_bytes * _count_evaluated_at_once(federation, x) // TRIAL_SAMPLES
     return PassMemory(count_frozen_bytes(model), max(0, step_bytes), evaluation_bytes)
+
+
+def _count_evaluated_at_once(federation: Federation, x: Tensor) -> int:
+    largest_set_size = max(len(federation.dataset.test_y), len(federation.validation_indices))
+    count = min(largest_set_size, BLOCK)  # a set is evaluated in blocks of so many samples
+    if x.dim() > 3 or not x.is_floating_point():  # images and tokens are evaluated in smaller batches
+        count = min(count, evaluation_batch_size(x, federation.experiment.training.on_gpu))
+    return count
+
+
+def _peak_of_forward_pass(model: Model, module: nn.Module, x: Tensor, y: Tensor, copies: int) -> int:
+    with AllocationCounter([*module.parameters(), *module.buffers()]) as allocations, torch.no_grad():
+        model.batch_loss(module, repeat_sample(x, copies), repeat_sample(y, copies))
+    return int(allocations.peak)
+
+
+def _peak_of_step(federation: Federation, model: Model, module: nn.Module, x: Tensor, y: Tensor, copies: int) -> int:
+    """Return the peak bytes of a forward and a backward pass, minus those of the weights' gradients.
+
+    If the run uses torch's vmap, this imitates its cost: the backward pass keeps its graph, and attention is not fused.
+    The engine "vmap" on a GPU also computes convolutions as matrix products.
+    """
+    training = federation.experiment.training
+    uses_dp_sgd = federation.learner.trainer.noisy is not None  # which bypasses the engine, and uses vmap itself
+    uses_vmap_engine = training.engine == "vmap" and not uses_dp_sgd
+    uses_vmap = uses_vmap_engine or uses_dp_sgd
+    convolution_mode = AsProducts() if uses_vmap_engine and training.on_gpu else nullcontext()
+    attention_mode = unfused_attention() if uses_vmap else nullcontext()
+    weights = [*module.parameters(), *module.buffers()]
+    gradients: tuple[Tensor, ...] = ()
+    with AllocationCounter(weights) as allocations, torch.enable_grad(), convolution_mode, attention_mode:
+        loss = model.batch_loss(module, repeat_sample(x, copies), repeat_sample(y, copies))
+        trained = [weight for weight in weights if weight.requires_grad]
+        if trained:
+            gradients = torch.autograd.grad(loss, trained, create_graph=uses_vmap, materialize_grads=True)
+    return int(allocations.peak) - sum(gradient.nbytes for gradient in gradients)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 
 from torch import nn
 
@@ -34,7 +33,7 @@ NEW_HEAD_REMEDY = "train the new head, or use data with the classes of these wei
 def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterator[str]:
     if section.weights is not None:
         yield from _head_notes(section.weights, model)
-    if section.trained.name == "all" and _trains_beside_quantised(model.skeleton):
+    if section.trained.name == "all" and _is_quantised_without_adapters(model.skeleton):
         yield WarningNote("the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft")
     module = model.skeleton
     if _has_balancing_loss(module):
@@ -54,27 +53,38 @@ def _lora_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterat
             "model.trained out to train peft's"
         )
     targets = section.trained.params["target_modules"]
+    if targets and not isinstance(targets, str):  # a list of layers, rather than a regular expression
+        yield from _absent_layer_notes(module, targets)
+    has_default_patterns = section.trained.params["patterns"] == ("*",)
+    if has_default_patterns and (missing := _weights_that_only_peft_adapts(model, targets or ALL_LINEAR)):
+        yield (
+            f"peft would also adapt {join_weight_names(missing)}, and fedgen keeps these weights frozen; "
+            "to adapt them for the merged export only, name them in model.trained.patterns"
+        )
+    if is_pretrained(section) and (why := why_not_exportable(section, model, dataset.x[:2])):
+        yield f"`fedgen export` will write the merged model only, and refuse --adapter: {why}"
+
+
+def _absent_layer_notes(module: nn.Module, layer_names: Sequence[str]) -> Iterator[str]:
     paths = [path for path, _ in module.named_modules()]
-    lists_layers = targets and not isinstance(targets, str)  # a string is a pattern
-    names = targets if lists_layers else ()
-    absent = [name for name in names if not any(is_named(path, [name]) for path in paths)]
+    absent = [name for name in layer_names if not any(is_named(path, [name]) for path in paths)]
     if absent:
         yield WarningNote(
             f"model.trained.target_modules: the model has no layer {', '.join(map(repr, absent))}; "
             "use the names of model.named_modules()"
         )
-    has_default_patterns = section.trained.params["patterns"] == ("*",)
-    if isinstance(module, Pretrained) and has_default_patterns:
-        with suppress(SettingError):  # what peft refuses is reported below, if it concerns the export
-            adapted_by_peft = weights_adapted_by_peft(module, targets or ALL_LINEAR, rank=1)
-            missing = adapted_by_peft - adapted_weights(module) - _trained_names(model)
-            if missing:
-                yield (
-                    f"peft would also adapt {join_weight_names(missing)}, and fedgen keeps these weights frozen; "
-                    "to adapt them for the merged export only, name them in model.trained.patterns"
-                )
-    if is_pretrained(section) and (why := why_not_exportable(section, model, dataset.x[:2])):
-        yield f"`fedgen export` will write the merged model only, and refuse --adapter: {why}"
+
+
+def _weights_that_only_peft_adapts(model: Model, targets: str | Sequence[str]) -> set[str]:
+    module = model.skeleton
+    if not isinstance(module, Pretrained):
+        return set()
+    try:
+        adapted_by_peft = weights_adapted_by_peft(module, targets, rank=1)
+    except SettingError:  # peft refuses these targets, which the note on the export reports
+        return set()
+    trained_directly = {name.removeprefix("model.") for name in model.layout.shapes}
+    return adapted_by_peft - adapted_weights(module) - trained_directly
 
 
 def _has_balancing_loss(module: nn.Module) -> bool:
@@ -82,7 +92,7 @@ def _has_balancing_loss(module: nn.Module) -> bool:
     return bool(getattr(config, "output_router_logits", False))
 
 
-def _trains_beside_quantised(module: nn.Module) -> bool:
+def _is_quantised_without_adapters(module: nn.Module) -> bool:
     return has_layer_from_package("bitsandbytes", module) and not has_layer_from_package("peft", module)
 
 
@@ -113,7 +123,3 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     elif head_order(module.model, adapter) is None:  # no order of its classes gives those of the data
         classes = ", ".join(adapter.classes)
         yield WarningNote(f"{subject} is for other classes ({classes:.200}), and is not loaded; {NEW_HEAD_REMEDY}")
-
-
-def _trained_names(model: Model) -> set[str]:
-    return {name.removeprefix("model.") for name in model.layout.shapes}

@@ -7,11 +7,7 @@ Most are about f, the number of Byzantine updates. fedgen has to guess which par
     further         n_byz, clip, weights: all parameters after the updates
     settings        clip: those that the experiment sets
     supplied        weights: those that fedgen knows by name, and fills in
-    f_parameter     n_byz: the one that stands for f
-    receiver_of_f   n_byz: the one to which fedgen passes the run's f
-
-If the experiment also sets `n_byz = 2`, `f_parameter` is still n_byz, but `receiver_of_f` is "". `function.own_f` is an
-f that the user has fixed, as in `Krum(f=2)`, and otherwise None.
+    receiver_of_f   n_byz: the one to which fedgen passes the run's f; it is "" if there is none
 
 There are two main notes. `_gets_f_notes` says that a parameter gets f, as `n_byz` does in place of its 1.
 `_keeps_default_note` warns that one does not, although it is a rule's second parameter or has a name like f.
@@ -35,32 +31,37 @@ from fedgen.federation.components import Components
 
 def function_notes(components: Components) -> Iterator[str]:
     """Yield the notes on arguments whose value a function's author may not expect."""
-    rule = components.inner_rule
-    attack = components.attack
-    aggregation = components.experiment.aggregation
-    if isinstance(rule, FunctionRule):
-        function = rule.function
-        yield from _second_parameter_notes(function, f"aggregation.f = {aggregation.f}")
-        remaining = list(function.binding.further.values())
-        if remaining and remaining[0].kind in POSITIONAL:
-            del remaining[0]  # the second parameter is covered above
-        yield from _notes_on_names_like_f(function, remaining, f"aggregation.f = {aggregation.f}")
-        yield from _gradient_notes(components, function)
-        if "clients" in function.binding.supplied and any(each.name == "bucketing" for each in aggregation.wrappers):
-            yield f"{function.name} gets the means of buckets, so `clients` numbers the buckets of each round"
-    attack_function = getattr(attack, "function", None)
+    if isinstance(components.inner_rule, FunctionRule):
+        yield from _rule_notes(components, components.inner_rule.function)
+    attack_function = getattr(components.attack, "function", None)
     if isinstance(attack_function, CustomCallable):
-        yield from _gets_f_notes(attack_function, "the number of attackers")
-        parameters = list(attack_function.binding.further.values())
-        yield from _notes_on_names_like_f(attack_function, parameters, "the number of attackers")
-        yield from _gradient_notes(components, attack_function)
+        yield from _attack_notes(components, attack_function)
 
 
-def _second_parameter_notes(function: CustomCallable, f_text: str) -> Iterator[str]:
+def _rule_notes(components: Components, function: CustomCallable) -> Iterator[str]:
+    aggregation = components.experiment.aggregation
+    f_text = f"aggregation.f = {aggregation.f}"
+    parameters = list(function.binding.further.values())
+    if parameters and parameters[0].kind in POSITIONAL:  # only this one can get f by its position
+        second = parameters.pop(0)
+        yield from _second_parameter_notes(function, second, f_text)
+    yield from _notes_on_names_like_f(function, parameters, f_text)
+    yield from _gradient_notes(components, function)
+    if "clients" in function.binding.supplied and any(each.name == "bucketing" for each in aggregation.wrappers):
+        yield f"{function.name} gets the means of buckets, so `clients` numbers the buckets of each round"
+
+
+def _attack_notes(components: Components, function: CustomCallable) -> Iterator[str]:
+    f_text = "the number of attackers"
+    yield from _gets_f_notes(function, f_text)
+    yield from _notes_on_names_like_f(function, list(function.binding.further.values()), f_text)
+    yield from _gradient_notes(components, function)
+
+
+def _second_parameter_notes(function: CustomCallable, second: Parameter, f_text: str) -> Iterator[str]:
     """Say what a rule's second parameter receives, unless its name or a setting leaves no doubt."""
     binding = function.binding
-    second = next(iter(binding.further.values()), None)
-    if second is None or second.kind not in POSITIONAL or second.name in binding.settings:
+    if second.name in binding.settings:
         return
     if second.kind == second.VAR_POSITIONAL:
         if binding.receiver_of_f:
@@ -68,7 +69,7 @@ def _second_parameter_notes(function: CustomCallable, f_text: str) -> Iterator[s
                 f"{function.name} takes *{second.name}, and gets {f_text} as its second argument; if that is not "
                 "meant, name its parameters or use functools.wraps"
             )
-    elif second.name == binding.f_parameter:
+    elif second.name == binding.receiver_of_f:
         yield from _gets_f_notes(function, f_text)
     elif second.name not in binding.supplied:
         yield _keeps_default_note(function, second, f_text)
@@ -77,7 +78,7 @@ def _second_parameter_notes(function: CustomCallable, f_text: str) -> Iterator[s
 def _notes_on_names_like_f(function: CustomCallable, parameters: list[Parameter], f_text: str) -> Iterator[str]:
     """Name those of the parameters that look like f, but keep their default."""
     binding = function.binding
-    if binding.receiver_of_f or function.own_f is not None:  # it gets the run's f, or has one of its own
+    if binding.receiver_of_f or function.own_f is not None:  # it gets the run's f, or has a fixed one as in Krum(f=2)
         return
     for parameter in parameters:
         is_count = parameter.default is None or type(parameter.default) is int

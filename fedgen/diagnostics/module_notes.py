@@ -1,24 +1,17 @@
 """Notes on the parts of a user's module, loss and optimiser that do not train as in a plain loop.
 
-Most notes report what a trial step has found, which the model records:
-
-- `changed`: the buffers and frozen parameters that change in training, and are aggregated.
-- `local_statistics`: those that change, but stay with each client. `policy` decides between the two.
-- `remembers`: a plain attribute of the module that changes in training.
-- `reach`: the parameters that got no gradient (`unused`), and tensors `outside` the model that got one.
-
-`skeleton` is the model's module, perhaps without its weights.
+Those on buffers and other state are in `state_notes.py`. The model's `reach` has the result of a trial step: the
+parameters that got no gradient (`unused`), and the tensors `outside` the model that got one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from torch import Tensor
 
-from torch import Tensor, nn
-
-from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.notes import WarningNote
+from fedgen.diagnostics import state_notes
+from fedgen.diagnostics.state_notes import list_names
 from fedgen.engines.reach import parameters_named_by
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -26,16 +19,10 @@ from fedgen.federation.custom_training import load_fit
 from fedgen.federation.head import trace_head
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.machine.generator import isolated_rng
-from fedgen.models.changing import unsaved_buffers
 from fedgen.models.custom_task import TaskModel
-from fedgen.models.saved import SavedModel
-from fedgen.models.tensor_kinds import FROZEN_STATISTICS
 from fedgen.settings.conditions import uses_custom_head
 from fedgen.settings.sections import ModelSection, TrainingSection
 from fedgen.training.torch_optimizers import TorchOptimizer
-
-LISTED_NAMES = 3
-"""The number of tensors that a note names."""
 
 
 def module_notes(federation: Federation) -> list[str]:
@@ -45,17 +32,17 @@ def module_notes(federation: Federation) -> list[str]:
         _fit_parameters_note,
         _fit_targets_note,
         _metrics_note,
-        _initial_statistics_note,
-        _trained_local_note,
+        state_notes.initial_statistics_note,
+        state_notes.trained_local_note,
         _legacy_head_note,
-        _boost_note,
+        state_notes.boost_note,
     ]
     if not is_debugging():  # these need a trial step of the module, which debug mode skips
         checks = [
-            _aggregated_buffers_note,
-            _frozen_batch_norm_note,
-            _local_buffers_note,
-            _changed_attribute_note,
+            state_notes.aggregated_buffers_note,
+            state_notes.frozen_batch_norm_note,
+            state_notes.local_buffers_note,
+            state_notes.changed_attribute_note,
             _outside_parameters_note,
             _weight_decay_note,
             *checks,
@@ -64,87 +51,6 @@ def module_notes(federation: Federation) -> list[str]:
     custom_loss_notes = model.findings.notes if isinstance(model, TaskModel) else ()
     results = [check(federation) for check in checks]
     return [*filter(None, results), *custom_loss_notes]
-
-
-def attribute_note(name: str) -> str:
-    return WarningNote(
-        f"training changes the module's attribute {name!r}, which is not in its state_dict(), so every client starts "
-        "with its initial value in every round; to keep it, register it as a buffer"
-    )
-
-
-def list_names(names: Sequence[str]) -> str:
-    if len(names) <= LISTED_NAMES + 1:
-        return ", ".join(map(repr, names))
-    return f"{', '.join(map(repr, names[:LISTED_NAMES]))} and {len(names) - LISTED_NAMES} others"
-
-
-def _aggregated_buffers_note(federation: Federation) -> str:
-    names = [*federation.learner.model.changed]
-    if not names:
-        return ""
-    return (
-        f"the buffers or frozen parameters {list_names(names)} change in training, and are aggregated like running "
-        "statistics; to keep one with its client, list it in model.local_tensors"
-    )
-
-
-def _frozen_batch_norm_note(federation: Federation) -> str:
-    """Name the BatchNorm layers that count as frozen, although training changes their weights."""
-    model = federation.learner.model
-    layers = {name.rpartition(".")[0] for name in model.changed}
-    names = [
-        path for path, part in model.skeleton.named_modules() if path in layers and hasattr(part, FROZEN_STATISTICS)
-    ]
-    if not names:
-        return ""
-    return (
-        f"the frozen BatchNorm layers {list_names(names)} stay in evaluation mode, although their weights change; to "
-        "let them measure statistics as in plain PyTorch, set model.frozen_statistics = false"
-    )
-
-
-def _local_buffers_note(federation: Federation) -> str:
-    model = federation.learner.model
-    if not model.policy.is_checked:  # only a custom module is watched for changes
-        return ""
-    names = model.local_statistics
-    if not names:
-        return ""
-    requested = model.policy.local_names(model.skeleton)
-    unrequested = {name for name in names if name not in requested}
-    if not unrequested:
-        why = "as model.local_tensors asks"
-    elif unrequested <= unsaved_buffers(model.skeleton):
-        why = "as state_dict() leaves them out"
-    else:
-        why = model.policy.why_local or "as integers do unless model.aggregated_tensors lists them"
-    return (
-        f"the buffers or frozen parameters {list_names(names)} stay with each client, {why}; each client's own "
-        "model is scored with its values, but a global or mean model has their initial values"
-    )
-
-
-def _trained_local_note(federation: Federation) -> str:
-    """Say what happens to the trained parameters that `model.local_tensors` matches."""
-    model = federation.learner.model
-    names = model.policy.local_parameters(model.skeleton) if model.policy.local else []
-    why_sent = model.policy.why_sent  # why the run cannot follow that setting, or ""
-    clients_send_nothing = federation.method_traits.local
-    method_chooses_local_layers = why_sent and federation.method.personal  # as FedRep and FedBN do
-    if not names or clients_send_nothing or method_chooses_local_layers:
-        return ""
-    if why_sent:
-        return WarningNote(
-            f"model.local_tensors matches the trained parameters {list_names(names)}, which are still aggregated, as "
-            f"{why_sent}"
-        )
-    note = f"the parameters {list_names(names)} stay with each client, and common sets are scored with initial values"
-    if federation.run_info.gossip:
-        note += ", which also fill their place in a message and count as its bytes"
-    if federation.has_local_tests:
-        return note
-    return WarningNote(f"{note}; to score the clients' own models, give each a test set, or set data.client_test")
 
 
 def _legacy_head_note(federation: Federation) -> str:
@@ -165,49 +71,6 @@ def _legacy_head_note(federation: Federation) -> str:
         f'model.head = "legacy" takes {list_names(sorted(legacy_head))} for the head, as earlier versions did, but '
         f"the module uses {list_names(sorted(used_last))} last; repeat the run in a new folder without that setting"
     )
-
-
-def _boost_note(federation: Federation) -> str:
-    """Say that model replacement does not replace running statistics."""
-    section = federation.experiment.byzantine
-    boost = section.attack.params.get("boost")
-    is_backdoor = isinstance(federation.attack, registry.declared_class("attack", "backdoor"))
-    is_boosted = is_backdoor and isinstance(boost, int | float) and boost > 1
-    if not (section.clients and is_boosted and federation.learner.model.layout.statistics):
-        return ""
-    return (
-        f"byzantine.attack.boost = {boost} scales only trained parameters, and leaves running statistics such as "
-        "BatchNorm's honest; the global model then has the attackers' weights with mostly honest statistics, which "
-        "costs accuracy, so the attack may look easier to detect than it is"
-    )
-
-
-def _initial_statistics_note(federation: Federation) -> str:
-    """Name the BatchNorm layers that have measured nothing, and never will under a method without gradients."""
-    model = federation.learner.model
-    traits = federation.method_traits
-    is_pretrained = isinstance(model, SavedModel)
-    if traits.gradients or not traits.predicts or is_pretrained:
-        return ""
-    names = [path for path, part in model.skeleton.named_modules() if _has_initial_statistics(part)]
-    if not names:
-        return ""
-    return WarningNote(
-        f"the BatchNorm layers {list_names(names)} have their initial statistics and normalise nothing, as "
-        f"training.method {federation.experiment.training.method.name!r} runs the model in evaluation mode; start from "
-        "trained weights, or use GroupNorm or track_running_stats=False"
-    )
-
-
-def _has_initial_statistics(layer: nn.Module) -> bool:
-    if not isinstance(layer, nn.modules.batchnorm._BatchNorm) or layer.running_var is None:
-        return False
-    return bool((layer.running_var == 1).all())
-
-
-def _changed_attribute_note(federation: Federation) -> str:
-    model = federation.learner.model
-    return attribute_note(model.remembers) if model.remembers and model.policy.is_checked else ""
 
 
 def _outside_parameters_note(federation: Federation) -> str:
@@ -272,7 +135,7 @@ def _fit_targets_note(federation: Federation) -> str:
         return ""
     if dataset.given_y is None or dataset.raw_test is None:  # the data set or the module is built in
         return ""
-    placeholder_x = dataset.y[:1]
+    placeholder_x = dataset.y[:1]  # only the targets of this batch are read
     _, y = federation.learner.model.batch_of(placeholder_x, dataset.y[:1])
     original = _describe_target(dataset.given_y)
     converted = _describe_target(y)

@@ -9,48 +9,10 @@ from collections.abc import Callable
 
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.notes import WarningNote
-from fedgen.diagnostics.bound_notes import derived_f_note, insufficient_f_note
-from fedgen.diagnostics.cohort_note import idle_selection_note, small_cohort_note
-from fedgen.diagnostics.data_notes import (
-    duplicate_samples_note,
-    gan_notes,
-    large_features_note,
-    large_targets_note,
-    leaked_test_samples_note,
-    missing_test_classes_note,
-    missing_training_classes_note,
-    old_reading_note,
-    single_class_note,
-    transforms_drawn_once_note,
-)
+from fedgen.diagnostics import bound_notes, cohort_note, data_notes, robustness_notes, split_notes, training_notes
 from fedgen.diagnostics.finetuning_notes import finetuning_notes
 from fedgen.diagnostics.function_notes import function_notes
 from fedgen.diagnostics.module_notes import module_notes
-from fedgen.diagnostics.robustness_notes import (
-    auto_rule_note,
-    flag_note,
-    idle_filter_note,
-    omniscience_note,
-    success_rate_note,
-    undefended_note,
-    unlearning_note,
-)
-from fedgen.diagnostics.split_notes import (
-    client_test_note,
-    index_lists_note,
-    pooled_note,
-    random_test_note,
-    random_validation_note,
-    small_validation_note,
-)
-from fedgen.diagnostics.training_notes import (
-    cross_evaluation_notes,
-    determinism_note,
-    frozen_cache_note,
-    metric_direction_note,
-    missing_weights_note,
-    zero_rate_note,
-)
 from fedgen.federation import Federation
 from fedgen.federation.gossip_notes import gossip_notes
 from fedgen.federation.output_trial import output_notes
@@ -62,39 +24,43 @@ from fedgen.settings.idle import without_effect
 Check = Callable[[Federation], str]
 
 GENERAL_CHECKS: tuple[Check, ...] = (
-    auto_rule_note,
-    unlearning_note,
-    undefended_note,
-    zero_rate_note,
-    client_test_note,
-    derived_f_note,
-    insufficient_f_note,
-    flag_note,
-    frozen_cache_note,
-    missing_weights_note,
-    omniscience_note,
-    success_rate_note,
-    metric_direction_note,
-    idle_filter_note,
-    determinism_note,
-    small_cohort_note,
-    idle_selection_note,
+    robustness_notes.auto_rule_note,
+    robustness_notes.unlearning_note,
+    robustness_notes.undefended_note,
+    training_notes.zero_rate_note,
+    split_notes.client_test_note,
+    bound_notes.derived_f_note,
+    bound_notes.insufficient_f_note,
+    robustness_notes.flag_note,
+    training_notes.frozen_cache_note,
+    training_notes.missing_weights_note,
+    robustness_notes.omniscience_note,
+    robustness_notes.success_rate_note,
+    training_notes.metric_direction_note,
+    robustness_notes.idle_filter_note,
+    training_notes.determinism_note,
+    cohort_note.small_cohort_note,
+    cohort_note.idle_selection_note,
 )
 
 TRAINING_SAMPLE_CHECKS: tuple[Check, ...] = (
-    index_lists_note,
-    pooled_note,
-    random_test_note,
-    random_validation_note,
-    single_class_note,
-    missing_training_classes_note,
-    missing_test_classes_note,
-    small_validation_note,
-    large_targets_note,
-    transforms_drawn_once_note,
+    split_notes.index_lists_note,
+    split_notes.pooled_note,
+    split_notes.random_test_note,
+    split_notes.random_validation_note,
+    data_notes.single_class_note,
+    data_notes.missing_training_classes_note,
+    data_notes.missing_test_classes_note,
+    split_notes.small_validation_note,
+    data_notes.large_targets_note,
+    data_notes.transforms_drawn_once_note,
 )
 
-DATA_SET_CHECKS: tuple[Check, ...] = (leaked_test_samples_note, duplicate_samples_note, old_reading_note)
+DATA_SET_CHECKS: tuple[Check, ...] = (
+    data_notes.leaked_test_samples_note,
+    data_notes.duplicate_samples_note,
+    data_notes.old_reading_note,
+)
 
 
 def notes(federation: Federation, of_data: bool = True, of_training_samples: bool = True) -> list[str]:
@@ -109,9 +75,9 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
     urgent_notes = []  # on problems that spoil a run
     checks = GENERAL_CHECKS
     if of_training_samples:
-        urgent_notes += _run_checks(federation, (large_features_note,))
+        urgent_notes += _run_checks(federation, (data_notes.large_features_note,))
     if of_training_samples and not federation.method_traits.own_data:
-        urgent_notes += gan_notes(federation)
+        urgent_notes += data_notes.gan_notes(federation)
         checks += TRAINING_SAMPLE_CHECKS
         if of_data:
             checks += DATA_SET_CHECKS
@@ -122,7 +88,7 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *(federation.devices.remarks if experiment.virtual_time.trace else ()),
         *gossip_notes(federation),
         *federation.method.notes(),
-        *cross_evaluation_notes(federation),
+        *training_notes.cross_evaluation_notes(federation),
         *function_notes(federation),
         *module_notes(federation),
         *output_notes(experiment.model, federation.learner.model.form),

@@ -45,7 +45,7 @@ class MemoryPlan:
         return self.frozen_bytes + self.trained_bytes + max(self.step_bytes or 0, self.evaluation_bytes or 0)
 
     def lines(self) -> list[str]:
-        rows = [
+        entries = [
             ("frozen weights", self.frozen_bytes, f"{human_count(self.frozen_weights)} parameters"),
             ("trained weights", self.trained_bytes, f"{human_count(self.trained_weights)} parameters"),
             ("a step", self.step_bytes, "activations; with gradients also updates and optimiser state"),
@@ -54,7 +54,7 @@ class MemoryPlan:
         ]
         unknown = "the model needs real weights to run, so that the peak lacks this"
         lines = ["Memory plan for each worker (counted on the meta device, not measured on a GPU)"]
-        for name, size, explanation in rows:
+        for name, size, explanation in entries:
             if size is None:
                 lines.append(f"  {name:<16}{'unknown':>9}  {unknown}")
             else:
@@ -68,6 +68,7 @@ def memory_plan(federation: Federation) -> MemoryPlan | None:
     if not isinstance(model, SavedModel):
         return None
     frozen = [weight for weight in model.skeleton.parameters() if not weight.requires_grad]
+    # Copy the model as another class. The empty `FrozenLayers` turns off the cache of frozen layers' outputs.
     fake_model = model.as_a(_FakeModel, device=HOST, frozen=FrozenLayers())
     vars(fake_model)["skeleton"] = model.skeleton  # fills the lazy property, so that it is not built again
     x, y = longest_sample(federation.dataset.x, federation.dataset.y)
@@ -75,7 +76,7 @@ def memory_plan(federation: Federation) -> MemoryPlan | None:
     row_bytes = 4 * model.layout.size
     # Evaluation copies the trained weights, unless a method without gradients trains all of them in place.
     copies_row = has_gradients or bool(frozen)
-    run_step = _train if has_gradients else _forward
+    run_step = _step_with_gradients if has_gradients else _step_without_gradients
     step_bytes = _peak_of(fake_model, lambda: run_step(federation, fake_model, x, y))
     evaluation_bytes = _peak_of(fake_model, lambda: _evaluate(federation, fake_model, x, y))
     if evaluation_bytes is not None and copies_row:
@@ -113,6 +114,7 @@ class _FakeModel(SavedModel):
 
     @lazy_property
     def working_row(self) -> Tensor:
+        """The row in which a client's weights are trained."""
         return next(self.module.parameters()).new_empty(self.layout.size, dtype=torch.float32)
 
     def constant(self, name: str) -> Tensor:
@@ -122,7 +124,7 @@ class _FakeModel(SavedModel):
         """Fake tensors have no address."""
 
 
-def _train(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
+def _step_with_gradients(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
     """Run one client's step, while holding the memory that the other clients of its block would take."""
     trainer = replace(
         federation.learner.trainer, model=model, engine=Sequential(), epochs=None, steps=1, noisy=None, augmenter=None
@@ -140,7 +142,7 @@ def _train(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> N
     del earlier_gradient, old_optimizer_state, new_optimizer_state  # they had to live until here
 
 
-def _forward(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
+def _step_without_gradients(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
     training = federation.experiment.training
     count = min(training.batch_size, training.micro_batch_size or training.batch_size)
     with torch.no_grad(), isolated_rng(), evaluating(model.module), computing_in(training.precision, HOST):

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.diagnostics.module_notes import list_names
+from fedgen.diagnostics.state_notes import list_names
 from fedgen.federation import Federation
 from fedgen.machine.device import HOST, on_host
 from fedgen.models.saved import SavedModel
