@@ -10,8 +10,8 @@ from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array
 from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.peer_clock import PeerClock
-from fedgen.server.rounds.peer_training import PeersAfterTraining
 from fedgen.server.rounds.session import Session
+from fedgen.server.rounds.trained_peers import PeersAfterTraining
 from fedgen.topology.graph import Matrix, list_edges
 
 
@@ -44,8 +44,8 @@ def deliver_messages(
     # 1. Only the edges with a sender count. From here on, every array has one entry for each of these.
     all_receivers, all_senders = list_edges(graph_weights)
     is_sent = ~is_absent[all_senders]
-    if trained.silent_peers:
-        is_sent &= ~np.isin(all_senders, trained.silent_peers)
+    if trained.non_senders:
+        is_sent &= ~np.isin(all_senders, trained.non_senders)
     receivers = all_receivers[is_sent]
     senders = all_senders[is_sent]
     mixing_weights = graph_weights.data[is_sent]

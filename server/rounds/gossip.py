@@ -24,14 +24,12 @@ from fedgen.federation.components import Components
 from fedgen.federation.diffusion import check_diffusion
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.deliveries import deliver_messages
-from fedgen.server.rounds.gossip_finish import MessageCounts, finish_gossip_round, summarise_peers
+from fedgen.server.rounds.gossip_finish import MessageCounts, evaluate_gossip_state, finish_gossip_round
 from fedgen.server.rounds.gossip_setup import run_setup_exchange, shard_state
 from fedgen.server.rounds.inbox_sizes import check_inbox_sizes
 from fedgen.server.rounds.late_messages import LateMessages
 from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Loop, Stopwatch
-from fedgen.server.rounds.measures import evaluate_all_peers
-from fedgen.server.rounds.method_evaluation import run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
 from fedgen.server.rounds.peer_statistics import mean_of, mean_row
@@ -92,7 +90,7 @@ class Gossip(Loop):
             messages=messages,
             inbox_weights=inbox_weights,
             own_observations=own_observations,
-            public=trained.public_models(session),
+            public_copies=trained.public_copies(session),
         )
         transfers = deliveries.transfers
         is_skipped = _log_if_skipped(session, blocks, merged, transfers, is_absent)
@@ -160,11 +158,9 @@ class Gossip(Loop):
 
     def evaluate_committed(self, session: Session) -> Metrics:
         run_state = session.run_state
-        state = run_state.state
         counted = counted_after_round(session.federation, run_state.schedule, run_state.round)
-        by_peer = evaluate_all_peers(session, state, counted)
-        by_peer |= run_method_evaluator_on_peers(session, state, pending_states=())
-        return summarise_peers(session, state, by_peer, counted, pending_states=())
+        metrics, _ = evaluate_gossip_state(session, run_state.state, counted, pending_states=())
+        return metrics
 
     def final_model(self, federation: Components, run_state: RunState) -> Tensor:
         """Return the mean model of the honest peers that have trained and are up to date."""

@@ -22,11 +22,11 @@ from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers
 from fedgen.server.rounds.method_evaluation import run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_merging import PeersAfterMerge
 from fedgen.server.rounds.peer_statistics import average_diagnostics, consensus_distance, mean_variances
-from fedgen.server.rounds.peer_training import PeersAfterTraining
 from fedgen.server.rounds.peers import build_accounting_inbox
 from fedgen.server.rounds.pending_state import PendingState
 from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.session import Session
+from fedgen.server.rounds.trained_peers import PeersAfterTraining
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.tracking.record import Metrics, RoundRecord, Traffic
@@ -85,9 +85,7 @@ def finish_gossip_round(
 
     def measure(state: Tensors) -> tuple[Metrics, Tensors]:
         variances.update(mean_variances(session.peer_storage, counted, state["model"]))
-        by_peer = evaluate_all_peers(session, state, counted, trained.pending_states)
-        by_peer |= run_method_evaluator_on_peers(session, state, trained.pending_states)
-        return summarise_peers(session, state, by_peer, counted, trained.pending_states), by_peer
+        return evaluate_gossip_state(session, state, counted, trained.pending_states)
 
     def commit(run_state: RunState) -> None:
         trained.commit(run_state)
@@ -130,6 +128,15 @@ def note_isolation(session: Session, record: RoundRecord) -> None:
     if session.federation.run_info.clients > 1 and session.is_last(record):
         reason = "no peer has learned from another; check [faults] and [virtual_time], or raise federation.rounds"
         session.journal.event("isolated", record.round, reason=reason)
+
+
+def evaluate_gossip_state(
+    session: Session, state: Tensors, counted: Tensor, pending_states: Sequence[PendingState]
+) -> tuple[Metrics, Tensors]:
+    """Return the metrics over the peers counted[k], and {metric: float64[N]} of every peer."""
+    by_peer = evaluate_all_peers(session, state, counted, pending_states)
+    by_peer |= run_method_evaluator_on_peers(session, state, pending_states)
+    return summarise_peers(session, state, by_peer, counted, pending_states), by_peer
 
 
 def summarise_peers(

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 
 from fedgen.parameters import Array, Tensors
-from fedgen.server.rounds.peer_training import PeersAfterTraining
 from fedgen.server.rounds.session import Session
+from fedgen.server.rounds.trained_peers import PeersAfterTraining
 
 OUT_OF_SYNC = "behind"
 """The name in `RunState.schedule` of the ids of the edges that are out of sync."""

@@ -6,7 +6,7 @@ Of the N peers, n have trained in this round, and k of these are attackers. A me
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -14,77 +14,74 @@ from torch import Tensor
 from fedgen.aggregation.admission import AsSent
 from fedgen.clients.attacking import apply_attack, build_attack_context
 from fedgen.clients.compressing import DECODED_ROWS, PUBLIC_COPY, CompressCrafted, crafted_message_sizes
-from fedgen.clients.sharded import replace_rows, select_rows
+from fedgen.clients.peers import Messages, observe
+from fedgen.clients.sharded import drop_unused_pages, replace_rows, select_rows, write_rows
 from fedgen.compression.channel import DecodedRows
-from fedgen.parameters import Array, Layout, Tensors
+from fedgen.federation.components import Components
+from fedgen.parameters import Layout, Tensors
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed
-from fedgen.server.rounds.peers import models_as_messages
+from fedgen.server.rounds.peers import TableBuilder, copy_table, models_as_messages
 from fedgen.server.rounds.session import Session
-
-
-@dataclass(frozen=True)
-class AttackedMessages:
-    """The messages after the attack.
-
-    Attributes:
-        models: [n, d], the messages of the peers that have trained, honest or not.
-        weights: [N], the weights that all peers report.
-        memory: The attack's memory for the next round.
-        compressed: With compression, the attackers' messages as their receivers decode them.
-    """
-
-    models: Tensor
-    weights: Array
-    memory: Tensors
-    compressed: DecodedRows | None
+from fedgen.server.rounds.trained_peers import PeersAfterTraining
 
 
 def attack_all_messages(
-    session: Session, layout: Layout, start: Tensor, messages: Tensor, weights: Array, trained_peers: Tensor
-) -> AttackedMessages:
-    """Let the attack see the messages of trained_peers[n], and replace those of the attackers.
+    session: Session, trained: PeersAfterTraining, layout: Layout, start: Tensor
+) -> PeersAfterTraining:
+    """Replace the attackers' messages. `layout` is that of a message, and `start` has the N models before training."""
+    federation = session.federation
+    storage = session.peer_storage
+    peers = trained.peers.sort().values
 
-    Args:
-        session: The running federation.
-        layout: The layout of a message.
-        start: [N, ...], the models before training.
-        messages: [N, d], the messages before the attack.
-        weights: [N], the weights that the peers would honestly report.
-        trained_peers: [n], the peers that send a message.
-    """
+    # 1. The attack sees the n messages, and returns all of them.
+    models, claimed_weights, memory = _run_attack(session, layout, start, trained.sent, peers)
+
+    # 2. The honest messages have passed through compression already. Those that the attack has changed do so now.
+    compressed = None
+    if federation.channel(layout) is not None:
+        attacker_positions = federation.byzantine_among(peers, session.run_state.round).nonzero().flatten()
+        attackers = peers[attacker_positions]
+        compressed = _compress_crafted(
+            session, layout, start, trained.sent.models, attackers, crafted=select_rows(models, attacker_positions)
+        )
+    if compressed is not None:
+        models = replace_rows(models, _find_positions(peers, wanted=compressed.sizes.keys()), compressed.rows)
+
+    # 3. They take their places among all N messages. Their observations, such as norms, are measured again.
+    all_models = copy_table(storage, trained.sent.models)
+    write_rows(all_models, peers, models)
+    weights = trained.sent.weights.copy()
+    weights[peers.numpy()] = claimed_weights.numpy()
+    observations = TableBuilder(len(all_models))
+    observations.write(peers, storage.summarise(_observe_rows, peers, models))
+    sent = replace(
+        trained.sent, models=drop_unused_pages(all_models), weights=weights, observations=observations.tensors
+    )
+    return replace(trained, sent=sent, attack_memory=memory, crafted=compressed)
+
+
+def _run_attack(
+    session: Session, layout: Layout, start: Tensor, messages: Messages, peers: Tensor
+) -> tuple[Tensor, Tensor, Tensors]:
+    """Return the messages [n, d] of peers[n] after the attack, the weights [n] that they claim, and its new memory."""
     federation = session.federation
     run_state = session.run_state
     storage = session.peer_storage
     # Attacks work on updates, which are differences from a reference. With zeros as that, they see whole models.
     zeros = start.new_zeros(layout.size)
-    rule_context = federation.context(zeros, layout, trained_peers, run_state.round, memory=run_state.rule_memory)
+    rule_context = federation.context(zeros, layout, peers, run_state.round, memory=run_state.rule_memory)
     attack_context = build_attack_context(
         federation,
         rule_context,
-        torch.from_numpy(weights)[trained_peers],
+        torch.from_numpy(messages.weights)[peers],
         memory=run_state.attack_memory,
-        start=models_as_messages(storage, start, trained_peers, layout.size),
+        start=models_as_messages(storage, start, peers, layout.size),
     )
     warn_if_disarmed(session, attack_context.byzantine)
-    honest_rows = storage.to_rows(messages, trained_peers)
+    honest_rows = storage.to_rows(messages.models, peers)
     attacked_rows, claimed_weights, memory = apply_attack(federation, honest_rows, attack_context)
     rounded_rows = attacked_rows.map(AsSent(layout.dtype))
-    models = storage.to_table(rounded_rows, trained_peers)
-    reported_weights = weights.copy()
-    reported_weights[trained_peers.numpy()] = claimed_weights.numpy()
-    attacked = AttackedMessages(models=models, weights=reported_weights, memory=memory, compressed=None)
-    uses_compression = federation.channel(layout) is not None
-    if not uses_compression:
-        return attacked
-
-    # The honest messages have passed through compression already. Those that the attack has changed do so now.
-    attacker_positions = federation.byzantine_among(trained_peers, run_state.round).nonzero().flatten()
-    crafted = select_rows(models, attacker_positions)
-    compressed = _compress_crafted(session, layout, start, messages, trained_peers[attacker_positions], crafted)
-    if compressed is None:
-        return attacked
-    changed_positions = _find_positions(trained_peers, wanted=compressed.sizes.keys())
-    return replace(attacked, models=replace_rows(models, changed_positions, compressed.rows), compressed=compressed)
+    return storage.to_table(rounded_rows, peers), claimed_weights, memory
 
 
 def _compress_crafted(
@@ -118,3 +115,7 @@ def _compress_crafted(
 
 def _find_positions(peers: Tensor, wanted: Iterable[int]) -> Tensor:
     return torch.isin(peers, torch.tensor(list(wanted))).nonzero().flatten()
+
+
+def _observe_rows(components: Components, peers: Tensor, models: Tensor) -> Tensors:
+    return observe(components, models)

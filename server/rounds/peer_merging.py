@@ -1,11 +1,6 @@
 """The second half of a gossip round, synchronous or asynchronous: peers merge the models that they have received.
 
-A *block* is some peers that merge together, and a *table* is a tensor with one row for each of the N peers. The new
-state takes one of three ways into its tables:
-
-- In this process, each block returns it.
-- Worker processes on this machine write into the tables, which are then in shared memory.
-- A worker on a cluster merges a *plan* of several blocks, and keeps the rows in *pages*, to which the tables refer.
+A *table* is a tensor with one row for each of the N peers. On a cluster it refers to *pages* of rows on the nodes.
 
 What a rule remembers between rounds has one of two forms. A *batched* rule merges all inboxes of a block in one call,
 and its `batched_memory` is tables, which the run state keeps as `rule_memory`. Any other rule is called once per inbox,
@@ -14,7 +9,7 @@ as some attacks are, and `memories` has a separate dictionary for each receiver.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
@@ -23,32 +18,21 @@ from torch import Tensor
 from fedgen.basics.leaves import with_leaves
 from fedgen.basics.used_settings import mark_used
 from fedgen.clients.merge_records import (
-    BlockInboxes,
     Memories,
     MergeInputs,
     MergeReport,
     RejectedSenders,
     count_rejection,
 )
-from fedgen.clients.merging import merge_peers
-from fedgen.clients.peer_tasks import (
-    MergeInPlace,
-    MergePlan,
-    PagedMerge,
-    merge_in_place,
-    merge_on_node,
-    restrict_inputs,
-)
 from fedgen.clients.peers import Messages
 from fedgen.clients.remote import Remote
-from fedgen.clients.sharded import Paging, drop_unused_pages, select_columns, write_rows
+from fedgen.clients.sharded import drop_unused_pages, select_columns, write_rows
 from fedgen.contracts import Broadcast, Diagnostics
 from fedgen.errors import FedgenError
 from fedgen.parameters import Tensors
-from fedgen.server.pools.pool import BlockFailure, TaskItems
-from fedgen.server.pools.shared_memory import is_in_shared_memory
-from fedgen.server.rounds.peers import TableBuilder, build_plan_items, copy_table, run_plans_by_block
-from fedgen.server.rounds.plans import Plan
+from fedgen.server.pools.pool import BlockFailure
+from fedgen.server.rounds.merge_workers import merge_blocks
+from fedgen.server.rounds.peers import TableBuilder, copy_table
 from fedgen.server.rounds.session import Session
 from fedgen.server.words import round_name
 from fedgen.topology.graph import Matrix
@@ -83,7 +67,7 @@ def merge_inboxes(
     messages: Messages,
     inbox_weights: Matrix,
     own_observations: Tensors | None = None,
-    public: Tensor | None = None,
+    public_copies: Tensor | None = None,
 ) -> PeersAfterMerge:
     """Let peers merge the messages that they have received.
 
@@ -96,14 +80,13 @@ def merge_inboxes(
         messages: The m messages.
         inbox_weights: [N, m] as CSR, the mixing weight that each peer gives to each message.
         own_observations: The norms and variances of `own_models`. With None, the workers compute them.
-        public: [N, d], with compression the copies of the models that the neighbours hold. Peers then merge into
-            these copies, so `own_observations` is ignored and the workers compute the observations again.
+        public_copies: [N, d], with compression the copies of the models that the neighbours hold. Peers then merge
+            into these, so `own_observations` is ignored.
     """
     federation = session.federation
     run_state = session.run_state
     peer_count = len(own_models)
-    # These are the tables besides the models, such as a server optimiser's momentum.
-    # `common_state` names the entries that all peers share, which therefore have no row for each peer.
+    # `other_state` has the further tables, such as a server optimiser's momentum, but not what all peers share.
     excluded_names = federation.common_state | {"model"}
     other_state = {name: table for name, table in run_state.state.items() if name not in excluded_names}
     inputs = MergeInputs(
@@ -112,8 +95,8 @@ def merge_inboxes(
         own=own_models,
         other_state=other_state,
         messages=messages,
-        own_observations=own_observations if public is None else None,
-        public=public,
+        own_observations=own_observations if public_copies is None else None,
+        public=public_copies,
         mixing=federation.network.mixing_in(run_state.round),
     )
 
@@ -125,7 +108,7 @@ def merge_inboxes(
     else:
         new_tables = {name: copy_table(session.peer_storage, table) for name, table in old_tables.items()}
     collector = _MergeCollector(session, peer_count, new_tables)
-    for report in _merge_blocks(session, inputs, blocks, inbox_weights, new_tables):
+    for report in merge_blocks(session, inputs, blocks, inbox_weights, new_tables):
         if isinstance(report, BlockFailure):
             raise FedgenError(f"{round_name(run_state.round)}: models could not be merged: {report.reason}")
         collector.add(report)
@@ -177,53 +160,6 @@ class _MergeCollector:
                 scalars=self._scalar_diagnostics.tensors, by_weight=self._diagnostics_by_weight.tensors
             ),
         )
-
-
-def _merge_blocks(
-    session: Session, inputs: MergeInputs, blocks: list[Tensor], inbox_weights: Matrix, new_tables: Tensors
-) -> Iterator[MergeReport | BlockFailure]:
-    """Yield each block's report. It lacks the state that a worker has written into `new_tables` by itself."""
-    run_state = session.run_state
-    all_inboxes = BlockInboxes(
-        receivers=torch.arange(len(inputs.own)),
-        received=inbox_weights,
-        batched_memory=run_state.rule_memory,
-        memories=run_state.memories,
-    )
-    if session.pool.remote:
-        return _merge_on_nodes(session, inputs, blocks, all_inboxes)
-    inboxes_by_block = TaskItems.of_blocks(blocks, all_inboxes.select)
-    in_shared_memory = {name: table for name, table in new_tables.items() if is_in_shared_memory(table)}
-    if in_shared_memory:
-        return session.pool.map(merge_in_place, inboxes_by_block, MergeInPlace(inputs, into=in_shared_memory))
-    return session.pool.map(merge_peers, inboxes_by_block, inputs)
-
-
-def _merge_on_nodes(
-    session: Session, inputs: MergeInputs, blocks: list[Tensor], all_inboxes: BlockInboxes
-) -> Iterator[MergeReport | BlockFailure]:
-    """Merge each block on the node of its peers, which gets only the messages that they have received."""
-    federation = session.federation
-    row_bytes = inputs.own.nbytes // len(inputs.own)
-    paging = Paging.of(blocks, row_bytes)
-    pages_per_block = paging.pages_per_block
-    has_memories = not federation.merges_batched or federation.attacks_inboxes("train")
-    if has_memories:
-        pages_per_block += 1  # for the `memories` of all its receivers
-
-    def build_plan_inputs(peers: Tensor, block_sizes: list[int]) -> MergePlan:
-        plan_inputs, plan_inboxes = restrict_inputs(inputs, all_inboxes, peers)
-        return plan_inputs, plan_inboxes, block_sizes
-
-    def send_plans(plans: list[Plan]) -> Iterator[list[PagedMerge] | BlockFailure]:
-        max_pages = pages_per_block * max(len(plan) for plan in plans)
-        items = build_plan_items(session, plans, blocks, build_plan_inputs)
-        return session.pool.map(merge_on_node, items, shared=paging, keep=max_pages)
-
-    plans = session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes)
-    results = run_plans_by_block(plans, send_plans)
-    for _, result in sorted(results.items()):
-        yield result if isinstance(result, BlockFailure) else result.join(session.pool.fetch)
 
 
 def _detach_from_report(tensor: Tensor) -> Tensor:

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 
 import torch
 from torch import Tensor
@@ -71,40 +70,28 @@ def _train_in_plans(
     session: Session, training: PeerTraining, start_models: Tensor, blocks: list[Tensor], row_bytes: int
 ) -> Iterator[BlockResult]:
     """Train from start_models[N, d]. Blocks that failed before the run was resumed count as failed again."""
-    run_plans = partial(_run_plans, session, training, start_models, blocks)
+
+    def build_plan_input(peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
+        # On a cluster, a plan gets the models of its own peers. Otherwise this is None, as the broadcast has them all.
+        models_of_plan = session.select_peer_state({MODEL: start_models}, peers)
+        return replace(session.build_block_inputs(peers), state=models_of_plan), block_sizes
+
+    def send_plans(plans: list[Plan]) -> Iterator[list[PagedPeers] | BlockFailure]:
+        items = build_plan_items(session, plans, blocks, build_plan_input, _choose_prefetches(session, training.paging))
+        max_pages = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
+        # The transport sends `training` to the workers, and runs `train_on_worker` there for each item.
+        return session.transport.broadcast(train_on_worker, items, shared=training, max_references=max_pages)
+
     earlier_failures = find_earlier_failures(session, blocks)
     remaining_blocks = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
     bytes_per_peer = row_bytes + session.run_state.clients.row_bytes
     plans = session.peer_storage.make_plans(remaining_blocks, bytes_per_peer)
-    results = run_plans_by_block(plans, run_plans)
+    results = run_plans_by_block(plans, send_plans)
     for _, result in sorted((earlier_failures | results).items()):
         if isinstance(result, BlockFailure):
             yield result
         else:
             yield result.join(session.pool.fetch)  # as tensors that refer to the pages, and fetch them only if read
-
-
-def _run_plans(
-    session: Session, training: PeerTraining, start_models: Tensor, blocks: list[Tensor], plans: list[Plan]
-) -> Iterator[list[PagedPeers] | BlockFailure]:
-    """Send `training` to all workers, call `train_on_worker` for each plan, and yield the results of its blocks."""
-    plan_inputs = build_plan_items(
-        session,
-        plans,
-        blocks,
-        make_input=partial(_build_plan_input, session, start_models),
-        find_prefetches=_choose_prefetches(session, training.paging),
-    )
-    max_pages = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
-    return session.transport.broadcast(train_on_worker, plan_inputs, shared=training, max_references=max_pages)
-
-
-def _build_plan_input(session: Session, start_models: Tensor, peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
-    """Return the inputs of all peers of a plan, and the sizes of the blocks into which the worker cuts them."""
-    peer_inputs = session.build_block_inputs(peers)
-    # On a cluster, each plan gets the models of its own peers. Otherwise this is None, as the broadcast has all models.
-    models_of_plan = session.select_peer_state({MODEL: start_models}, peers)
-    return replace(peer_inputs, state=models_of_plan), block_sizes
 
 
 def _count_pages_per_block(session: Session, paging: Paging) -> int:

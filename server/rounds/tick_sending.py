@@ -21,10 +21,10 @@ from fedgen.federation import Federation
 from fedgen.parameters import Array
 from fedgen.server.rounds.link_queues import LinkQueues
 from fedgen.server.rounds.links import Transfers
-from fedgen.server.rounds.peer_training import PeersAfterTraining
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.tick_durations import draw_message_delays, draw_training_ticks, seconds_to_ticks
 from fedgen.server.rounds.tick_state import NO_MESSAGE, TickState
+from fedgen.server.rounds.trained_peers import PeersAfterTraining
 
 
 def send_messages(
@@ -46,7 +46,7 @@ def send_messages(
 
     # 1. The new messages will be appended to `state.messages`. Each peer has two indices into that list: a pull gets
     # its `previous_message`, from before this tick, and a push carries its `newest_message`.
-    successful_peers = np.setdiff1d(due_peers, trained.silent_peers)
+    successful_peers = np.setdiff1d(due_peers, trained.non_senders)
     new_messages = trained.sent.select(successful_peers)
     previous_message = np.where(is_absent, NO_MESSAGE, state.latest_messages)  # an absent peer answers no pull
     newest_message = previous_message.copy()

@@ -24,7 +24,8 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.topology.graph import entries
 
-ARRIVAL_TICK, RECEIVER, SENDER, SENT_TICK, MESSAGE_INDEX, BYTES = range(6)
+DELIVERY_COLUMNS = 6
+ARRIVAL_TICK, RECEIVER, SENDER, SENT_TICK, MESSAGE_INDEX, BYTES = range(DELIVERY_COLUMNS)
 """The columns of a delivery: its tick of arrival, two peers, the tick of sending, its message's index, and its size."""
 
 NO_MESSAGE = -1
@@ -81,10 +82,10 @@ class TickState:
             local_updates=move_tensor(tensors["changed"], device),
         )
 
-    def mark_silent(self, finishing: Array, silent: list[int]) -> TickState:
-        """Update `is_silent` for the peers `finishing` their training now, given all that send nothing now."""
+    def mark_silent(self, training_peers: Array, non_senders: list[int]) -> TickState:
+        """Record for each peer whose training ends in this tick whether it has failed to send a message."""
         is_silent = self.is_silent.copy()
-        is_silent[finishing] = np.isin(finishing, silent)
+        is_silent[training_peers] = np.isin(training_peers, non_senders)
         return replace(self, is_silent=is_silent)
 
     def count_arriving_bytes(self, tick: int, is_absent: Array) -> int:

@@ -3,25 +3,17 @@
 A *tick* is a round of the run, and a *delivery* is one message on its way to one receiver. Between two ticks,
 `TickState` holds the deliveries and the progress of the N peers, and `LinkQueues` how busy their network links are.
 
-A peer is *away* while it has left the network or is offline. Back again, it *refreshes* its outdated model from its
-neighbours, and is *absent* until their answers have arrived. For example, a peer that is away in ticks 3 and 4 begins
-its refresh in tick 5. If the answers take two ticks, it is absent in ticks 3 to 6, and *has returned* in tick 7.
+A peer is *due* in the tick in which its training ends, and then sends its model. There are three exceptions:
 
-A peer is *due* in the tick in which its training ends. If that fails, it is *silent* until a training succeeds. A
-*dropout* loses the training that is due, but does not become silent: its neighbours wait for its next training.
-
-    peer      sends its training   receives and merges   is awaited by its neighbours
-    absent    no                   no                    no
-    silent    no                   yes                   no
-    dropout   no                   yes                   yes, unless it was already silent
-    other     when it is due       yes                   yes
-
-This differs from synchronous gossip (`PeerClock.begin_round`), where dropouts and late peers also count as absent.
+- An *absent* peer is away, or has not refreshed its model since (`tick_refresh.py`). It neither sends nor receives, and
+  its neighbours do not wait for it.
+- A peer whose training fails is *silent* until one succeeds. It still merges, but its neighbours do not wait for it.
+- A *dropout* only loses the training that is due. That does not make it silent or absent.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -32,22 +24,22 @@ from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
 from fedgen.machine.libraries import sparse
 from fedgen.parameters import Array
-from fedgen.server.rounds.gossip import Gossip, broadcast_after_refreshes
+from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.gossip_finish import MessageCounts, finish_gossip_round
 from fedgen.server.rounds.gossip_setup import run_setup_exchange
 from fedgen.server.rounds.link_queues import LinkQueues
 from fedgen.server.rounds.loop import Stopwatch
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
-from fedgen.server.rounds.peer_training import PeersAfterTraining, train_and_send
+from fedgen.server.rounds.peer_training import train_and_send
 from fedgen.server.rounds.presence import PeerPresence
-from fedgen.server.rounds.rejoin import Refreshes, refresh_models
 from fedgen.server.rounds.rule_events import log_if_inboxes_exceed_f, log_resampled_attackers
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.tick_durations import draw_training_ticks, seconds_to_ticks
+from fedgen.server.rounds.tick_durations import draw_training_ticks
+from fedgen.server.rounds.tick_refresh import refresh_outdated_peers
 from fedgen.server.rounds.tick_sending import send_messages
 from fedgen.server.rounds.tick_state import (
-    BYTES,
+    DELIVERY_COLUMNS,
     MESSAGE_INDEX,
     NO_MESSAGE,
     RECEIVER,
@@ -56,6 +48,7 @@ from fedgen.server.rounds.tick_state import (
     make_zero_table,
     upgrade_tick_state,
 )
+from fedgen.server.rounds.trained_peers import PeersAfterTraining
 from fedgen.topology.graph import Matrix
 from fedgen.topology.network import count_awaited_messages
 from fedgen.tracking.record import RoundRecord, Traffic
@@ -82,7 +75,8 @@ class VirtualTime(Gossip):
         simulated_clock = PeerClock(session)
         is_away = simulated_clock.begin_tick()
         presence = PeerPresence.of(session)
-        refreshed = _refresh_outdated_peers(session, broadcast, presence, queues, is_away)
+        refreshed = refresh_outdated_peers(session, broadcast, presence, queues, is_away)
+        broadcast = refreshed.broadcast
         is_absent = refreshed.is_absent
         tick_state = tick_state.reset_local_updates(np.flatnonzero(refreshed.has_returned))
         log_resampled_attackers(session, everyone)
@@ -91,11 +85,8 @@ class VirtualTime(Gossip):
         due_peers = np.flatnonzero((tick_state.due_ticks <= tick) & ~is_absent)
         training_peers = simulated_clock.remove_dropouts(due_peers)
         blocks = _split_into_blocks(federation, training_peers)
-        trained = train_and_send(
-            session, refreshed.broadcast, blocks, tick_state.local_updates, raise_if_all_fail=False
-        )
-        non_senders = trained.silent_peers  # these include the peers that have not trained in this tick
-        tick_state = tick_state.mark_silent(training_peers, non_senders)
+        trained = train_and_send(session, broadcast, blocks, tick_state.local_updates, raise_if_all_fail=False)
+        tick_state = tick_state.mark_silent(training_peers, trained.non_senders)
         tick_state, transfers = send_messages(session, tick_state, queues, trained, due_peers, is_absent)
         stopwatch.lap("train")
 
@@ -107,7 +98,7 @@ class VirtualTime(Gossip):
         tick_state = tick_state.deliver(tick, is_absent)
         needed_counts = _count_needed_messages(federation, tick, is_sending=~is_absent & ~tick_state.is_silent)
         merging_peers, delivery_indices = tick_state.find_full_inboxes(tick, needed_counts)
-        merged = _merge_deliveries(session, refreshed.broadcast, trained, tick_state, merging_peers, delivery_indices)
+        merged = _merge_deliveries(session, broadcast, trained, tick_state, merging_peers, delivery_indices)
         message_ages = tick - tick_state.deliveries[delivery_indices, SENT_TICK]
         stopwatch.lap("aggregate")
 
@@ -115,7 +106,7 @@ class VirtualTime(Gossip):
         next_tick_state = tick_state.remove_deliveries(delivery_indices).reset_local_updates(merging_peers)
         record = finish_gossip_round(
             session,
-            refreshed.broadcast,
+            broadcast,
             trained,
             merged,
             message_counts=MessageCounts(merged=len(delivery_indices), traffic=traffic, transfers=transfers),
@@ -126,7 +117,7 @@ class VirtualTime(Gossip):
             stopwatch=stopwatch,
         )
         staleness = float(message_ages.mean()) if len(message_ages) else None
-        merged_count = len(merging_peers) - len(merged.alone)  # the latter had too few valid messages
+        merged_count = len(merging_peers) - len(merged.alone)  # those in `alone` had too few valid messages
         return simulated_clock.commit(replace(record, staleness=staleness, merged=merged_count))
 
 
@@ -140,7 +131,6 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
     message_layout = federation.sent_layout(broadcast.reply_layout)
     # A rule such as Delta-Sum sends the peer's local update after its model. For other rules, this size is 0.
     update_size = message_layout.size - model_size
-    delivery_columns = BYTES + 1  # BYTES is the last column
     no_models = broadcast.start.new_empty(0, message_layout.size, dtype=message_layout.dtype)
     training_counts = np.zeros(peer_count, np.int64)
     return TickState(
@@ -148,57 +138,11 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
         training_counts=training_counts,
         latest_messages=np.full(peer_count, NO_MESSAGE),
         is_silent=np.zeros(peer_count, bool),
-        deliveries=np.empty((0, delivery_columns), np.int64),
+        deliveries=np.empty((0, DELIVERY_COLUMNS), np.int64),
         mixing_weights=np.empty(0),
         messages=Messages(models=no_models, senders=np.empty(0, np.int64), weights=np.empty(0), observations={}),
         local_updates=make_zero_table(broadcast.start, peer_count, update_size),
     )
-
-
-@dataclass(frozen=True)
-class _PeersAfterRefresh:
-    """The peers at the start of a tick.
-
-    Attributes:
-        broadcast: The broadcast from which they train, with the refreshed models.
-        is_absent: bool[N], the peers that are away, or still wait for their refresh.
-        has_returned: bool[N], those that take part again from this tick on.
-        traffic: The bytes of the refreshes that are sent, and that arrive, in this tick.
-    """
-
-    broadcast: Broadcast
-    is_absent: Array
-    has_returned: Array
-    traffic: Traffic
-
-
-def _refresh_outdated_peers(
-    session: Session, broadcast: Broadcast, presence: PeerPresence, queues: LinkQueues, is_away: Array
-) -> _PeersAfterRefresh:
-    """Compute the new models at once, and note in `queues.refresh_tick` when their transfers end."""
-    tick = session.run_state.round
-    has_refresh_under_way = queues.refresh_tick >= tick
-    begins_refresh = presence.is_outdated & ~is_away & ~has_refresh_under_way
-    can_answer = presence.find_members(is_away)  # the peers that have trained and are up to date
-    state, refreshes = refresh_models(session.peer_storage, session.run_state.state, tick, begins_refresh, can_answer)
-    _enqueue_refreshes(session.federation, tick, queues, refreshes)
-
-    refresh_arrival_tick = queues.refresh_tick  # it now includes the refreshes that have just begun
-    is_absent = is_away | (refresh_arrival_tick > tick)
-    has_returned = presence.is_outdated & ~is_absent
-    if (begins_refresh | has_returned).any():
-        broadcast = broadcast_after_refreshes(session, state, has_returned)
-    receives_refresh = (refresh_arrival_tick == tick) & ~is_absent
-    traffic = Traffic(up=int(refreshes.sizes.sum()), down=int(queues.refresh_bytes[receives_refresh].sum()))
-    return _PeersAfterRefresh(broadcast, is_absent, has_returned, traffic)
-
-
-def _enqueue_refreshes(federation: Federation, tick: int, queues: LinkQueues, refreshes: Refreshes) -> None:
-    """Put the answers on the links. For each receiver, note the tick of its last answer and their total size."""
-    arrival_s, _ = queues.enqueue(federation.devices, refreshes.receivers, refreshes.senders, refreshes.sizes)
-    np.maximum.at(queues.refresh_tick, refreshes.receivers, tick + seconds_to_ticks(federation, arrival_s))
-    queues.refresh_bytes[refreshes.receivers] = 0
-    np.add.at(queues.refresh_bytes, refreshes.receivers, refreshes.sizes)
 
 
 def _count_needed_messages(federation: Federation, tick: int, is_sending: Array) -> Array:
@@ -229,9 +173,11 @@ def _merge_deliveries(
     )
     log_if_inboxes_exceed_f(session, inbox_weights, messages.senders)
     # With compression, peers merge into the copies of their models that their neighbours hold.
-    public_copies = trained.public_models(session) if len(merging_peers) else None
+    public_copies = trained.public_copies(session) if len(merging_peers) else None
     blocks = _split_into_blocks(session.federation, merging_peers)
-    return merge_inboxes(session, broadcast, blocks, trained.own_models, messages, inbox_weights, public=public_copies)
+    return merge_inboxes(
+        session, broadcast, blocks, trained.own_models, messages, inbox_weights, public_copies=public_copies
+    )
 
 
 def _weigh_deliveries(

@@ -25,7 +25,7 @@ from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Pool, WorkLost
 from fedgen.server.pools.ray_group import RayGroup
-from fedgen.server.rounds import rank_commands
+from fedgen.server.rounds import rank_commands, rank_loading
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.rank_records import JournalCalls, RoundReport, TensorPlaceholder
 from fedgen.server.rounds.session import Session
@@ -145,19 +145,19 @@ class ResidentLoop(Loop):
         self._mirrored = None
         group.form()
         log = session.journal.updates()
-        group.call(rank_commands.begin, self._inner, run_state.round, run_state.ledger, session.failed_blocks, log)
+        group.call(rank_loading.begin, self._inner, run_state.round, run_state.ledger, session.failed_blocks, log)
         if run_state.round == -session.federation.method.setup_rounds:
-            group.call(rank_commands.load_state, None)
+            group.call(rank_loading.load_state, None)
             return
         outline, tensors = extract_leaves(run_state.state_tree, Tensor)
         for number, tensor in enumerate(tensors):
             if isinstance(tensor, Sharded) and len(tensor):
                 for piece in tensor.pieces(PIECE_BYTES):
-                    group.call(rank_commands.load_piece, number, piece)
+                    group.call(rank_loading.load_piece, number, piece)
                 tensors[number] = TensorPlaceholder(number, form_of(tensor), is_sharded=True)
         for name, clients, rows in run_state.clients.by_piece():
-            group.call(rank_commands.load_clients, name, clients, rows)
-        group.call(rank_commands.load_state, fetch_remote(restore_leaves(outline, tensors)), run_state.on_host)
+            group.call(rank_loading.load_clients, name, clients, rows)
+        group.call(rank_loading.load_state, fetch_remote(restore_leaves(outline, tensors)), run_state.on_host)
 
     def _mirror(self, run_state: RunState, report: RoundReport, clients: int) -> None:
         """Let the run state stand for that of the workers after a round."""

@@ -12,7 +12,7 @@ from fedgen.aggregation.flag import Flag
 from fedgen.aggregation.voices import Voices
 from fedgen.clients import inbox_attacks, merging
 from fedgen.contracts import Context
-from fedgen.server.rounds import peer_merging
+from fedgen.server.rounds import merge_workers
 
 RULES = [
     ("voices", {}),
@@ -113,7 +113,7 @@ def test_a_custom_subclass_gets_one_inbox_at_a_time(tiny, run_in, monkeypatch):
 
 @pytest.mark.parametrize("norm", ["none", "batch"])
 def test_a_gpu_is_waited_for_as_often_with_more_inboxes(norm, tiny, run_in, monkeypatch):
-    waits, merge_peers = [], peer_merging.merge_peers
+    waits, merge_peers = [], merge_workers.merge_peers
 
     def counting(*arguments):
         with tracer.counting() as counts:
@@ -121,7 +121,7 @@ def test_a_gpu_is_waited_for_as_often_with_more_inboxes(norm, tiny, run_in, monk
         waits.append(counts.syncs)
         return report
 
-    monkeypatch.setattr(peer_merging, "merge_peers", counting)
+    monkeypatch.setattr(merge_workers, "merge_peers", counting)
     model = {"name": "mlp", "hidden": [8], "norm": norm}
     with Tracer() as tracer:
         for clients in (8, 16):

@@ -11,7 +11,7 @@ import torch
 
 from fedgen.clients.cohort import BlockReport
 from fedgen.federation import Federation
-from fedgen.server.rounds.peer_training import PeersAfterTraining
+from fedgen.server.rounds.trained_peers import PeersAfterTraining
 from fedgen.server.run.start import Result, resume
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.settings.experiment import Experiment
@@ -111,7 +111,7 @@ def test_a_rejected_late_message_does_not_lower_the_admitted_count_if_its_sender
         own_models=None,
         own_observations={},
         sent=None,
-        silent_peers=[2],
+        non_senders=[2],
         failed_count=0,
         reports=[report],
         attack_memory={},
