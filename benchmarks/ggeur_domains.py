@@ -30,7 +30,8 @@ from fedgen import Experiment, run
 from fedgen.data.label_skew import Domains
 from fedgen.data.partition import Labels, Shards
 from fedgen.federation import Federation
-from fedgen.federation.samples import read_dataset, reusing_data
+from fedgen.federation.reading import read_dataset
+from fedgen.federation.samples import reusing_data
 from fedgen.geometry.effects import remove_client_effects
 from fedgen.geometry.heads import Head, lda, ridge
 from fedgen.geometry.pooling import robust_pooled

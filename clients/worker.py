@@ -25,7 +25,7 @@ from fedgen.custom.tracebacks import describe_exception, format_exception, keep_
 from fedgen.errors import FedgenError, StopRequested
 from fedgen.federation import Federation
 from fedgen.federation.client_split import ClientSplit, divide_dataset
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.probe_result import ProbeResult
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import GIVEN

@@ -114,8 +114,8 @@ _RENAMED = {
     "rows": {"slab_gram": "chunk_gram", "slab_squares": "chunk_squares"},
     "training.learner": {
         "engine_of": "fedgen.federation.engine_choice.engine_of",
-        "learner_of": "fedgen.federation.learner.learner_of",
-        "tried_model": "fedgen.federation.learning.build_model",
+        "learner_of": "fedgen.federation.learner_setup.learner_of",
+        "tried_model": "fedgen.federation.model_setup.build_model",
     },
 }
 """Module -> old name of a function, class or constant -> its name in that module, or its full name."""

@@ -279,8 +279,8 @@ def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
     """Print what the run would be: its settings, with every "auto" replaced, its memory plan, its nodes, and notes."""
     from fedgen.data.hub import without_loading_large_models
     from fedgen.federation import Federation
-    from fedgen.federation.learning import is_pretrained
     from fedgen.federation.resolve import coordinates_on_host
+    from fedgen.federation.unprobed_model import is_pretrained
     from fedgen.machine.device import device_of, has_gpu
     from fedgen.machine.process import restoring_torch_settings
     from fedgen.server.experiment_file import dump

@@ -18,7 +18,7 @@ from fedgen.diagnostics.peft_export import (
     why_not_exportable,
 )
 from fedgen.errors import SettingError
-from fedgen.federation.learning import is_pretrained
+from fedgen.federation.unprobed_model import is_pretrained
 from fedgen.models.low_rank import ALL_LINEAR, is_named
 from fedgen.models.model import Model
 from fedgen.models.peft_adapters import head_order

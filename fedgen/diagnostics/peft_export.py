@@ -23,8 +23,8 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.hub import package, quiet
 from fedgen.errors import SettingError
-from fedgen.federation.learning import is_pretrained
 from fedgen.federation.probing import TOKENS
+from fedgen.federation.unprobed_model import is_pretrained
 from fedgen.machine.generator import evaluating, isolated_rng
 from fedgen.models.low_rank import LowRankUpdate
 from fedgen.models.model import Model

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Attack
 from fedgen.contracts.attack import GlobalModel
 from fedgen.custom.origin import is_custom
@@ -22,34 +21,26 @@ ATTACKERS_SAMPLES = 256
 """The largest number of training samples on which an attack adapts."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class Adaptation:
-    """The attack of a run against the model of which `build` returns a new module.
+    """An attack that has adapted to the model row[d], and the held-out sets with its trigger, once they are built."""
 
-    x[s, ...] and y[s] are samples of the attackers. `build_evaluations` builds the evaluation sets for an attack.
-    """
+    row: Tensor
+    attack: Attack
+    evaluations: list[Evaluation] | None = None
 
-    components: Components = field(repr=False)
-    build: Callable[[], nn.Module]
-    x: Tensor
-    y: Tensor
-    build_evaluations: Callable[[Attack], list[Evaluation]]
 
-    @lazy_property
-    def attack(self) -> Attack:
-        model = self.components.learner.model
+def adapt_attack(components: Components, build_module: Callable[[], nn.Module], x: Tensor, y: Tensor) -> Attack:
+    """Adapt the run's attack to the module that `build_module` returns, on the attackers' samples x[s, ...], y[s]."""
+    model = components.learner.model
 
-        def loss(module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
-            return model.batch_loss(lambda x: module(model.arrange(x)), x, y)
+    def loss(module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+        return model.batch_loss(lambda x: module(model.arrange(x)), x, y)
 
-        global_model = GlobalModel(lambda: keep_differentiable(self.build()).eval(), loss, self.x, self.y)
-        with self.components.seeded("attack", "adapted"), isolated_rng(), torch.enable_grad():
-            seed_rng(model.seed)  # for a module that draws in evaluation too
-            attack = self.components.attack.adapted(global_model)
-        if is_custom(attack):
-            seed_hooks("attack", attack, self.components.run_info)
-        return attack
-
-    @lazy_property
-    def evaluations(self) -> list[Evaluation]:
-        return self.build_evaluations(self.attack)
+    global_model = GlobalModel(lambda: keep_differentiable(build_module()).eval(), loss, x, y)
+    with components.seeded("attack", "adapted"), isolated_rng(), torch.enable_grad():
+        seed_rng(model.seed)  # for a module that draws in evaluation too
+        attack = components.attack.adapted(global_model)
+    if is_custom(attack):
+        seed_hooks("attack", attack, components.run_info)
+    return attack

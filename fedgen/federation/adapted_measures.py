@@ -26,9 +26,7 @@ from fedgen.data.targets import as_given
 from fedgen.evaluation.adapting import adapted, with_call, with_targets, without_padding
 from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss
-from fedgen.federation.output_trial import (
-    find_form,
-)
+from fedgen.federation.output_trial import find_form
 from fedgen.models.model import Model, PerSample
 from fedgen.settings.sections import ModelSection
 

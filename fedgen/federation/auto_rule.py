@@ -24,7 +24,7 @@ def expand_auto_rule(experiment: Experiment) -> Experiment:
     momentum: Table = {"name": "worker_momentum"}
     if version >= 2 and gains_by_history(experiment):
         rule["radius"] = 2.0  # which spares clients with unusual data; without `history`, `voices` must be stricter
-    if version >= 3 and steps_may_differ(experiment):
+    if version >= 3 and steps_may_differ(experiment):  # honest updates then differ in length
         rule["spare_aligned"] = True
         history["tolerance"] = 2.5
         if is_plain_fedavg(experiment):
@@ -69,7 +69,7 @@ def steps_may_differ(experiment: Experiment) -> bool:
 
 
 def is_plain_fedavg(experiment: Experiment) -> bool:
-    """Return whether the rule gets nothing but changes of the model, whose length it may therefore choose."""
+    """Return whether the updates are nothing but changes of the model, so that the rule may rescale them."""
     training = experiment.training
     return training.method.name == "sgd" and all(wrapper.name == "worker_momentum" for wrapper in training.wrappers)
 

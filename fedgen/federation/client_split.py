@@ -4,7 +4,7 @@ A sample is identified by its index in the data set. `divide_dataset` takes thre
 
 1. The server holds out some samples, for validation and as the trusted *root* samples that some rules need.
 2. The partition divides the others into one *shard* per client (`partitioning.py`).
-3. Each client holds out a part of its shard as its local test set.
+3. Each client holds out a part of its shard as its local test set, unless the data set supplies one for it.
 
 Some data sets say who each sample belongs to. These *owners* can then be the clients. In a cross-silo run, each client
 is a *site* with its own process, which has only its own samples.
@@ -14,23 +14,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.feature_skew import FeatureSkew, apply_feature_skew
-from fedgen.data.partition import Ownership, Shard
+from fedgen.data.partition import Shard
 from fedgen.errors import SettingError
 from fedgen.federation.checks import has_own_data
-from fedgen.federation.partitioning import (
-    check_partition,
-    divide_into_shards,
-    find_owners,
-)
-from fedgen.parameters import Array
+from fedgen.federation.holding_out import hold_out_for_server, hold_out_local
+from fedgen.federation.partitioning import check_partition, divide_into_shards, find_owners
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 
@@ -83,7 +77,7 @@ class ClientSplit:
     ) -> ClientSplit:
         """Build the split of a cross-silo server. `test_counts` int64[N] are the sizes of the sites' test sets."""
         no_samples = held_out[:0]
-        tests = [torch.arange(count) for count in test_counts.tolist()]
+        tests = [torch.arange(count) for count in test_counts.tolist()]  # placeholders of the right lengths
         return cls(
             shards=[no_samples] * len(counts),
             client_tests=tests,
@@ -132,7 +126,7 @@ def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) 
         if not has_own_data(experiment):
             raise
     # These clients load their own data, so a partition that fails is no obstacle. Each gets one placeholder sample.
-    training, held_out = _hold_out_for_server(experiment, dataset, None, Streams(experiment.split_seed))
+    training, held_out = hold_out_for_server(experiment, dataset, None, Streams(experiment.split_seed))
     shards = [training[:1]] * experiment.data.clients
     tests = [training[:0]] * experiment.data.clients
     counts = torch.ones(len(shards), dtype=torch.int64)
@@ -145,7 +139,8 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     streams = Streams(experiment.split_seed)
     ownership = find_owners(experiment, dataset)
     owners = ownership.names if ownership is not None and len(ownership.names) == section.clients else ()
-    training, held_out = _hold_out_for_server(experiment, dataset.labelled, ownership, streams)
+
+    training, held_out = hold_out_for_server(experiment, dataset.labelled, ownership, streams)
     whole_shards = divide_into_shards(experiment, dataset, training, streams)
     dataset = apply_feature_skew(dataset, whole_shards, skew, streams)
     shards, tests = hold_out_local(section.client_test, whole_shards, streams)
@@ -154,6 +149,8 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     counts = torch.tensor([len(shard) for shard in shards])
     class_counts = _class_counts(dataset, shards) if dataset.kind == "classes" else None
     split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners)
+
+    # If the test set says to which client each sample belongs, it supplies the local test sets.
     test_owners = _find_test_owners(experiment, dataset)
     are_owners_the_clients = owners == dataset.clients
     if test_owners is not None and are_owners_the_clients:
@@ -186,87 +183,10 @@ def _find_test_owners(experiment: Experiment, dataset: Dataset) -> Tensor | None
 
 
 def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
+    """Return int64[N, classes], the number of samples of each client and class."""
     classes = len(dataset.classes)
     client = torch.repeat_interleave(torch.arange(len(shards)), torch.tensor([len(shard) for shard in shards]))
     y = dataset.y[torch.cat(shards)]
     has_label = y >= 0
     flat_indices = (client * classes + y)[has_label]
     return torch.bincount(flat_indices, minlength=len(shards) * classes).view(len(shards), classes)
-
-
-def _hold_out_for_server(
-    experiment: Experiment, dataset: Dataset, ownership: Ownership | None, streams: Streams
-) -> tuple[Tensor, Tensor]:
-    """Return the sorted indices of the training samples and of the validation samples.
-
-    Every owner and every class keeps a training sample, so that a seed changes neither the clients nor the classes.
-    """
-    data = experiment.data
-    samples = len(dataset.y)
-    if dataset.validation:  # the data set ends with so many validation samples
-        return torch.arange(samples - dataset.validation), torch.arange(samples - dataset.validation, samples)
-    shuffled = shuffle_indices("validation", torch.arange(samples), streams)
-    is_protected = np.zeros(samples, np.bool_)  # in the order of `shuffled`
-    reading_version = min(choice.params.get("reading", 2) for choice in (data.dataset, data.partition))
-    if ReadingRules(reading_version).splits_by_group:  # false only to repeat the runs of early versions
-        if dataset.kind == "classes":
-            is_protected[_find_last_of_each_group(dataset.y.numpy()[shuffled.numpy()])] = True
-        if ownership is not None:
-            is_protected[_find_last_of_each_group(ownership.owner[shuffled.numpy()])] = True
-    candidates = shuffled[torch.from_numpy(~is_protected)]
-    held_out = candidates[: int(data.validation * samples + 0.5)].sort().values
-    is_training = torch.ones(samples, dtype=torch.bool)
-    is_training[held_out] = False
-    return is_training.nonzero().flatten(), held_out
-
-
-def _find_last_of_each_group(group_of_sample: Array) -> Array:
-    """Return the position of the last sample of each group. A negative number means no group."""
-    groups, positions_from_end = np.unique(group_of_sample[::-1], return_index=True)
-    positions: Array = len(group_of_sample) - 1 - positions_from_end[groups >= 0]
-    return positions
-
-
-def hold_out_local(share: float, shards: list[Tensor], streams: Streams) -> tuple[list[Tensor], list[Tensor]]:
-    """Split each shard into sorted training and local test indices, keeping at least one for training."""
-    if not share:
-        return shards, [shard[:0] for shard in shards]
-    training, held_out = [], []
-    for shard in shards:
-        shuffled = shuffle_indices("client_test", shard, streams)
-        count = min(int(share * len(shard) + 0.5), len(shard) - 1)
-        held_out.append(shuffled[:count].sort().values)
-        training.append(shuffled[count:].sort().values)
-    if not any(map(len, held_out)):
-        raise SettingError(
-            f"data.client_test = {share}: no client has enough samples to hold one out, the largest has "
-            f"{max(map(len, shards))}; raise it or lower data.clients"
-        )
-    return training, held_out
-
-
-def split_off_root(
-    experiment: Experiment, count: int, held_out: Tensor, streams: Streams
-) -> tuple[Tensor | None, Tensor]:
-    """Split the held-out indices into the server's `count` root samples (None for 0) and the rest."""
-    if not count:
-        return None, held_out
-    if count > len(held_out) and experiment.cross_silo:
-        raise SettingError(
-            f"aggregation.rule = {experiment.aggregation.rule.name!r} learns from root_samples = {count} samples at "
-            f"the server, and validation in the file of --sites gives it {len(held_out)}; name more there"
-        )
-    if count > len(held_out):
-        raise SettingError(
-            f"aggregation.rule = {experiment.aggregation.rule.name!r} learns from root_samples = {count} samples at "
-            f"the server, and data.validation = {experiment.data.validation} holds out {len(held_out)}; raise "
-            "data.validation or lower root_samples"
-        )
-    shuffled = shuffle_indices("root", held_out, streams)
-    return shuffled[:count].sort().values, shuffled[count:].sort().values
-
-
-def shuffle_indices(purpose: str, indices: Tensor, streams: Streams) -> Tensor:
-    """Return the sample indices in a random order that depends on the purpose."""
-    random_keys = streams.words(purpose, 0, indices, 1)[:, 0]
-    return indices[torch.from_numpy(random_keys.argsort(kind="stable"))]

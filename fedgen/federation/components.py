@@ -1,9 +1,9 @@
 """The components of an experiment that are the same for all participants and need none of their samples.
 
 They are built from the *unresolved* experiment, in which settings may still be "auto". The model, the method and the
-rule each decide some of these. All later code reads the result, `Components.experiment`.
+rule each decide some of these, and write their decisions into `Components.experiment`, which all later code reads.
 
-Start with `Components._build_all`, which has the order of building. The public members after it are independent
+The constructor lists the steps of building, which follow it in that order. The public members are independent
 queries, grouped by topic. Three of the components are easily confused: the *model* is the network with its loss, the
 *learner* can train it on a client's samples, and the *method* is the federated algorithm that calls the learner.
 
@@ -12,10 +12,8 @@ A *row* is a flat vector that a client sends. There are N clients, n of them in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from functools import partial
 from math import inf
 from typing import Any
 
@@ -30,8 +28,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.basics.used_settings import forget_used
 from fedgen.compression.base import Compressor
 from fedgen.compression.channel import Channel
-from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, RunInfo, Traits
-from fedgen.contracts.attack import LocalTraining
+from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, Traits
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import attach_old_learner
 from fedgen.custom.origin import has_custom_hook
@@ -40,19 +37,18 @@ from fedgen.data.hub import is_planning
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation.byzantine_bound import with_byzantine_bound
 from fedgen.federation.custom_parts import custom_parts
-from fedgen.federation.custom_training import with_training_functions
 from fedgen.federation.engine_choice import engine_of
 from fedgen.federation.function_setup import function_setup
 from fedgen.federation.gpu_trial import building_device, probe_for_gpu
-from fedgen.federation.learner import learner_of, with_augmenter
-from fedgen.federation.learning import build_model, is_pretrained
+from fedgen.federation.learner_setup import build_learner
+from fedgen.federation.method_setup import build_attackers_method, build_method, start_on_device
+from fedgen.federation.model_setup import build_model
 from fedgen.federation.participants import Participants
-from fedgen.federation.privacy_setup import build_privacy_mechanism, with_dp_sgd, with_noise
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.privacy_setup import build_privacy_mechanism, with_noise
+from fedgen.federation.probe_result import ProbeResult
 from fedgen.federation.resolve import resolve_for_model, resolve_method_parameters, with_learning_rate
 from fedgen.federation.run_info import build_run_info
-from fedgen.machine.device import HOST, lacks_bfloat16
-from fedgen.machine.gpu_notes import add_gpu_note
+from fedgen.federation.unprobed_model import is_pretrained
 from fedgen.models.custom_task import WHOLE_SET
 from fedgen.models.model import Model
 from fedgen.old_names import with_old_members
@@ -76,7 +72,7 @@ class Components:
     """The model, method, rule and other components that every participant builds identically.
 
     Args:
-        experiment: The experiment, which may still have settings of "auto".
+        unresolved: The experiment, which may still have settings of "auto".
         example_data: Samples of the same form as the participants', with which the model is probed.
         counts: int64[N], the number of samples of each client.
         class_counts: int64[N, classes], the samples per client and class, if they are known.
@@ -94,11 +90,10 @@ class Components:
         attackers_method: The method with the attack's `local_training`, or else `method` itself.
         inner_rule: The rule without its wrappers.
         function_setup: What a rule or an attack that is a function needs from the run.
-        method_class, method_traits: The class of the method without its wrappers, and the properties that it declares.
+        method_traits: The properties that the class of the method declares.
         custom_components: {setting: name} of the user's code that runs in a round; empty if everything is built in.
-        alternates: Whether the model trains in alternating updates, as a GAN does.
-        has_answers: Whether the samples are prompts with answers.
-        classifies_images: Whether the samples are images with class labels.
+        alternates, has_answers, classifies_images: Facts that `check_combinations` reads: whether the model is a GAN,
+            the samples are prompts with answers, and the samples are images with class labels.
         owners: The names of the clients, if the data has them.
     """
 
@@ -106,61 +101,50 @@ class Components:
 
     def __init__(
         self,
-        experiment: Experiment,
+        unresolved: Experiment,
         example_data: Dataset,
         counts: Tensor,
         class_counts: Tensor | None,
         probe: ProbeResult | None = None,
         on_host: bool = False,
     ) -> None:
-        if is_pretrained(experiment.model) and not is_planning():
-            check_combinations(experiment)  # refuses conflicting settings before the weights are downloaded
+        if is_pretrained(unresolved.model) and not is_planning():
+            check_combinations(unresolved)  # refuses conflicting settings before the weights are downloaded
         self.classifies_images = example_data.has_images and example_data.kind == "classes"
         self.has_answers = example_data.has_answers
-        self.custom_components = custom_parts(experiment)
+        self.custom_components = custom_parts(unresolved)
         forget_used()  # clears the record of the settings that an earlier run in this process has used
-        with reporting_conflicts(experiment, built=self):  # if building fails, conflicting settings may be the cause
-            self._build_all(experiment, example_data, counts, class_counts, probe, on_host)
-        check_combinations(experiment, built=self)
-
-    def _build_all(
-        self,
-        unresolved: Experiment,
-        example_data: Dataset,
-        counts: Tensor,
-        class_counts: Tensor | None,
-        probe: ProbeResult | None,
-        on_host: bool,
-    ) -> None:
         self.streams = Streams(unresolved.experiment.seed)
-        self.method_class = registry.declared_class("method", unresolved.training.effective_method.name)
-        self.method_traits: Traits = self.method_class.traits
+        with reporting_conflicts(unresolved, built=self):  # if building fails, conflicting settings may be the cause
+            method_class = registry.declared_class("method", unresolved.training.effective_method.name)
+            self.method_traits: Traits = method_class.traits
 
-        # 1. The model and its trainer.
-        self.learner, resolved_for_model = self._build_learner(unresolved, example_data, counts, probe, on_host)
+            # 1. The model and its trainer.
+            self.learner, self.experiment = self._build_learner(unresolved, example_data, counts, probe, on_host)
 
-        # 2. The participants, and how they communicate.
-        self.participants = Participants(resolved_for_model, counts, self.streams)
-        self._build_network = partial(network_of, resolved_for_model, self.owners)
-        self.run_info = build_run_info(unresolved, example_data, counts, class_counts, self.streams)
-        self.compressor: Compressor = self._build("compression", unresolved.training.compression)
-        if unresolved.compresses and not self.compressor.error_feedback and not self.run_info.gossip:
-            self.run_info = replace(self.run_info, lossy_updates=True)
+            # 2. The participants, and how they communicate.
+            self.participants = Participants(self.experiment, counts, self.streams)
+            self.run_info = build_run_info(unresolved, example_data, counts, class_counts, self.streams)
+            self.compressor: Compressor = self._build("compression", unresolved.training.compression)
+            if unresolved.compresses and not self.compressor.error_feedback and not self.run_info.gossip:
+                self.run_info = replace(self.run_info, lossy_updates=True)
 
-        # 3. The method, which resolves its own parameters, and the rule, which limits `aggregation.f`.
-        self.method = self._build_method(unresolved, self.run_info, self.learner, counts)
-        resolved_for_method = resolve_method_parameters(resolved_for_model, self.method, self.method_traits.resolves)
-        self.function_setup = function_setup(unresolved, self.method_class, self.method, self.learner, counts)
-        aggregation = unresolved.aggregation
-        self.inner_rule: Rule = self._build("rule", aggregation.rule, function_setup=self.function_setup)
-        self.rule: Rule = _wrap(self.inner_rule, "rule_wrapper", aggregation.wrappers, {"run_info": self.run_info})
-        self.experiment = with_byzantine_bound(resolved_for_method, self.rule, self.participants, lambda: self.network)
+            # 3. The method, which resolves its own parameters.
+            self.method = build_method(unresolved, self.run_info, self.learner, counts)
+            self.experiment = resolve_method_parameters(self.experiment, self.method, self.method_traits.resolves)
+            self.function_setup = function_setup(unresolved, method_class, self.method, self.learner, counts)
 
-        # 4. The other components.
-        self._build_privacy_mechanism(unresolved, counts)
-        self._build_attack(unresolved, counts)
-        self.selection: Selection = self._build("selection", unresolved.federation.selection)
-        self._prepare_for_custom_code()
+            # 4. The other components.
+            self._add_rule(unresolved)
+            self._add_privacy_mechanism(unresolved, counts)
+            self._add_attack(unresolved, counts)
+            self.selection: Selection = self._build("selection", unresolved.federation.selection)
+
+            if self.custom_components:  # they may draw global random numbers, even inside a built-in method
+                seed_hooks("method", self.method, self.run_info)
+                seed_hooks("method", self.attackers_method, self.run_info)
+            start_on_device(self.method, self.learner.device)
+        check_combinations(unresolved, built=self)
 
     def _build_probed_model(
         self, unresolved: Experiment, example_data: Dataset, given_probe: ProbeResult | None, on_host: bool
@@ -182,62 +166,50 @@ class Components:
     def _build_learner(
         self, unresolved: Experiment, example_data: Dataset, counts: Tensor, probe: ProbeResult | None, on_host: bool
     ) -> tuple[Learner, Experiment]:
-        """Return the learner, and the experiment with the settings that follow from its model."""
+        """Set `probe` and `engine`. Return the learner, and the experiment as far as its model resolves it."""
         model, self.probe = self._build_probed_model(unresolved, example_data, probe, on_host)
-        self.engine = self.probe.engine
-        self.engine_reason = self.probe.engine_reason
+        self.engine: str = self.probe.engine
+        self.engine_reason: str = self.probe.engine_reason
         samples_per_client = float(counts.double().mean())
         experiment = with_learning_rate(unresolved, model, self.method_traits)
-        learner = learner_of(experiment, model, self.engine, on_host)
-        learner = with_augmenter(experiment, example_data, learner)
-        learner = with_dp_sgd(experiment, learner, samples_per_client)
-        _note_emulated_bfloat16(learner)
+        learner = build_learner(experiment, model, self.engine, example_data, samples_per_client, on_host)
         if self.custom_components:
             learner = watch_learner(learner)  # records which settings the custom code uses, for a note on the others
         return learner, resolve_for_model(experiment, model, self.probe, example_data, samples_per_client)
 
-    def _build_privacy_mechanism(self, unresolved: Experiment, counts: Tensor) -> None:
+    def _add_rule(self, unresolved: Experiment) -> None:
+        """Build the rule inside its wrappers, and resolve `aggregation.f` to a number that it can tolerate."""
+        self.inner_rule: Rule = self._build("rule", unresolved.aggregation.rule, function_setup=self.function_setup)
+        rule = self.inner_rule
+        for wrapper in unresolved.aggregation.wrappers:
+            rule = self._build("rule_wrapper", wrapper, inner=rule)
+        self.rule: Rule = rule
+        self.experiment = with_byzantine_bound(
+            self.experiment, rule, self.participants, get_network=lambda: self.network
+        )
+
+    def _add_privacy_mechanism(self, unresolved: Experiment, counts: Tensor) -> None:
         self.privacy_mechanism = build_privacy_mechanism(
             unresolved, self.run_info, self.method, self.learner, self.participants
         )
         if isinstance(self.privacy_mechanism, PerSample):
             # DP-SGD's noise depends on the method's number of steps, so the method is built again with that noise.
             self.learner = with_noise(self.learner, self.privacy_mechanism.multiplier)
-            self.method = self._build_method(unresolved, self.run_info, self.learner, counts)
+            self.method = build_method(unresolved, self.run_info, self.learner, counts)
 
-    def _prepare_for_custom_code(self) -> None:
-        """Let every call of the method seed the global random numbers, and put its first state on the device."""
-        if self.custom_components:  # even a built-in method may call a custom optimiser or loss
-            seed_hooks("method", self.method, self.run_info)
-            seed_hooks("method", self.attackers_method, self.run_info)
-        if self.learner.device != HOST and has_custom_hook(self.method, "initial_state"):
-            initial_state = partial(_move_initial_state, self.learner.device, self.method.initial_state)
-            vars(self.method)["initial_state"] = initial_state  # through `vars`, as the method is a frozen dataclass
-
-    @staticmethod
-    def _build_method(unresolved: Experiment, run_info: RunInfo, learner: Learner, counts: Tensor) -> Method:
-        """Build the method with the user's training functions, inside its wrappers."""
-        attach_old_learner(run_info, learner)  # only for custom methods that use deprecated attributes
-        choice = unresolved.training.effective_method
-        fields = {"run_info": run_info, "learner": learner}
-        inner = registry.build("method", choice.name, choice.params, **fields)
-        inner = with_training_functions(unresolved, inner, run_info, learner, counts)
-        method: Method = _wrap(inner, "wrapper", unresolved.training.wrappers, fields)
-        return method
-
-    def _build_attack(self, unresolved: Experiment, counts: Tensor) -> None:
+    def _add_attack(self, unresolved: Experiment, counts: Tensor) -> None:
         """Build the attack, which alone knows the Byzantine clients, and the method with which these train."""
         attack_run_info = replace(self.run_info, byzantine=self.byzantine)
         attach_old_learner(attack_run_info, self.learner)
         self.attack: Attack = self._build(
             "attack", unresolved.byzantine.attack, run_info=attack_run_info, function_setup=self.function_setup
         )
-        self.attackers_method = self.method
+        self.attackers_method: Method = self.method
         local_training = self.attack.local_training()
         if local_training is not None:
-            learner = _apply_local_training(local_training, self.learner)
-            run_info_copy = replace(self.run_info)  # as the other learner is attached to it
-            self.attackers_method = self._build_method(unresolved, run_info_copy, learner, counts)
+            self.attackers_method = build_attackers_method(
+                unresolved, self.run_info, self.learner, counts, local_training
+            )
 
     def _build(self, kind: str, choice: Choice, **fields: Any) -> Any:
         """Build a registered component. It receives `run_info` and the other fields if it declares them."""
@@ -247,7 +219,7 @@ class Components:
     # The participants of a round
 
     def cohort(self, round: int, everyone: bool, row_bytes: int = 0) -> list[Tensor]:
-        """Return the clients of a round, cut into blocks."""
+        """Return the sampled clients of a round, or else `everyone`, in blocks whose rows fit into memory."""
         return self.participants.cohort(round, everyone, row_bytes)
 
     @property
@@ -273,13 +245,16 @@ class Components:
 
     def sums_rows(self, broadcast: Broadcast) -> bool:
         """Return whether workers add the rows of an exchange as they arise, because nothing reads them singly."""
-        is_plain_mean = self.rule.linear and not self.rule.replaces_sum  # as a subclass of the mean may do
+        is_plain_mean = self.rule.linear and not self.rule.replaces_sum  # a subclass may override the plain sum
         is_linear = broadcast.reduce == "sum" or (broadcast.reduce == "aggregate" and is_plain_mean)
         are_single_rows_read = broadcast.keeps_rows or self.attack.omniscient  # by the method, or by the attacker
         return is_linear and not are_single_rows_read
 
     def limits(self, changes: bool = True) -> Limits:
-        """Return the limits above which a row is rejected. Its norm is limited only if it has a model's `changes`."""
+        """Return the limits above which a row is rejected.
+
+        `changes` says that the rows are changes of a model. Other rows, as in a setup exchange, have no norm limit.
+        """
         aggregation = self.experiment.aggregation
         return Limits(aggregation.norm_limit if changes else inf, aggregation.statistics_limit)
 
@@ -369,7 +344,7 @@ class Components:
 
     @property
     def dp_sgd_steps_so_far(self) -> int:
-        """The DP-SGD steps of all calls of the trainer in this process. The increase during a call is its steps."""
+        """A counter of all DP-SGD steps in this process, which callers read before and after training."""
         dp_sgd = self.learner.trainer.noisy
         return 0 if dp_sgd is None else sum(dp_sgd.step_counts)
 
@@ -378,7 +353,7 @@ class Components:
     @lazy_property
     def network(self) -> GossipNetwork:
         """The communication graph of gossip, whose nodes may have the clients' names."""
-        return self._build_network()
+        return network_of(self.experiment, self.owners)
 
     @property
     def common_state(self) -> frozenset[str]:
@@ -452,35 +427,3 @@ class Components:
         tensors = layout.view(row)
         module_tensors = {name: value for name, value in tensors.items() if name in model.layout.shapes}
         return module_tensors or tensors
-
-
-def _note_emulated_bfloat16(learner: Learner) -> None:
-    uses_bfloat16 = learner.trainer.precision == "bf16" or learner.model.frozen_dtype == torch.bfloat16
-    if uses_bfloat16 and lacks_bfloat16(learner.device):
-        add_gpu_note(
-            "this GPU has no native bfloat16, so it saves memory here, but is likely slower than float32; with SPSA, "
-            'set model.frozen_dtype = "float16" instead'
-        )
-
-
-def _apply_local_training(local_training: LocalTraining, learner: Learner) -> Learner:
-    """Return the learner with the attackers' own learning rate and epochs."""
-    trainer = learner.trainer
-    if local_training.lr is not None:
-        trainer = replace(trainer, optimizer=trainer.optimizer.scaled(local_training.lr / trainer.optimizer.lr))
-    if local_training.epochs is not None:
-        trainer = replace(trainer, epochs=local_training.epochs, steps=None)
-    return replace(learner, trainer=trainer)
-
-
-def _wrap(component: Any, kind: str, wrappers: tuple[Choice, ...], fields: Mapping[str, object]) -> Any:
-    """Build the wrappers around a component, the first one innermost."""
-    for wrapper in wrappers:
-        component = registry.build(kind, wrapper.name, wrapper.params, **fields, inner=component)
-    return component
-
-
-def _move_initial_state(device: torch.device, initial_state: Callable[[int], Tensors], replica: int) -> Tensors:
-    """Put the floating-point tensors of a custom method's first state on the device, as Ray's workers do."""
-    state = initial_state(replica)
-    return {name: value.to(device) if value.is_floating_point() else value for name, value in state.items()}

@@ -32,3 +32,15 @@ def custom_parts(experiment: Experiment) -> dict[str, str]:
 
 def _is_registered_by_user(kind: str, name: str) -> bool:
     return registry.is_registered(kind, name) and is_custom(registry.find(kind, name))
+
+
+def name_code_that_may_write(experiment: Experiment, module_changes_itself: bool) -> str:
+    """Name the custom method, wrapper or model that could write to frozen parameters; "" if there is none."""
+    components = [("method", experiment.training.method.name)]
+    components += [("wrapper", wrapper.name) for wrapper in experiment.training.wrappers]
+    if module_changes_itself:
+        components.append(("model", experiment.model.name))
+    for kind, name in components:
+        if names_custom_code(name) or not registry.declared_class(kind, name).__module__.startswith("fedgen."):
+            return f"the {kind} {name!r}"
+    return ""

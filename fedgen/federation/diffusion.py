@@ -105,9 +105,9 @@ def diverges(matrices: Sequence[Matrix], parameters: Parameters) -> bool:
     corrections = np.zeros_like(models)
     limit = GROWTH_LIMIT * np.linalg.norm(models)
     for matrix in islice(cycle(matrices), SIMULATED_ROUNDS):
-        trained = models - corrections
-        models = matrix @ trained
-        corrections = parameters["decay"] * corrections + parameters["gain"] * (trained - models)
+        sent = models - corrections
+        models = matrix @ sent
+        corrections = parameters["decay"] * corrections + parameters["gain"] * (sent - models)
         models -= models.mean(0)
         if np.linalg.norm(models) > limit:
             return True

@@ -12,10 +12,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy_samples import (
-    on_device,
-    subset,
-)
+from fedgen.basics.lazy_samples import on_device, subset
 from fedgen.contracts import Attack
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.poisoned_samples import SamplePoisoning
@@ -53,12 +50,9 @@ class Evaluation:
         for number, name in enumerate(names):
             in_domain = domain == number
             if in_domain.any():
+                x = subset(self.x, in_domain)
                 variant_metrics = {"accuracy": f"{name}_accuracy"}
-                sets.append(
-                    Evaluation(
-                        self.split, subset(self.x, in_domain), self.y[in_domain], variant_metrics, is_domain=True
-                    )
-                )
+                sets.append(Evaluation(self.split, x, self.y[in_domain], variant_metrics, is_domain=True))
         return sets
 
     def select_reported(self, metrics: Tensors) -> Tensors:
@@ -66,7 +60,8 @@ class Evaluation:
         return metrics if self.variant_metrics is None else {metric: metrics[metric] for metric in self.variant_metrics}
 
     def report_name(self, measure: str) -> str:
-        return str(MetricName(measure if self.variant_metrics is None else self.variant_metrics[measure], self.split))
+        name = measure if self.variant_metrics is None else self.variant_metrics[measure]
+        return str(MetricName(name, self.split))
 
     @property
     def domain_mean(self) -> str:

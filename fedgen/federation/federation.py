@@ -37,24 +37,26 @@ from fedgen.data.embeddings import EncodedInputReader, is_fitted
 from fedgen.data.feature_skew import FeatureSkew, skewed
 from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.errors import ErrorCollector
-from fedgen.federation.adaptation import ATTACKERS_SAMPLES, Adaptation
-from fedgen.federation.checks import check_batches, check_targets
-from fedgen.federation.client_split import ClientSplit, divide_dataset, shuffle_indices, split_off_root
+from fedgen.federation.adaptation import ATTACKERS_SAMPLES, Adaptation, adapt_attack
+from fedgen.federation.checks import check_targets
+from fedgen.federation.client_split import ClientSplit, divide_dataset
 from fedgen.federation.client_validation import validation_by_client
 from fedgen.federation.components import Components
 from fedgen.federation.custom_evaluation import CustomEvaluation
+from fedgen.federation.custom_parts import name_code_that_may_write
 from fedgen.federation.custom_poisoning import prepare_poisoning
 from fedgen.federation.custom_training import load_personalise
 from fedgen.federation.evaluation_sets import Evaluation, build_evaluations
+from fedgen.federation.holding_out import shuffle_indices, split_off_root, split_off_unlearning
 from fedgen.federation.holdings import Holdings
 from fedgen.federation.partitioning import find_owners
 from fedgen.federation.pretrained import pin_revisions
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.probe_result import ProbeResult
 from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, resolve_device
+from fedgen.federation.sample_checks import check_batches
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.scheduling import local_steps
-from fedgen.federation.synthetic import SyntheticPool
-from fedgen.federation.unlearning import split_off_unlearning
+from fedgen.federation.synthetic import SyntheticMixture, SyntheticPool
 from fedgen.machine.device import HOST
 from fedgen.machine.process import prepare_process
 from fedgen.models.custom_task import TaskModel
@@ -90,7 +92,7 @@ class Federation(Components):
         client_tests: For each client, the indices of its local test samples. If the test set says to which client each
             sample belongs, as with FEMNIST's writers, these indices refer to the test set.
         owners: The names of the clients if the data set has them, and otherwise empty.
-        feature_skew: The transformation of each client's inputs. `_load_samples` builds it to divide the data set.
+        feature_skew: The transformation of each client's inputs.
         training_indices: All samples that are not held out.
         validation_indices: The server's validation samples.
         root_indices: The samples on which the server trains as client N, for rules such as FLTrust; otherwise None.
@@ -121,7 +123,11 @@ class Federation(Components):
         prepare_process(training.threads, training.device, training.precision, training.deterministic)
 
         # 1. The samples, and their division among the clients.
-        data, client_split = self._load_samples(experiment, data, client_split)
+        if data is None:
+            data = load_dataset(experiment)
+        skew = experiment.data.feature_skew
+        self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
+        data, client_split = _check_and_divide(experiment, data, client_split, self.feature_skew)
         self.owners = client_split.owners
 
         # 2. The model, the method and the other components.
@@ -138,9 +144,8 @@ class Federation(Components):
 
         # 3. The server's held-out samples serve the rule, unlearning and validation, in this order.
         root_size = 0 if client_split.is_site else self.rule.root_samples
-        split_streams = Streams(experiment.split_seed)
-        self.root_indices, other_held_out = split_off_root(experiment, root_size, client_split.held_out, split_streams)
-        self.unlearning_indices, self.validation_indices = split_off_unlearning(self, other_held_out)
+        self.root_indices, other_held_out = split_off_root(experiment, root_size, client_split.held_out)
+        self.unlearning_indices, self.validation_indices = split_off_unlearning(experiment, other_held_out)
         self.personalise = load_personalise(experiment)
 
         # 4. The tensors from which blocks are built.
@@ -154,7 +159,7 @@ class Federation(Components):
         self._y = data.y.to(self.learner.device)
         padding_index = len(self.dataset.y)  # `data.x` and `data.y` end with one sample of zeros
         self._padded_shards = pad_sequence(all_shards, batch_first=True, padding_value=padding_index)
-        self._last_adaptation: tuple[Tensor, Adaptation] | None = None
+        self._last_adaptation: Adaptation | None = None
 
         # 5. The user's functions that need samples for their trials.
         self._poisoning = self._prepare_custom_poisoning()
@@ -177,29 +182,6 @@ class Federation(Components):
             return CustomEvaluation(self, self.dataset, known_names=self.probe.evaluation_keys)
         return CustomEvaluation(self, self.dataset)
 
-    def _load_samples(
-        self, experiment: Experiment, data: Loaded | None, client_split: ClientSplit | None
-    ) -> tuple[Loaded, ClientSplit]:
-        """Load the data set and divide it, unless that is given. Errors of both steps are reported together."""
-        if data is None:
-            data = load_dataset(experiment)
-        errors = ErrorCollector()
-        with errors.collecting():
-            check_targets(experiment, data.dataset.targets)
-        skew = experiment.data.feature_skew
-        self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
-        with reporting_conflicts(experiment):
-            if errors:
-                if client_split is None:
-                    with errors.collecting():
-                        divide_dataset(experiment, data.dataset, self.feature_skew)  # only for its errors
-                raise errors.error
-            if client_split is None:
-                divided_dataset, client_split = divide_dataset(experiment, data.dataset, self.feature_skew)
-                if divided_dataset is not data.dataset:  # feature skew, for example, changes the samples
-                    data = Loaded.of(divided_dataset)
-        return data, client_split
-
     # The samples of a round
 
     def block(self, clients: Tensor, start: Tensor, client_state: Tensors, round: int) -> Block:
@@ -219,8 +201,9 @@ class Federation(Components):
         includes_server = int(clients.max()) >= len(self.shards)
         # Generated samples are only for the clients' training, not for setup exchanges or the server's root samples.
         if round >= 0 and not includes_server and self.synthetic is not None:
-            sample_indices = self._mix_in_synthetic(sample_indices, clients, round)
-            x, y = self._real_and_synthetic
+            sample_indices = self._mixture.replace_share(sample_indices, clients, round, self.streams)
+            x = self._mixture.x
+            y = self._mixture.y
         is_read_by_number = self.dataset.kind == "custom"  # the user's samples are no tensors, so x has their numbers
         return Block(
             clients=clients,
@@ -253,30 +236,13 @@ class Federation(Components):
         pool: SyntheticPool = registry.plugin("synthetic")(section, self.dataset, self.streams.seed_for("synthetic"))
         return pool
 
-    def _mix_in_synthetic(self, sample_indices: Tensor, clients: Tensor, round: int) -> Tensor:
-        """Point a share of sample_indices[n, m] at generated samples, which follow the real ones."""
+    @lazy_property
+    def _mixture(self) -> SyntheticMixture:
         class_counts = self.client_split.class_counts
         assert self.synthetic is not None
         assert class_counts is not None
         share = self.experiment.data.synthetic.share
-        max_samples = sample_indices.shape[1]
-        synthetic_indices = self.synthetic.draw(class_counts[clients], share, max_samples, self.streams, round, clients)
-        is_drawn = synthetic_indices >= 0
-        is_replaced = is_drawn & self._is_replaceable[sample_indices]
-        return torch.where(is_replaced, len(self._y) + synthetic_indices, sample_indices)
-
-    @lazy_property
-    def _is_replaceable(self) -> Tensor:
-        """bool[s + 1]: the samples of the classes that the generator draws. The padding at the end is none of them."""
-        assert self.synthetic is not None
-        return torch.nn.functional.pad(torch.isin(self.dataset.y, self.synthetic.classes), (0, 1))
-
-    @lazy_property
-    def _real_and_synthetic(self) -> tuple[Tensor, Tensor]:
-        assert self.synthetic is not None
-        x = lazy_samples.append_samples(self._x, self.synthetic.x)
-        y = torch.cat([self._y, self.synthetic.y.to(self._y)])
-        return x, y
+        return SyntheticMixture(self._x, self._y, self.dataset.y, self.synthetic, share, class_counts)
 
     def download_bytes(self, round: int) -> int:
         """Return the size of the generator that every client downloads before this round."""
@@ -284,7 +250,7 @@ class Federation(Components):
             return 0
         return self.synthetic.size_bytes
 
-    # Data poisoning. An *adaptation* is a backdoor whose trigger has been optimised for one model.
+    # Data poisoning. An attack that `adapts` depends on the model, as does a backdoor that optimises its trigger.
 
     def poisoned(self, block: Block) -> Block:
         """Return the block with the samples on which its Byzantine clients train."""
@@ -297,24 +263,22 @@ class Federation(Components):
     def _adaptation_at(self, row: Tensor) -> Adaptation:
         """Return the adaptation to the model row[d]. The last one is kept, as all blocks of a round need it."""
         row = row.to(self.learner.device)
-        if self._last_adaptation is not None:
-            last_row, adaptation = self._last_adaptation
-            if torch.equal(last_row, row):
-                return adaptation
-        row = row.clone()
-        adaptation = self.adaptation_to(partial(module_at, self.learner.model, row))
-        self._last_adaptation = (row, adaptation)
-        return adaptation
+        if self._last_adaptation is None or not torch.equal(self._last_adaptation.row, row):
+            self._last_adaptation = None  # frees its held-out sets first
+            row = row.clone()
+            build_module = partial(module_at, self.learner.model, row)
+            self._last_adaptation = Adaptation(row, self.adapted_attack(build_module))
+        return self._last_adaptation
 
-    def adaptation_to(self, build: Callable[[], nn.Module]) -> Adaptation:
-        """Return the attack's adaptation to a model, given a function that builds its module on the device."""
+    def adapted_attack(self, build_module: Callable[[], nn.Module]) -> Attack:
+        """Adapt the attack to a model, given a function that builds its module on the device."""
         attackers = self.byzantine.nonzero().flatten().tolist()
         if not attackers:  # the attack's success is also measured without attackers
             attackers = list(range(len(self.shards)))
         sample_indices = torch.cat([self.shards[client] for client in attackers])
         sample_indices = shuffle_indices("attackers_samples", sample_indices, self.streams)[:ATTACKERS_SAMPLES]
         x, y = self.samples_at(sample_indices)
-        return Adaptation(self, build, x, y, self._build_evaluations)
+        return adapt_attack(self, build_module, x, y)
 
     # The server's held-out sets
 
@@ -331,18 +295,22 @@ class Federation(Components):
     @lazy_property
     def evaluations(self) -> list[Evaluation]:
         """The test set, followed by the other sets on which a model is evaluated, on the device."""
-        return self._build_evaluations(self.attack)
+        return self.evaluations_under(self.attack)
 
-    def _build_evaluations(self, attack: Attack) -> list[Evaluation]:
+    def evaluations_under(self, attack: Attack) -> list[Evaluation]:
+        """Build the held-out sets, including those with the trigger of this attack."""
         evaluations = build_evaluations(self.dataset, self.validation_indices, self.measures, attack, self._poisoning)
         return [evaluation.on(self.learner.device) for evaluation in evaluations]
 
     def evaluation_for(self, number: int, row: Tensor) -> Evaluation:
         """Return `evaluations[number]` for the model row[d]. A backdoor that adapts its trigger depends on it."""
         evaluation = self.evaluations[number]
-        if self.attack.adapts and evaluation.is_triggered:
-            return self._adaptation_at(row).evaluations[number]
-        return evaluation
+        if not (self.attack.adapts and evaluation.is_triggered):
+            return evaluation
+        adaptation = self._adaptation_at(row)
+        if adaptation.evaluations is None:
+            adaptation.evaluations = self.evaluations_under(adaptation.attack)
+        return adaptation.evaluations[number]
 
     @lazy_property
     def cross_evaluated(self) -> Tensor:
@@ -466,17 +434,25 @@ class Federation(Components):
 
     @lazy_property
     def _custom_code_name(self) -> str:
-        """The custom method, wrapper or stateful model that could write to frozen parameters; "" if there is none."""
-        training = self.experiment.training
-        components = [("method", training.method.name)]
-        components += [("wrapper", wrapper.name) for wrapper in training.wrappers]
-        module_changes_itself = not self.learner.model.settled
-        if module_changes_itself:
-            components.append(("model", self.experiment.model.name))
-        for kind, name in components:
-            if names_custom_code(name) or not registry.declared_class(kind, name).__module__.startswith("fedgen."):
-                return f"the {kind} {name!r}"
-        return ""
+        return name_code_that_may_write(self.experiment, module_changes_itself=not self.learner.model.settled)
+
+
+def _check_and_divide(
+    experiment: Experiment, data: Loaded, client_split: ClientSplit | None, skew: FeatureSkew
+) -> tuple[Loaded, ClientSplit]:
+    """Check the targets, and divide the samples unless `client_split` is given. All errors are reported together."""
+    errors = ErrorCollector()
+    with errors.collecting():
+        check_targets(experiment, data.dataset.targets)
+    with reporting_conflicts(experiment):
+        if client_split is not None:
+            errors.check()
+            return data, client_split
+        # `also` raises the errors so far, together with those of this call.
+        dataset, client_split = errors.also(lambda: divide_dataset(experiment, data.dataset, skew))
+        if dataset is not data.dataset:  # the feature skew has changed the samples
+            return Loaded.of(dataset), client_split
+        return data, client_split
 
 
 def _count_samples(shards: list[Tensor], reported_counts: Tensor) -> Tensor:

@@ -26,9 +26,10 @@ from fedgen.errors import SettingError
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_parts import custom_parts
 from fedgen.federation.engine_choice import engine_of
-from fedgen.federation.learning import build_model, is_pretrained
 from fedgen.federation.model_checks import first_samples
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.model_setup import build_model
+from fedgen.federation.probe_result import ProbeResult
+from fedgen.federation.unprobed_model import is_pretrained
 from fedgen.machine.device import HOST, device_of, gpu_errors, has_gpu, release_gpu_memory
 from fedgen.machine.process import Kernels
 from fedgen.settings.experiment import Experiment
@@ -38,7 +39,7 @@ ABOUT_DEVICES = re.compile(r"cuda|gpu|cpu|device", re.IGNORECASE)
 
 
 def custom_model_keys(experiment: Experiment) -> list[str]:
-    """Return the settings of a GPU run whose custom code a trial passes samples through.
+    """Return the settings, such as "model.loss", that name custom code which should be tried on a GPU.
 
     Built-in and pretrained models compute the same on every device, and are tried on the host.
     """

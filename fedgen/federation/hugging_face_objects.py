@@ -4,7 +4,7 @@ fedgen has not loaded such a model, so two things may not suit it:
 
 - Its interface and its quantised layers, which `prepare_module` handles.
 - Its dtype. fedgen trains in float32, and the user may have loaded 16 bits. If a part of the model is frozen,
-  `frozen_dtype_of` keeps that part in 16 bits. `check_dtypes` refuses the cases that this does not solve.
+  `frozen_dtype_of` keeps that part in 16 bits. `check_dtypes` refuses any other 16-bit model that cannot train.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Decides by trials whether the user's module and loss can take the samples and labels of a data set unchanged.
 
 The aim is to give the user's code what a plain loop would, and to convert only what it would fail on. The reader of a
-data set asks through the protocol `Receiver`. `label_trial.py` decides on the labels. Samples of uint8 get one of three
-forms:
+data set asks three questions. `numbering` and `takes_numbers` are about labels, and are passed on to `label_trial.py`.
+`byte_form` chooses one of three forms for samples of uint8:
 
 - "bytes": unchanged.
 - "floats": float32 from 0 to 255.
@@ -26,10 +26,7 @@ from fedgen.data.images import pixels
 from fedgen.data.own_encoder import EncoderAndHead
 from fedgen.data.receiver import Numbering
 from fedgen.errors import SettingError
-from fedgen.federation.label_trial import (
-    LabelTrial,
-    needs_classes,
-)
+from fedgen.federation.label_trial import LabelTrial, needs_classes
 from fedgen.machine.generator import own_global_generators
 from fedgen.models.objectives import AlternatingModel
 from fedgen.settings.choice import name_of
@@ -41,7 +38,7 @@ def has_custom_module(experiment: Experiment) -> bool:
     name = experiment.model.name
     if not names_custom_code(name):
         return False
-    is_sized_by_fedgen = hasattr(registry.find("model", name), "module")  # which is module(input_shape, outputs)
+    is_sized_by_fedgen = hasattr(registry.find("model", name), "module")  # its `module` takes the data's shapes
     return not is_sized_by_fedgen
 
 
@@ -74,11 +71,11 @@ class InputTrial:
         self.remarks: tuple[str, ...] = ()
 
     @property
-    def settings(self) -> str:
+    def cache_key(self) -> str:
         """All settings that the answers depend on, apart from the module, as a key for caching the data set."""
         experiment = self._experiment
-        needs = _find_setting_that_needs_floats(experiment), needs_classes(experiment), experiment.training.fit is None
-        return repr((experiment.model.loss, needs))
+        float_setting = _find_setting_that_needs_floats(experiment)
+        return repr((experiment.model.loss, float_setting, needs_classes(experiment), experiment.training.fit is None))
 
     @property
     def was_tried(self) -> bool:
@@ -121,6 +118,7 @@ class InputTrial:
         return None
 
     def byte_form(self, x: Tensor) -> ByteForm:
+        """Return the form for samples like x. The first call decides it for all samples."""
         if self._byte_form is None:
             self._byte_form, why = self._find_byte_form(x)
             self.remarks = (why,) if why else ()
@@ -134,10 +132,8 @@ class InputTrial:
         if self._module is None:
             return "pixels", ""
         if self._try_module(x) is None and self._takes_pixels(x):
-            return (
-                "pixels",
-                f"{self._first_module_name} cannot take the uint8 samples of the data set, {scaling_remark}",
-            )
+            reason = f"{self._first_module_name} cannot take the uint8 samples of the data set"
+            return "pixels", f"{reason}, {scaling_remark}"
         setting = _find_setting_that_needs_floats(self._experiment)
         if not setting:
             return "bytes", ""
@@ -147,10 +143,8 @@ class InputTrial:
             if self._experiment.data.standardise is True:
                 remark += ", and are then standardised, so the module must not scale them again"
             return "floats", remark
-        return (
-            "pixels",
-            f"{setting} needs floats, which {self._model_name} treats differently from uint8 samples, {scaling_remark}",
-        )
+        reason = f"{setting} needs floats, which {self._model_name} treats differently from uint8 samples"
+        return "pixels", f"{reason}, {scaling_remark}"
 
     def _distinguishes_floats_from_bytes(self, x: Tensor) -> bool:
         """Return whether the module takes uint8 samples like x, but does not give the same outputs for x.float()."""
@@ -191,7 +185,7 @@ class InputTrial:
 def _find_setting_that_needs_floats(experiment: Experiment) -> str:
     """Return a setting that computes with the samples, or ""."""
     data = experiment.data
-    if data.encoder is not None:  # they compute with the embeddings
+    if data.encoder is not None:  # the settings then act on its embeddings
         return ""
     # A key completes the sentence "... needs floats".
     has_trigger_value = "value" in experiment.byzantine.attack.params

@@ -9,11 +9,11 @@ The decision is a `Numbering`, and there are three kinds:
 One label may also be *ignored*, as it marks samples without a class. `width` is the number of the module's outputs for
 one sample. The caller asks `decide_by_settings` first, and runs the module for `decide_by_outputs` only if it must.
 
-Much depends on what is known about the loss. It is one of three kinds:
+Much depends on what is known about the loss. There are three cases:
 
 - It `takes_indices`, as a cross-entropy does: a label selects an output, so it must be below `width`.
 - It `takes_values`, as a squared error does: a label is compared with the output, so it may be any number.
-- It is the user's function, and both are false. It is then called to see on which labels it fails.
+- It is the user's function, of which neither is known. It is then called to see on which labels it fails.
 """
 
 from __future__ import annotations

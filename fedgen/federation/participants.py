@@ -1,7 +1,7 @@
 """Client sampling, and the random choice of Byzantine clients and stragglers.
 
-A client is *compromised* if the attacker controls it, and `byzantine_among` a round's clients only if the attack also
-acts in that round. A client that is *away* does not train, whereas a *lost* or *late* one fails to deliver in time.
+A client is *compromised* if the attacker controls it. It attacks only in the rounds in which the attack is active.
+A client that is *away* does not train, whereas a *lost* or *late* one fails to deliver in time.
 
 `streams.uniform(purpose, round, clients, 1)[:, 0]` is one random number per client, which depends only on the seed
 and on these arguments. `streams.words` gives integers in the same way.
@@ -48,7 +48,7 @@ class Participants:
         return self.blocks(chosen, row_bytes)
 
     def _sample_cohort(self, round: int) -> Array:
-        """Return the sorted clients of a round, of which some may be absent."""
+        """Return the sorted clients of a round, of which some may be away."""
         privacy = self._experiment.privacy
         byzantine = self._experiment.byzantine
         size = self._experiment.cohort_size
@@ -69,9 +69,25 @@ class Participants:
             uniforms = system_uniform(len(self._all_clients))  # from the operating system, without a seed
         return np.extract(uniforms.numpy() < probability, self._all_clients.numpy())
 
-    def find_away(self, round: int) -> Array:
-        """Return bool[N], the clients that are away in this round or have not joined yet."""
-        return self._churn.find_away(round)
+    def _sample_with_attackers(self, round: int, size: int, attackers: int) -> Array:
+        """Sample a sorted cohort of `size` clients, of which exactly `attackers` are Byzantine."""
+        order = self._order_candidates(round)
+        byzantine = self.is_compromised(order, round)
+        chosen_attackers = order[byzantine][:attackers]
+        chosen_honest = order[~byzantine][: size - attackers]
+        return np.sort(torch.cat([chosen_attackers, chosen_honest]).numpy())
+
+    def _order_candidates(self, round: int) -> Tensor:
+        """Return the clients from which a cohort is taken, in random order.
+
+        Present clients take the places of those that are away, unless the privacy noise assumes sampling from all.
+        """
+        order = self._sample_clients("cohort", round, len(self._all_clients))
+        if self._experiment.privacy.epsilon is not None:
+            return order
+        candidates = order.numpy()
+        is_present = ~self.find_away(round)[candidates]
+        return torch.from_numpy(candidates[is_present])
 
     def blocks(self, chosen: Array, row_bytes: int = 0) -> list[Tensor]:
         """Cut clients into the blocks that train together. Clients of similar size share a block, to save padding.
@@ -84,6 +100,12 @@ class Participants:
             block_size = max(1, min(block_size, MAX_BLOCK_BYTES // row_bytes))
         largest_first = np.argsort(-self._counts.numpy()[chosen], kind="stable")
         return list(torch.from_numpy(chosen[largest_first]).split(block_size)) if len(chosen) else []
+
+    # Absence and faults
+
+    def find_away(self, round: int) -> Array:
+        """Return bool[N], the clients that are away in this round or have not joined yet."""
+        return self._churn.find_away(round)
 
     def newcomers(self, round: int) -> Tensor:
         """Return int64[k], the clients that join in this round."""
@@ -101,6 +123,16 @@ class Participants:
         if self._experiment.federation.mode == "gossip" or not probability:
             return torch.zeros(len(clients), dtype=torch.bool)
         return self._streams.uniform(purpose, round, clients, 1)[:, 0] < probability
+
+    @lazy_property
+    def stragglers(self) -> Tensor:
+        """The mask bool[N] of slow peers in asynchronous gossip."""
+        slow = torch.zeros(len(self._all_clients), dtype=torch.bool)
+        share = self._experiment.virtual_time.stragglers
+        slow[self._sample_clients("straggler", 0, round(share * len(self._all_clients)))] = True
+        return slow
+
+    # Attackers
 
     def byzantine_among(self, clients: Tensor, round: int) -> Tensor:
         """Return bool[n], the clients that attack in this round."""
@@ -121,40 +153,12 @@ class Participants:
             self._last_draw = round, mask
         return mask.index_select(0, clients)
 
-    @lazy_property
-    def stragglers(self) -> Tensor:
-        """The mask bool[N] of slow peers in asynchronous gossip."""
-        slow = torch.zeros(len(self._all_clients), dtype=torch.bool)
-        share = self._experiment.virtual_time.stragglers
-        slow[self._sample_clients("straggler", 0, round(share * len(self._all_clients)))] = True
-        return slow
-
     def _draw_byzantine(self, round: int) -> Tensor:
         chosen = self._experiment.byzantine.clients
         mask = torch.zeros(len(self._all_clients), dtype=torch.bool)
         attackers = chosen if isinstance(chosen, list) else self._sample_clients("byzantine", round, count=chosen)
         mask[attackers] = True
         return mask
-
-    def _sample_with_attackers(self, round: int, size: int, attackers: int) -> Array:
-        """Sample a sorted cohort of `size` clients, of which exactly `attackers` are Byzantine."""
-        order = self._order_candidates(round)
-        byzantine = self.is_compromised(order, round)
-        chosen_attackers = order[byzantine][:attackers]
-        chosen_honest = order[~byzantine][: size - attackers]
-        return np.sort(torch.cat([chosen_attackers, chosen_honest]).numpy())
-
-    def _order_candidates(self, round: int) -> Tensor:
-        """Return the clients from which a cohort is taken, in random order.
-
-        Present clients take the places of absent ones, unless privacy noise is calibrated for sampling from all.
-        """
-        order = self._sample_clients("cohort", round, len(self._all_clients))
-        if self._experiment.privacy.epsilon is not None:
-            return order
-        candidates = order.numpy()
-        is_present = ~self.find_away(round)[candidates]
-        return torch.from_numpy(candidates[is_present])
 
     def _sample_clients(self, purpose: str, round: int, count: int) -> Tensor:
         random_keys = self._streams.words(purpose, round, self._all_clients, 1)[:, 0]

@@ -1,4 +1,4 @@
-"""The settings that a pretrained model implies: a pinned revision, its tokenizer and its image format.
+"""Pins the models and the data set that an experiment takes from the Hub, and lists them for the run folder.
 
 To *pin* a model or data set of the Hugging Face Hub is to write its commit into the settings as `revision`, so that
 every process and every resume loads the same files. A `HubSnapshot` is the local folder of one such commit.
@@ -8,7 +8,7 @@ every process and every resume loads the same files. A `HubSnapshot` is the loca
 1. The data set.
 2. The model.
 3. The *preprocessor*, a tokenizer or an encoder that is a parameter of the data set. The data set's `revision` is then
-   that of the preprocessor. A text data set takes the model's tokenizer by default.
+   that of the preprocessor. A text data set takes the model's tokenizer by default (`implied_settings.py`).
 4. The *evaluation encoder*, a parameter of the method, which embeds generated samples to score them.
 5. The *data encoder*, `data.encoder`, which embeds the samples of any data set after it has been read.
 
@@ -18,25 +18,14 @@ The data set "encoded" has an encoder as its preprocessor, and wraps another dat
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from types import MappingProxyType
-from typing import Any
 
 from fedgen import registry
 from fedgen.basics.json_types import Json, Table
-from fedgen.custom import objects
-from fedgen.custom.origin import names_custom_code
-from fedgen.custom.weight_copies import is_hugging_face
-from fedgen.data.embeddings import build_component
 from fedgen.data.hub import HubSnapshot, versions
 from fedgen.data.hub_datasets import dataset_revision
-from fedgen.data.hub_images import HubImages
-from fedgen.data.own_images import OwnImages
-from fedgen.errors import SettingError
 from fedgen.federation.adapter_settings import check_is_no_adapter
-from fedgen.files.folders import data_folder
-from fedgen.models.hub.images import ImageFormat
-from fedgen.models.pretrained import from_folder
+from fedgen.federation.implied_settings import resize_settings, tokenizer_settings
 from fedgen.settings.choice import Choice, name_of
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
@@ -44,11 +33,10 @@ from fedgen.settings.sections import ModelSection
 PREPROCESSOR_KEYS = ("encoder", "tokenizer")
 """Parameters of data sets that may name a pretrained model."""
 
-
 NO_REVISIONS: Mapping[str, str] = MappingProxyType({})
 
 DATASETS = "datasets/"
-"""The prefix of a data set among revisions by name, as on the Hub, where a model may have the same name."""
+"""The prefix of a data set in the keys of `revisions`, as a model may have the same name."""
 
 
 def pin_revisions(
@@ -102,7 +90,7 @@ def _implied_dataset_settings(
 ) -> Table:
     """Return the data set's settings for its tokenizer or encoder, and for the size of its images."""
     dataset = experiment.data.dataset
-    settings = _tokenizer_settings(experiment, model)
+    settings = tokenizer_settings(experiment, model)  # empty unless the data set takes the model's tokenizer
     input_model = model  # the first model that gets the samples
     preprocessors = [str(dataset.params.get(key, "")) for key in PREPROCESSOR_KEYS]
     preprocessor = next(filter(registry.is_pretrained, preprocessors), None)
@@ -113,7 +101,7 @@ def _implied_dataset_settings(
         return settings
     cache_key = repr((dataset, input_model, experiment.runtime.data_dir))
     if cache_key not in image_size_cache:
-        image_size_cache[cache_key] = _resize_settings(dataset.model_dump(), input_model, experiment)
+        image_size_cache[cache_key] = resize_settings(dataset.model_dump(), input_model, experiment)
     return settings | image_size_cache[cache_key]
 
 
@@ -123,35 +111,6 @@ def _pin_encoder(encoder: Choice | None, revisions: Mapping[str, str]) -> Table 
         return None
     revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
     return {**encoder.model_dump(), "revision": revision}
-
-
-def _tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> Table:
-    """Return the settings that give the data set the model's tokenizer, or {} if it does not take that."""
-    model = experiment.model
-    dataset = experiment.data.dataset
-    if snapshot is not None:
-        if "tokenizer" in dataset.params and _takes_model_tokenizer(experiment, snapshot):
-            return {"tokenizer": model.name, "revision": snapshot.revision}
-        return {}
-    # The model is a local folder or an object. Only the data set "chat" can take the tokenizer of such a model.
-    if dataset.name != "chat" or dataset.params["tokenizer"] != "model":
-        return {}
-    if model.name == "transformers":
-        return {"tokenizer": "transformers", "parameters": {"folder": model.params["folder"]}}
-    origin = _find_origin(model.name)
-    if not origin:
-        return {}
-    return {"tokenizer": origin, "revision": HubSnapshot.of(origin, dataset.params["revision"], weights=False).revision}
-
-
-def _find_origin(name: str) -> str:
-    """Return the hub name or folder from which a model that was passed as an object has been loaded, or ""."""
-    passed_object = objects.lookup(name)
-    if passed_object is None or not is_hugging_face(passed_object.value):
-        return ""
-    origin = str(passed_object.value.config.name_or_path)
-    is_bare_folder_name = origin and "/" not in origin and Path(origin).is_dir()
-    return f"./{origin}" if is_bare_folder_name else origin
 
 
 def hub_dataset(experiment: Experiment) -> Choice | None:
@@ -187,49 +146,13 @@ def _data_encoder(experiment: Experiment) -> Choice | None:
     return encoder if encoder is not None and registry.is_pretrained(encoder.name) else None
 
 
-def _takes_model_tokenizer(experiment: Experiment, model: HubSnapshot) -> bool:
-    """Return whether a text data set uses the model's tokenizer. Refuse one with a different vocabulary."""
-    dataset = experiment.data.dataset
-    name = dataset.params["tokenizer"]
-    default = registry.parameters(registry.find("dataset", dataset.name)).model_fields["tokenizer"].default
-    if name in (default, model.name):
-        return True
-    if names_custom_code(name):
-        return False  # the data set keeps the user's tokenizer, which cannot be compared
-    if registry.is_pretrained(name):
-        folder = str(HubSnapshot.of(name, dataset.params["revision"]).folder)
-        vocabulary = from_folder("AutoTokenizer", folder).get_vocab()
-        model_vocabulary = from_folder("AutoTokenizer", str(model.folder)).get_vocab()
-        if vocabulary == model_vocabulary:
-            return False  # it keeps its own tokenizer, which fits the model
-    raise SettingError(
-        f"data.dataset.tokenizer = {name!r} differs from the tokenizer that {model.name!r} was trained with; leave it "
-        "out, and the data set takes that of the model"
-    )
-
-
-def _resize_settings(table: Table, model: HubSnapshot, experiment: Experiment) -> Table:
-    """Return the changes to a data set's settings that resize its image files for the model."""
-    inner = table.get("dataset")
-    if isinstance(inner, dict):  # the data set "encoded" wraps another one
-        changed = _resize_settings(inner, model, experiment)
-        return {"dataset": {**inner, **changed}} if changed else {}
-    name = str(table["name"])
-    if name != "images" and not registry.is_hub_dataset(name):
-        return {}
-    parameters: dict[str, Any] = {key: value for key, value in table.items() if key != "name"}
-    images: OwnImages | HubImages = build_component("dataset", "data.dataset", name, parameters)
-    size = images.size_within(data_folder(experiment.runtime.data_dir), ImageFormat.of(str(model.folder)).size)
-    return {} if size is None or size == images.size else {"size": [*size]}
-
-
 def list_hub_models(experiment: Experiment) -> Iterator[HubSnapshot]:
     """Yield each pretrained model of a pinned experiment once."""
     params = experiment.data.dataset.params
     revisions = {experiment.model.name: experiment.model.params.get("revision")}
-    revisions |= {
-        str(params[key]): params["revision"] for key in PREPROCESSOR_KEYS if key in params and "revision" in params
-    }
+    for key in PREPROCESSOR_KEYS:
+        if key in params and "revision" in params:
+            revisions[str(params[key])] = params["revision"]
     for encoder in filter(None, [_evaluation_encoder(experiment), _data_encoder(experiment)]):
         revisions[encoder.name] = encoder.params["revision"]
     for name, revision in revisions.items():

@@ -3,7 +3,7 @@
 A setting is resolved as soon as what it depends on is known, so building a federation calls these functions in order:
 
 1. `resolve_device` and `apply_suggestions`, before the data is loaded.
-2. `with_learning_rate` and `resolve_for_model`, once the model is built. The latter ends with `resolve_auto`.
+2. `with_learning_rate` and `resolve_for_model`, once the model is built.
 3. `resolve_method_parameters`, once the method is built.
 """
 
@@ -13,6 +13,7 @@ import os
 from collections.abc import Mapping
 
 from fedgen import registry
+from fedgen.basics.json_types import Table
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts import Method, Traits
 from fedgen.contracts.dataset import Dataset
@@ -23,7 +24,7 @@ from fedgen.federation.consensus_step import with_consensus_step
 from fedgen.federation.diffusion import with_diffusion_defaults
 from fedgen.federation.head import resolve_head
 from fedgen.federation.output_trial import resolve_output_kind
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.probe_result import ProbeResult
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name
 from fedgen.machine.ray_task import inherited_address
@@ -91,57 +92,29 @@ def resolve_for_model(
     experiment = _resolve_aggregated_tensors(experiment, model)
     if probe.model_has_run:
         experiment = resolve_head(experiment, model)
-    method_class = registry.declared_class("method", experiment.training.effective_method.name)
-    return resolve_auto(
-        experiment,
-        ClientCost.of(experiment, model, probe.engine, example_data, samples_per_client, probe.operations),
-        probe.engine,
-        gradients=method_class.traits.gradients,
-        samples_per_client=samples_per_client,
-        test_samples=len(example_data.test_y),
-        standardised=example_data.is_standardised,
-    )
 
-
-def resolve_auto(
-    experiment: Experiment,
-    client_cost: ClientCost,
-    engine: str,
-    gradients: bool = True,
-    samples_per_client: float = 1.0,
-    test_samples: int = 1,
-    standardised: bool = False,
-) -> Experiment:
-    """Resolve the block size, the interval of evaluations, and the other settings that follow from these facts.
-
-    Args:
-        experiment: The experiment.
-        client_cost: The cost of a client's round, which decides the size of a block.
-        engine: The training engine that the probe has chosen.
-        gradients: Whether the method trains with gradients, and so has epochs and an optimiser.
-        samples_per_client: The mean number of training samples.
-        test_samples: The size of the test set.
-        standardised: Whether the data set has been standardised.
-    """
     block = experiment.training.block
     if block == "auto":
-        block = block_size(experiment, client_cost)
+        cost = ClientCost.of(experiment, model, probe.engine, example_data, samples_per_client, probe.operations)
+        block = block_size(experiment, cost)
+    training: Table = {"block": block, "engine": probe.engine}
+    method_class = registry.declared_class("method", experiment.training.effective_method.name)
+    if method_class.traits.gradients:  # other methods have neither epochs nor an optimiser's state
+        training["epochs"] = None if experiment.training.steps else experiment.training.epochs or 1
+        training["keep_optimizer"] = experiment.keeps_optimizer
+
     width = experiment.aggregation.slice
     standardise = experiment.data.standardise
-    gradient_settings = {
-        "epochs": None if experiment.training.steps else experiment.training.epochs or 1,
-        "keep_optimizer": experiment.keeps_optimizer,
-    }
     return with_consensus_step(experiment).replace(
-        data={"standardise": standardised if standardise == "auto" else standardise},
-        training={"block": block, "engine": engine, **(gradient_settings if gradients else {})},
+        data={"standardise": example_data.is_standardised if standardise == "auto" else standardise},
+        training=training,
         aggregation={
             "slice": slice_width(experiment) if width == "auto" else width,
             "weights": "samples" if experiment.weighs_samples else "equal",
         },
         federation={
             "cohort": resolve_cohort(experiment).cohort,
-            "evaluate_every": _evaluate_every(experiment, samples_per_client, test_samples),
+            "evaluate_every": _evaluate_every(experiment, samples_per_client, len(example_data.test_y)),
         },
         runtime={"data_dir": str(data_folder(experiment.runtime.data_dir))},
     )

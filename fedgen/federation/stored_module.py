@@ -8,10 +8,8 @@ from torch import nn
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.weight_copies import converted_weights, load_4_bit_weights
 from fedgen.errors import SettingError
-from fedgen.federation.learning import (
-    model_without_measures,
-)
 from fedgen.federation.module_factory import build_module_factory
+from fedgen.federation.unprobed_model import model_without_measures
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.shared_weights import MadeAhead
 from fedgen.models.stand_ins import copy_module

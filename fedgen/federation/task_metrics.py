@@ -34,13 +34,7 @@ from fedgen.evaluation.scalars import BatchMetric, SetScalar, WeightedScalar, fi
 from fedgen.federation.measures import build_measure
 from fedgen.federation.padding import with_padding
 from fedgen.federation.watched_calls import WatchedCalls
-from fedgen.models.custom_task import (
-    BatchScalar,
-    RowMetric,
-    TaskFindings,
-    TaskModel,
-    predictions_of,
-)
+from fedgen.models.custom_task import BatchScalar, RowMetric, TaskFindings, TaskModel, predictions_of
 from fedgen.models.model import Model, PerSample
 from fedgen.settings.choice import Choice
 from fedgen.settings.sections import ModelSection
@@ -112,19 +106,22 @@ def add_output_metrics(
             _try_metric(name, _metric_of_outputs(choice, with_metrics), outputs, targets)
     except Exception as error:
         raise_if_bug()
-        why = str(error) if isinstance(error, FedgenError) else format_exception(error)
-        has_default_metrics = section.metrics == ModelSection(name=section.name).metrics
-        if not has_default_metrics:
-            raise SettingError(f"model.metrics = {[*metrics]} cannot be computed: {why}") from error
-        returns_predictions = any(key in evaluation_result for key in ("outputs", "targets", "logits"))
-        is_wanted = "metrics" in section.model_fields_set or returns_predictions
-        if not is_wanted:
-            return replace(findings, notes=())
-        note = WarningNote(
-            f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
-        )
-        return replace(findings, notes=(note,))
+        return replace(findings, notes=_refuse_or_warn(section, [*metrics], evaluation_result, error))
     return with_metrics
+
+
+def _refuse_or_warn(
+    section: ModelSection, names: list[str], result: Mapping[str, Any], error: Exception
+) -> tuple[str, ...]:
+    """Raise SettingError for failed metrics that the user chose. For the default, warn if it seems to be wanted."""
+    why = str(error) if isinstance(error, FedgenError) else format_exception(error)
+    has_default_metrics = section.metrics == ModelSection(name=section.name).metrics
+    if not has_default_metrics:
+        raise SettingError(f"model.metrics = {names} cannot be computed: {why}") from error
+    returns_predictions = any(key in result for key in ("outputs", "targets", "logits"))
+    is_wanted = "metrics" in section.model_fields_set or returns_predictions
+    text = f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
+    return (WarningNote(text),) if is_wanted else ()
 
 
 def _find_form(

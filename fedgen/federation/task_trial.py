@@ -28,18 +28,10 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation.custom_training import load_function
 from fedgen.federation.model_checks import first_samples
-from fedgen.federation.task_metrics import (
-    add_output_metrics,
-    with_findings,
-)
+from fedgen.federation.task_metrics import add_output_metrics, with_findings
 from fedgen.federation.watched_calls import WatchedCalls
 from fedgen.machine.generator import isolated_rng, seed_rng
-from fedgen.models.custom_task import (
-    CustomTask,
-    TaskFindings,
-    TaskModel,
-    scalar_names,
-)
+from fedgen.models.custom_task import CustomTask, TaskFindings, TaskModel, scalar_names
 from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.worker import WorkerSetup
 from fedgen.errors import SettingError
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.probe_result import ProbeResult
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import TAKEN

@@ -15,7 +15,7 @@ from fedgen.basics.notes import WarningNote
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.probe_result import ProbeResult
 from fedgen.federation.resolve import coordinates_on_host, resolve_device
 from fedgen.files.progress import say
 from fedgen.machine.device import chosen_gpu, gpus, has_gpu

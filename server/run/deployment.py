@@ -15,8 +15,8 @@ from fedgen.data.index_lists import packed_lists
 from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.checks import check_test_categories
 from fedgen.federation.privacy_setup import check_schema_declared
+from fedgen.federation.sample_checks import check_test_categories
 from fedgen.files.atomic import atomic_path
 from fedgen.machine.device import has_gpu
 from fedgen.server.memory_plan.cluster_plan import check_cluster

@@ -21,7 +21,7 @@ from fedgen.data.preparation import has_unit_norm
 from fedgen.data.texts import Embedded
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.samples import read_dataset
+from fedgen.federation.reading import read_dataset
 from fedgen.files.keys import get
 from fedgen.parameters import Array
 from fedgen.server.run.baseline import better_generator, describe_gaussian_defeat

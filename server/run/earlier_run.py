@@ -21,7 +21,7 @@ from fedgen.data.archive import weights_file
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.client_split import divide_dataset
-from fedgen.federation.samples import read_dataset
+from fedgen.federation.reading import read_dataset
 from fedgen.federation.standardising import standardise_data
 from fedgen.files.keys import get
 from fedgen.files.measurements import TAKEN

@@ -28,9 +28,9 @@ from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
 from fedgen.federation.evaluation_sets import Evaluation
 from fedgen.federation.input_trial import has_custom_module
-from fedgen.federation.learning import is_pretrained
 from fedgen.federation.probing import count_parameters
 from fedgen.federation.stored_module import module_with
+from fedgen.federation.unprobed_model import is_pretrained
 from fedgen.machine.device import HOST, on_host
 from fedgen.models.saved import SavedModel
 from fedgen.parameters import Tensors
@@ -197,7 +197,10 @@ def _score_module(
     federation: Federation, interrupt: Interrupt | None, preparation: Preparation, build: Callable[[], nn.Module]
 ) -> Scores:
     interrupt = interrupt or Interrupt()
-    sets = federation.adaptation_to(build).evaluations if federation.attack.adapts else federation.evaluations
+    if federation.attack.adapts:
+        sets = federation.evaluations_under(federation.adapted_attack(build))
+    else:
+        sets = federation.evaluations
     if (custom := federation.custom_evaluation) is not None:
 
         def run_test_loop(number: int, _: Evaluation) -> list[Tensors]:

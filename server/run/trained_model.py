@@ -30,10 +30,10 @@ from fedgen.data.texts import TextInputReader
 from fedgen.errors import SettingError, suggest
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.federation.learning import is_pretrained, unprobed_model
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.probe_result import ProbeResult
 from fedgen.federation.quantisation import is_quantised
 from fedgen.federation.stored_module import module_with
+from fedgen.federation.unprobed_model import is_pretrained, unprobed_model
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST, device_of, has_gpu
 from fedgen.machine.generator import isolated_rng, seed_rng

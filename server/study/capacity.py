@@ -13,7 +13,7 @@ from typing import Any
 
 from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
-from fedgen.federation.probing import ProbeResult
+from fedgen.federation.probe_result import ProbeResult
 from fedgen.federation.resolve import resolve_device
 from fedgen.machine.linux import available_bytes
 from fedgen.server.memory_plan.cluster_plan import needs_of

@@ -5,7 +5,7 @@ import torch
 from torch.utils.data import Dataset, Subset
 
 from fedgen import Experiment
-from fedgen.federation.samples import read_dataset
+from fedgen.federation.reading import read_dataset
 
 
 class Letters(Dataset):

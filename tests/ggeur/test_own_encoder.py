@@ -15,7 +15,7 @@ import fedgen
 from fedgen.custom import objects
 from fedgen.data.embeddings import EncodedInputReader
 from fedgen.federation import Federation
-from fedgen.federation.samples import read_dataset
+from fedgen.federation.reading import read_dataset
 from fedgen.models.hub.images import ImageEmbeddings, ImageFormat
 
 OPTIONS = {"power": 1}

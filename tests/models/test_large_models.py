@@ -30,7 +30,7 @@ from fedgen.clients.worker import Worker, WorkerSetup
 from fedgen.data.hub import without_loading_large_models
 from fedgen.diagnostics.step_memory import MemoryPlan, memory_plan
 from fedgen.errors import SettingError
-from fedgen.federation import Federation, engine_choice, learning
+from fedgen.federation import Federation, engine_choice, model_setup
 from fedgen.models import pretrained
 from fedgen.models.saved import SavedModel
 from fedgen.models.task_modules import LanguageModel, Outputs
@@ -114,7 +114,7 @@ def passes(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
     for kind in forwards:
         monkeypatch.setattr(kind, "forward", counted)
-    monkeypatch.setattr(learning, "LARGE_MODEL_PARAMETERS", 0)
+    monkeypatch.setattr(model_setup, "LARGE_MODEL_PARAMETERS", 0)
     monkeypatch.setattr(engine_choice, "LARGE_MODEL_PARAMETERS", 0)
     monkeypatch.setattr(engine_choice, "LOCKSTEP_SIZE", 0)
     return seen
@@ -216,7 +216,7 @@ def test_a_coordinator_of_gpu_workers_never_loads_a_huge_model(
 ) -> None:
     expected = Federation(classifier(folder, trained=LORA)).method.initial_state(0)["model"]
     passes.clear()
-    monkeypatch.setattr(learning, "HUGE_MODEL_PARAMETERS", 0)
+    monkeypatch.setattr(model_setup, "HUGE_MODEL_PARAMETERS", 0)
     monkeypatch.setattr(SavedModel, "module", property(lambda model: pytest.fail("the weights were loaded")))
     on_ray = classifier(folder, {"device": "cuda"}, trained=LORA).replace(runtime={"backend": "ray"})
     assert torch.equal(check_federation(on_ray, begins=True).method.initial_state(0)["model"], expected)

@@ -10,7 +10,7 @@ from torch import Tensor
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.preparation import read_labelled
 from fedgen.errors import SettingError
-from fedgen.federation.client_split import hold_out_local
+from fedgen.federation.holding_out import hold_out_local
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name, device_of
 from fedgen.settings.experiment import Experiment

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import torch
+
 from fedgen import registry
 from fedgen.basics.lazy_samples import is_random
 from fedgen.contracts.dataset import Dataset
 from fedgen.engines.native import descent_of
 from fedgen.federation.client_optimizer import client_optimizer
 from fedgen.federation.custom_training import load_fit
-from fedgen.machine.device import HOST, device_of
+from fedgen.federation.privacy_setup import with_dp_sgd
+from fedgen.machine.device import HOST, device_of, lacks_bfloat16
+from fedgen.machine.gpu_notes import add_gpu_note
 from fedgen.models.model import Model
 from fedgen.models.saved import with_single_module
 from fedgen.settings.experiment import Experiment
@@ -18,6 +22,19 @@ from fedgen.training.augment import Augmenter
 from fedgen.training.learner import Learner
 from fedgen.training.optimizers import Adjustment
 from fedgen.training.trainer import Trainer
+
+
+def build_learner(
+    experiment: Experiment, model: Model, engine: str, example_data: Dataset, samples_per_client: float, on_host: bool
+) -> Learner:
+    """Build the learner, and add what depends on the data: the augmentation of samples, and DP-SGD."""
+    learner = learner_of(experiment, model, engine, on_host)
+    if samples_vary(experiment, example_data):
+        augmenter = Augmenter.of(experiment.data.augment, example_data, learner.device)
+        learner = replace(learner, trainer=replace(learner.trainer, augmenter=augmenter))
+    learner = with_dp_sgd(experiment, learner, samples_per_client)
+    _note_emulated_bfloat16(learner)
+    return learner
 
 
 def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool = False) -> Learner:
@@ -61,8 +78,10 @@ def samples_vary(experiment: Experiment, dataset: Dataset) -> bool:
     return bool(experiment.data.augment) or is_random(dataset.x)
 
 
-def with_augmenter(experiment: Experiment, dataset: Dataset, learner: Learner) -> Learner:
-    if not samples_vary(experiment, dataset):
-        return learner
-    augmenter = Augmenter.of(experiment.data.augment, dataset, learner.device)
-    return replace(learner, trainer=replace(learner.trainer, augmenter=augmenter))
+def _note_emulated_bfloat16(learner: Learner) -> None:
+    uses_bfloat16 = learner.trainer.precision == "bf16" or learner.model.frozen_dtype == torch.bfloat16
+    if uses_bfloat16 and lacks_bfloat16(learner.device):
+        add_gpu_note(
+            "this GPU has no native bfloat16, so it saves memory here, but is likely slower than float32; with SPSA, "
+            'set model.frozen_dtype = "float16" instead'
+        )
