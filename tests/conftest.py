@@ -95,14 +95,14 @@ def is_named(item: pytest.Item, short: pytest.Mark) -> bool:
 
 
 def check_short_markers(items: list[pytest.Item]) -> None:
-    """Refuse a `short` marker that names no case, as CI would silently leave its test out."""
+    """Refuse a `short` marker that names no case of CI, which would silently leave its test out."""
     named: dict[str, bool] = {}
     for item in items:
         for marker in item.iter_markers("short"):
             key = f"{item.nodeid.partition('[')[0]} {marker.kwargs}"
-            named[key] = named.get(key, False) or is_named(item, marker)
+            named[key] = named.get(key, False) or (is_named(item, marker) and not item.get_closest_marker("exhaustive"))
     if unknown := [key for key, found in named.items() if not found]:
-        raise pytest.UsageError(f"the marker short names no case: {'; '.join(unknown)}")
+        raise pytest.UsageError(f"the marker short names no case, or only release cases: {'; '.join(unknown)}")
 
 
 def group_of(item: pytest.Item) -> str:

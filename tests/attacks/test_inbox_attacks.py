@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -120,17 +121,27 @@ def test_mail_keeps_received_messages_and_their_senders() -> None:
     assert answered.received.indices[:6].tolist() == only.received.indices[:6].tolist()
 
 
+@pytest.fixture(scope="module")
+def run_attack(tmp_path_factory):
+    """run_attack(attack, clock) -> the result of a short run, which the cases share."""
+
+    @cache
+    def run_once(attack, clock):
+        tables = {"federation": {"rounds": 3 if clock == "rounds" else 25}, "gossip": {"clock": clock}}
+        return run(attacked(attack, "median", "variance_correction", **tables), tmp_path_factory.mktemp("run"))
+
+    return run_once
+
+
 @pytest.mark.slow
 @pytest.mark.short(attack="ipm")
 @pytest.mark.parametrize("clock", ["rounds", "events"])
 @pytest.mark.parametrize("attack", registry.members("attack"))
-def test_every_attack_changes_single_inboxes(attack: str, clock: str, run_in: Callable[..., Result]) -> None:
-    rounds = 3 if clock == "rounds" else 25
-    tables = {"federation": {"rounds": rounds}, "gossip": {"clock": clock}}
-    result = run_in(attacked(attack, "median", "variance_correction", **tables))
+def test_every_attack_changes_single_inboxes(attack: str, clock: str, run_attack: Callable[..., Result]) -> None:
+    result = run_attack(attack, clock)
     assert result.state == "completed"
     assert np.isfinite(result.metrics["consensus_distance"])
-    honest = run_in(attacked("none", "median", "variance_correction", **tables), "honest")
+    honest = run_attack("none", clock)
     assert (result.sha256 == honest.sha256) == (attack in ("none", "statistics"))  # this model has no statistics
 
 

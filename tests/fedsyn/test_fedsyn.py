@@ -144,7 +144,8 @@ def test_a_client_continues_its_discriminator_and_sends_its_label_distribution()
 @pytest.mark.parametrize("sync", ["both", "generator", "discriminator"])
 @pytest.mark.parametrize("mode", ["star", "gossip"])
 def test_networks_that_are_not_synchronised_are_client_state(sync: str, mode: str, tmp_path: Path) -> None:
-    settings = experiment({"name": "fedsyn", "sync": sync}, federation={"mode": mode, "rounds": 3})
+    options = {"name": "fedsyn", "sync": sync, "classifiers": ["knn"], "judged": 200}
+    settings = experiment(options, federation={"mode": mode, "rounds": 3})
     method = Federation(settings).method
     assert isinstance(method, FedSyn)
     names = {name.partition(".")[0] for name in method.layout.shapes} - {LABEL_DISTRIBUTION}

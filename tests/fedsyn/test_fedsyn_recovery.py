@@ -88,7 +88,7 @@ def test_a_worker_killed_during_a_round_does_not_change_the_generator(
 
 @pytest.mark.parametrize("method", ["fedsyn", "servergen"])
 @pytest.mark.slow
-@pytest.mark.short(method="servergen")
+@pytest.mark.exhaustive
 def test_a_killed_driver_resumes_to_the_same_generator(method: str, tmp_path: Path) -> None:
     """kill -9 between two checkpoints, gone on with in this process."""
     folder = tmp_path / "killed"

@@ -173,7 +173,7 @@ def run_file(file, data_dir, small_data, out, **tracking):
 
 MOST_CASES = {"flag": 2, "one-byte-spsa": 1}
 """Their other cases are those of the small studies, with models that take minutes on the emulator."""
-IN_CI = ("own_parts", "fedproto", "algorithms/fedgen", "fedsyn", "gossip", "papers/variance-correction-small")
+IN_CI = ("own_parts", "fedproto", "fedsyn", "gossip")
 FILES = [
     str(file.relative_to(EXAMPLES).with_suffix(""))
     for file in sorted(EXAMPLES.rglob("*.toml"))

@@ -56,7 +56,9 @@ CASES = {
 @pytest.mark.parametrize(
     "case",
     [
-        *("cpu_workers", "cpu_sweep_after_backward", "sweep_with_auto"),
+        "sweep_with_auto",
+        pytest.param("cpu_workers", marks=pytest.mark.slow),
+        pytest.param("cpu_sweep_after_backward", marks=pytest.mark.slow),
         pytest.param("cpu_workers_after_backward", marks=pytest.mark.slow),
         pytest.param("gpu_sweep_after_own_query", marks=pytest.mark.slow),
     ],

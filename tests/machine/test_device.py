@@ -82,7 +82,8 @@ def test_noise_for_privacy_is_added_on_the_gpu(method: str, unit: str, on_both: 
     gan = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}}
     privacy = {"epsilon": 50.0, "unit": unit, "noise": "repeatable"}
     model = gan if method == "servergen" else {"name": "logistic"}
-    on_both(model=model, training={"method": method, "engine": "vmap"}, privacy=privacy)
+    evaluation = {"classifiers": ["knn"], "judged": 200} if method == "servergen" else {}
+    on_both(model=model, training={"method": {"name": method, **evaluation}, "engine": "vmap"}, privacy=privacy)
 
 
 @pytest.mark.parametrize("optimizer", list(registry.members("server_optimizer")))

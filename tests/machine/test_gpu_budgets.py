@@ -114,7 +114,7 @@ def counted(experiment: Experiment, folder: Path, workers: int) -> tuple[list[Co
 @pytest.mark.parametrize("workers", [3, 0])
 @pytest.mark.parametrize("rule", ["flag", "mean"])
 @pytest.mark.slow
-@pytest.mark.short(workers=0, rule="mean")
+@pytest.mark.exhaustive
 def test_a_round_of_15_clients_keeps_its_budget(rule: str, workers: int, tiny: Tiny, tmp_path: Path) -> None:
     n = 15
     experiment = tiny(

@@ -10,7 +10,7 @@ import pytest
 from paths import ROOT
 
 
-@pytest.mark.short(benchmark="rules")
+@pytest.mark.extra
 @pytest.mark.parametrize(
     ("benchmark", "rows"),
     [

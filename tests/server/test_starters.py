@@ -54,7 +54,6 @@ def marks_of(purpose: str) -> list[pytest.MarkDecorator]:
     return [*([pytest.mark.slow] if purpose in SLOW else []), *(needs_hub if purpose in PRETRAINED else [])]
 
 
-@pytest.mark.short(purpose="gossip")
 @pytest.mark.extra
 @pytest.mark.parametrize("purpose", [pytest.param(name, marks=marks_of(name)) for name in STARTERS])
 def test_every_starter_experiment_learns(purpose: str, tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from documented import played
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.usefixtures("nodes")]
 
 
-@pytest.mark.short(source="docs/howto/clusters.md")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("source", ["docs/howto/clusters.md", "deploy/ray/cluster.yaml"])
 def test_documented_commands_start_a_cluster(source: str) -> None:
     assert played(source, Path(sys.executable).parent)["state"] == "completed"

@@ -90,7 +90,7 @@ class Damaging(forked_group.MockNccl):
 
 
 @pytest.mark.slow
-@pytest.mark.short(is_faulty=True)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_faulty", [False, True])
 def test_the_doctor_compares_both_backends_and_writes_a_file(is_faulty, groups, gpu, monkeypatch, capsys, tmp_path):
     if is_faulty:

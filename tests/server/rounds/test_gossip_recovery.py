@@ -102,7 +102,7 @@ def test_a_worker_killed_inside_a_round_does_not_change_the_hash(
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.ray)])
 @pytest.mark.parametrize("clock", CLOCKS)
 @pytest.mark.slow
-@pytest.mark.short(workers=0, clock="rounds")
+@pytest.mark.exhaustive
 def test_a_killed_driver_resumes_to_the_same_hash(clock: str, workers: int, tmp_path: Path) -> None:
     """kill -9 between two checkpoints of a serial run, gone on with in this process or on two workers."""
     runtime: dict[str, Any] = {"backend": "serial"}

@@ -143,7 +143,7 @@ def test_pixels_are_those_of_the_images(exported: Callable[[str], Path]) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.short(objective="acgan")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("objective", ["acgan", "projection", "unconditional"])
 def test_sample_filters_of_every_objective_work_without_fedgen(objective: str, tmp_path: Path) -> None:
     settings = experiment(CHOSEN, model={"objective": objective})

@@ -465,7 +465,7 @@ def test_a_model_that_stays_with_its_participant_is_not_mistaken_for_the_common_
 
 
 @pytest.mark.slow
-@pytest.mark.short(method="fedsyn")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["fedsyn", "servergen"])
 def test_the_server_can_use_a_generator(method: str, joined: Joining, tmp_path: Path) -> None:
     model = {"name": "gan", "networks": {"name": "gaussian_residual", "channels": 2}, "latent": 4}

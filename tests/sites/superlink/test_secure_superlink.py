@@ -51,7 +51,7 @@ def in_memory(process: int, sought: Sequence[bytes]) -> set[bytes]:
 
 
 @pytest.mark.slow
-@pytest.mark.short(count=3)
+@pytest.mark.exhaustive
 @pytest.mark.participants
 @pytest.mark.parametrize("count", [3, 20])
 def test_sums_are_correct_whichever_process_dies(count: int, studies: list[Study], tmp_path: Path) -> None:
