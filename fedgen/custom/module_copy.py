@@ -9,6 +9,7 @@ original's layer. `deep_copy` corrects that. `snapshot` applies it to a module t
 
 from __future__ import annotations
 
+import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from copy import deepcopy
@@ -43,6 +44,7 @@ def deep_copy(module: nn.Module, prepared_copies: Mapping[int, object] | None = 
     copies.update(prepared_copies or {})
     copy = deepcopy(module, copies)  # which takes what it finds in `copies`, and adds all that it copies
     _copy_gradient_hooks(module, copies)
+    _warn_of_dropped_hooks(module)
     _rebind_closures(copy, copies)
     return copy
 
@@ -57,6 +59,17 @@ def _copy_special_attributes(module: nn.Module) -> dict[int, Any]:
             elif type(value) in (OrderedDict, set) and not value:  # each layer has a dozen empty tables of hooks
                 copies[id(value)] = type(value)()
     return copies
+
+
+def _warn_of_dropped_hooks(module: nn.Module) -> None:
+    """Warn of post-accumulate hooks. They often step an optimiser of the original parameter, so no copy gets them."""
+    names = [name for name, parameter in module.named_parameters() if parameter._post_accumulate_grad_hooks]
+    if names:
+        warnings.warn(
+            f"training may skip the hooks from register_post_accumulate_grad_hook, as that of {names[0]!r}, because "
+            "copies of the module lack them; to change a gradient, use register_hook",
+            stacklevel=2,
+        )
 
 
 def _copy_gradient_hooks(module: nn.Module, copies: dict[int, Any]) -> None:

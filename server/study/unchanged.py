@@ -3,8 +3,7 @@
 Three things are compared by their hashes:
 
 1. The user's source files, whose hashes are in each run's folder.
-2. The samples, whose hash is there too. Built-in readers of data have versions (`data.dataset.reading`), so the samples
-   can differ although the data files are the same. That case gets its own message.
+2. The samples, whose hash is there too (`unchanged_data.py`).
 3. The variables that custom code reads, such as a global LR. Their hashes are in the study's index.
 
 A comparison gives `CodeChanges`, also for samples. What has `changed` is refused. What is `unknown`, because it cannot
@@ -13,26 +12,19 @@ be hashed, only gets a note.
 
 from __future__ import annotations
 
-import json
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
-from pathlib import Path
 
 from fedgen.errors import SettingError
-from fedgen.federation.samples import load_dataset
-from fedgen.server.experiment_file import read_text
-from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
+from fedgen.server.run.changes import CodeChanges, CurrentVariables
 from fedgen.server.store import file_names, own_sources
 from fedgen.server.store.moved import recorded_sources
-from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
 from fedgen.server.study.plan import PlannedRun
-from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day
+from fedgen.server.study.unchanged_data import check_data
 
 
 def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool) -> tuple[Index, list[str]]:
@@ -42,7 +34,7 @@ def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool)
     """
     if not accept_code:
         _check_source_files(index, runs)
-    changes = _check_data(index, runs)
+    changes = check_data(index, runs)
     variable_changes, hashes = _compare_variables(index, runs)
     changes |= variable_changes
     if changes.changed and not accept_code:
@@ -109,61 +101,3 @@ def changed_sources(recorded: object, current: own_sources.Sources) -> Iterator[
             yield from own_sources.changed_files({key: source}, {})
         else:  # a module that is still in use, and may now be imported from another path
             yield from own_sources.changed_files({key: source}, {key: current[key]})
-
-
-def _check_data(index: Index, runs: Sequence[PlannedRun]) -> CodeChanges:
-    """Raise SettingError if samples have changed since a run began. Return what cannot be compared."""
-    changes = CodeChanges()
-    for folder in _one_folder_per_data_set(index):
-        environment = read_object(folder / file_names.ENVIRONMENT)
-        stored = parse_experiment(read_text(folder / file_names.RESOLVED), str(folder / file_names.RESOLVED))
-        # Dates in tabular data are read relative to a day, which must be that of the stored run.
-        experiment = with_reading_day(_with_planned_reader(stored, runs), reading_day_of(environment))
-        dataset = load_dataset(experiment).dataset
-        changes |= compare_samples(environment["data"], dataset)
-        if not changes.changed:
-            continue
-        recorded_hash = environment["data"]["sha256"]
-        if recorded_hash != dataset.sha256 and recorded_hash in _hashes_of_earlier_readers(experiment):
-            raise SettingError(
-                f"data.dataset {dataset.name!r} is parsed differently than when the runs in {index.folder} "
-                f"were made: resume them one by one, which keeps their samples, or {USE_ANOTHER_FOLDER}"
-            )
-        raise SettingError(
-            f"data.dataset {dataset.name!r} has changed since the runs in {index.folder} were made; restore "
-            f"the data, or {USE_ANOTHER_FOLDER}"
-        )
-    return changes
-
-
-def _one_folder_per_data_set(index: Index) -> list[Path]:
-    folders: dict[str, Path] = {}
-    for folder in begun_folders(index):
-        data = tomllib.loads((folder / file_names.RESOLVED).read_text("utf-8"))["data"]
-        if data["feature_skew"]["name"] == "none":  # skewed features have a different hash
-            settings = [data["dataset"], data["standardise"], data.get("standardise_images")]
-            folders.setdefault(json.dumps(settings, default=str), folder)
-    return list(folders.values())
-
-
-def _with_planned_reader(experiment: Experiment, runs: Sequence[PlannedRun]) -> Experiment:
-    """Give a stored experiment the version of the data reader that the planned runs would use, if they agree."""
-    stored = experiment.data.dataset
-    planned = [run.experiment.data.dataset for run in runs]
-    versions = {dataset.params.get("reading") for dataset in planned if dataset.name == stored.name} - {None}
-    if len(versions) != 1:
-        return experiment
-    return experiment.replace(data={"dataset": {**stored.model_dump(), "reading": versions.pop()}})
-
-
-def _hashes_of_earlier_readers(experiment: Experiment) -> Iterator[str]:
-    """Yield the hashes of the samples under earlier versions of the reader, if the data set has any."""
-    current = experiment.data.dataset
-    earlier_versions = range(1, current.params.get("reading", 1))
-    variants = [{**current.model_dump(), "reading": version} for version in earlier_versions]
-    if experiment.data.standardise:  # the same reader may have standardised images in the earlier way, per pixel
-        variants.append(current.model_dump())
-    for dataset in variants:
-        with suppress(SettingError):
-            earlier_settings = {"dataset": dataset, "standardise_images": "pixel"}
-            yield load_dataset(experiment.replace(data=earlier_settings)).dataset.sha256

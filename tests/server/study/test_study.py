@@ -324,6 +324,18 @@ def test_a_study_refuses_changed_code_or_data(tmp_path: Path) -> None:
         sweep(file, out=out, accept_code=True)
 
 
+@pytest.mark.extra
+def test_a_study_with_feature_skew_continues_only_with_the_same_data(tiny, tmp_path):
+    rows = tmp_path / "rows.csv"
+    rows.write_text("age,ill\n" + "\n".join(f"{age + 0.5},{'yes' if age > 50 else 'no'}" for age in range(20, 80)))
+    experiment = tiny(data={"dataset": {"name": "table", "path": str(rows)}, "clients": 4, "feature_skew": "noise"})
+    sweep(experiment, out=tmp_path / "study", seeds=[1])
+    assert len(sweep(experiment, out=tmp_path / "study", seeds=[1, 2]).runs) == 2
+    rows.write_text(rows.read_text().replace("20.5,no", "20.5,yes"))
+    with pytest.raises(SettingError, match=r"data\.dataset .* has changed since"):
+        sweep(experiment, out=tmp_path / "study", seeds=[1, 2])
+
+
 def test_runs_may_begin_with_different_weights(tmp_path: Path) -> None:
     files = [tmp_path / "a", tmp_path / "b"]
     for file in files:
