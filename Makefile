@@ -65,7 +65,7 @@ COST_LOG := .venv/costs.jsonl
 PARALLEL := --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 --timeout $(if $(SLOW),3600,900) --durations 30
 PYTEST := -m pytest -n auto --maxprocesses 4 $(PARALLEL) --cost-log=$(COST_LOG)
 
-test: style ## check the style, then run the quick tests: DATA=DIR, KUBERAY=DIR and SLOW=1 add more (CONTRIBUTING.md)
+test: style ## check the style, then run the quick tests: DATA=DIR and SLOW=1 add more (CONTRIBUTING.md)
 	$(FOLDERS) $(BIN)/python $(PYTEST) $(if $(SLOW),-m '')
 
 # The extras get an environment of their own that sees .venv, so that `make test` runs without them.
@@ -136,8 +136,8 @@ gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU te
 	  $$($(HAS_GPU) || echo tests/gpu/emulator/with-gpus 2) python -m pytest -n 2 $(PARALLEL) \
 	  -m 'gpu$(if $(ONLY), and ($(ONLY)))'
 
-# With these markers, extratest also runs the cases of `make test`, so that no slow case runs twice.
-releasetest: ## run every case, with more and random Hypothesis examples; this takes hours
+# Only the quick cases also run without the extras.
+releasetest: test ## run every case, with more and random Hypothesis examples; this takes hours
 	$(MAKE) -k lint flowertest extratest gputest SLOW=1 MARKERS='not gpu'
 
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.

@@ -257,7 +257,7 @@ def data_dir(request: pytest.FixtureRequest) -> Path:
     assert marker is not None, "a test that uses data_dir is marked data, with the files it reads"
     setting = os.environ.get("FEDGEN_DATA_DIR")
     if not setting:
-        pytest.skip("FEDGEN_DATA_DIR is not set; `make test DATA=DIR` runs this test")
+        pytest.skip("FEDGEN_DATA_DIR is not set; give make DATA=DIR to run this test")
     for name in marker.args:
         if not (Path(setting) / name).exists():
             pytest.skip(f"FEDGEN_DATA_DIR={setting} does not hold {name}")

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.notes import WarningNote
 from fedgen.custom.compiled import refuse_exported
 from fedgen.custom.tracebacks import format_exception
 from fedgen.custom.weight_copies import (
@@ -44,7 +45,6 @@ def deep_copy(module: nn.Module, prepared_copies: Mapping[int, object] | None = 
     copies.update(prepared_copies or {})
     copy = deepcopy(module, copies)  # which takes what it finds in `copies`, and adds all that it copies
     _copy_gradient_hooks(module, copies)
-    _warn_of_dropped_hooks(module)
     _rebind_closures(copy, copies)
     return copy
 
@@ -61,15 +61,18 @@ def _copy_special_attributes(module: nn.Module) -> dict[int, Any]:
     return copies
 
 
-def _warn_of_dropped_hooks(module: nn.Module) -> None:
-    """Warn of post-accumulate hooks. They often step an optimiser of the original parameter, so no copy gets them."""
+def describe_dropped_hooks(module: nn.Module) -> str:
+    """Return a warning if parameters have post-accumulate hooks, or else "".
+
+    No copy gets them, as they often step an optimiser of the original parameter.
+    """
     names = [name for name, parameter in module.named_parameters() if parameter._post_accumulate_grad_hooks]
-    if names:
-        warnings.warn(
-            f"training may skip the hooks from register_post_accumulate_grad_hook, as that of {names[0]!r}, because "
-            "copies of the module lack them; to change a gradient, use register_hook",
-            stacklevel=2,
-        )
+    if not names:
+        return ""
+    return WarningNote(
+        f"training may skip the hooks from register_post_accumulate_grad_hook, such as that of {names[0]!r}, because "
+        "copies of the module lack them; to change a gradient, use register_hook"
+    )
 
 
 def _copy_gradient_hooks(module: nn.Module, copies: dict[int, Any]) -> None:
@@ -145,6 +148,8 @@ def snapshot(module: nn.Module) -> nn.Module:
 
 
 def _copy_to_host(module: nn.Module) -> nn.Module:
+    if warning := describe_dropped_hooks(module):  # a run sees only the copy, so it cannot warn
+        warnings.warn(str(warning), stacklevel=2)
     try:
         # `deepcopy` would duplicate the weights on their GPU, which may lack the room for those of a large model.
         large_weights = [*module.parameters()] if contains_hugging_face(module) else []

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.notes import WarningNote
+from fedgen.custom.module_copy import describe_dropped_hooks
 from fedgen.diagnostics import state_notes
 from fedgen.diagnostics.state_notes import list_names
 from fedgen.engines.reach import parameters_named_by
@@ -28,6 +29,7 @@ from fedgen.training.torch_optimizers import TorchOptimizer
 def module_notes(federation: Federation) -> list[str]:
     checks = [
         _lightning_note,
+        _dropped_hooks_note,
         _parameter_groups_note,
         _fit_parameters_note,
         _fit_targets_note,
@@ -166,6 +168,12 @@ def _metrics_note(federation: Federation) -> str:
         f"model.metrics {list_names(names)} cannot be computed, as training.method {method!r} trains no predictor; "
         "leave them out"
     )
+
+
+def _dropped_hooks_note(federation: Federation) -> str:
+    model = federation.learner.model
+    is_custom = model.policy.is_checked
+    return describe_dropped_hooks(model.skeleton) if is_custom else ""
 
 
 def _lightning_note(federation: Federation) -> str:

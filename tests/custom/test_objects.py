@@ -124,15 +124,15 @@ def test_a_hook_on_a_gradient_is_copied(tmp_path):
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("is_function", [False, True])
-def test_a_hook_that_is_not_copied_gives_a_warning(is_function, tmp_path):
+def test_a_hook_that_is_not_copied_gives_a_warning(tmp_path):
     def hooked():
         net = network()
         net[0].weight.register_post_accumulate_grad_hook(lambda weight: None)
         return net
 
     with pytest.warns(UserWarning, match=r"'0\.weight'.*register_hook"):
-        run(experiment(hooked if is_function else hooked()), tmp_path)
+        experiment(hooked())
+    assert any("register_hook" in warning for warning in run(experiment(hooked), tmp_path).warnings)
 
 
 def test_the_model_takes_raw_inputs(tmp_path):

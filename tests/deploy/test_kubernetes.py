@@ -43,7 +43,7 @@ def kuberay() -> dict[str, Draft7Validator]:
     """{kind: what checks a resource of it} of KubeRay."""
     folder = os.environ.get("FEDGEN_KUBERAY_DIR")
     if not folder:
-        pytest.skip("FEDGEN_KUBERAY_DIR is not set; `make test KUBERAY=DIR` runs this test")
+        pytest.skip("FEDGEN_KUBERAY_DIR is not set; `make extratest KUBERAY=DIR` runs this test")
     names = {"RayJob": "ray.io_rayjobs.yaml", "RayCluster": "ray.io_rayclusters.yaml"}
     return {kind: validator_of(Path(folder) / name) for kind, name in names.items()}
 
