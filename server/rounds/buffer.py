@@ -12,7 +12,7 @@ Source: J. Nguyen et al., Federated learning with buffered asynchronous aggregat
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from heapq import heappop, heappush
 from itertools import count
@@ -24,7 +24,7 @@ from torch import Tensor
 
 from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.buffer_training import BufferTrainer
-from fedgen.server.rounds.dispatch import ARRIVES, LATE, LOST, TimedDispatch
+from fedgen.server.rounds.dispatch import ARRIVES, LATE, LOST, Flights, TimedDispatch
 from fedgen.server.rounds.model_versions import keep_versions
 from fedgen.server.rounds.outcome import Outcome
 from fedgen.server.rounds.session import Session
@@ -86,12 +86,9 @@ class BufferedDispatch(TimedDispatch):
             if free_places > 0 and not is_arrival_due:
                 if not flights:
                     self.now_s = self.devices.when_online(self.now_s, is_idle)
-                new = self.start_flights(is_idle, free_places, attempt)
-                is_idle[new.clients] = False
-                for client, end_s, fate in zip(
-                    new.clients.tolist(), new.ends_s.tolist(), new.fates.tolist(), strict=True
-                ):
-                    heappush(flights, Flight(end_s, next(dispatch_numbers), client, self.round, fate))
+                started = self.start_flights(is_idle, free_places, attempt)
+                is_idle[started.clients] = False
+                self._push_flights(flights, started, dispatch_numbers)
 
             # 2. If nobody is working now, every client has had its turn. Those that have failed get another.
             if not flights:
@@ -102,15 +99,26 @@ class BufferedDispatch(TimedDispatch):
             # 3. The next flight ends. A client that fails becomes idle only if there is a newer version to work on.
             flight = heappop(flights)
             self.now_s = flight.end_s
-            self.lost_count += flight.fate == LOST
-            self.late_count += flight.fate == LATE
             if flight.fate == ARRIVES:
                 buffer.append(flight)
             else:
+                self._count_failure(flight)
                 is_idle[flight.client] = flight.version < self.round
         self.flights = sorted(flights)
         self.buffer = buffer
         return self._cut_into_blocks(buffer)
+
+    def _push_flights(self, heap: list[Flight], started: Flights, dispatch_numbers: Iterator[int]) -> None:
+        """Add a `Flight` to the heap for each client that has started on the current version."""
+        rows = zip(started.clients.tolist(), started.ends_s.tolist(), started.fates.tolist(), strict=True)
+        for client, end_s, fate in rows:
+            heappush(heap, Flight(end_s, next(dispatch_numbers), client, self.round, fate))
+
+    def _count_failure(self, flight: Flight) -> None:
+        if flight.fate == LOST:
+            self.lost_count += 1
+        elif flight.fate == LATE:
+            self.late_count += 1
 
     def _drop_abandoned(self, flights: list[Flight]) -> list[Flight]:
         """Return the flights that continue. Count those that are too stale as late, and absent clients as lost."""
@@ -140,7 +148,7 @@ class BufferedDispatch(TimedDispatch):
 
     def _load_flights(self) -> list[Flight]:
         """Return the flights that the previous round has left, the next to end first, with `order` counted from 0."""
-        rows = self.session.run_state.schedule.get(FLIGHTS, torch.empty(0, 5)).tolist()
+        rows = self.session.run_state.schedule.get(FLIGHTS, torch.empty(0)).tolist()
         return [
             Flight(end_s, order, int(client), int(version), int(fate))
             for order, (end_s, _, client, version, fate) in enumerate(rows)
@@ -166,5 +174,6 @@ class BufferedDispatch(TimedDispatch):
         return keep_versions(self.session, schedule, self.broadcast, needed_versions) | {FLIGHTS: flight_rows}
 
     def extend_record(self, record: RoundRecord) -> RoundRecord:
-        ages = [self.round - flight.version for flight in self.buffer]
-        return replace(super().extend_record(record), staleness=sum(ages) / len(ages) if ages else None)
+        staleness = [self.round - flight.version for flight in self.buffer]
+        mean_staleness = sum(staleness) / len(staleness) if staleness else None
+        return replace(super().extend_record(record), staleness=mean_staleness)

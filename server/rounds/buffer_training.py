@@ -23,6 +23,7 @@ from fedgen.clients.stale import StaleUpdate, train_on_version
 from fedgen.contracts import Broadcast
 from fedgen.server.pools.placement import assign_consecutive_to_nodes
 from fedgen.server.pools.pool import BlockFailure, Interrupt, SerialPool, TaskItems
+from fedgen.server.rounds.block_planner import ANY_NODE
 from fedgen.server.rounds.failures import find_earlier_failures
 from fedgen.server.rounds.model_versions import load_version
 from fedgen.server.rounds.session import Session
@@ -44,9 +45,7 @@ class BufferTrainer:
         self._session = session
         self._broadcast = broadcast
         self._version_by_client = version_by_client
-        # Both map (client, version) to a precomputed update.
-        self._from_earlier_rounds = session.precomputed_updates
-        self._for_later_rounds = session.precomputed_updates
+        self._precomputed = session.precomputed_updates  # (client, version) -> update
         session.precomputed_updates = {}
 
     def train(self, blocks: list[Tensor], upcoming_clients: list[int]) -> SessionWithUpdates:
@@ -55,7 +54,6 @@ class BufferTrainer:
         earlier_failures = find_earlier_failures(self._session, blocks)
         due_blocks = {number: block for number, block in enumerate(blocks) if number not in earlier_failures}
         results = self._collect_updates(list(due_blocks.values()), upcoming_clients)
-        self._from_earlier_rounds = {}  # so that the due updates are freed after the exchange
 
         trained_session = SessionWithUpdates.copy_of(self._session)
         exponent = self._session.federation.experiment.federation.staleness_exponent
@@ -69,7 +67,7 @@ class BufferTrainer:
                 trained_session.updates[client] = replace(result, scale=(1 + staleness) ** -exponent)
 
         # The other results are those of upcoming clients. One that has failed is tried again when it is due.
-        self._for_later_rounds = {
+        self._precomputed = {
             (client, self._version_by_client[client]): result
             for client, result in results.items()
             if not isinstance(result, BlockFailure)
@@ -78,13 +76,13 @@ class BufferTrainer:
 
     def keep_precomputed(self) -> None:
         """At the end of the round, give the session the updates that later rounds can use."""
-        self._session.precomputed_updates = self._for_later_rounds
+        self._session.precomputed_updates = self._precomputed
 
     def _collect_updates(self, due_blocks: list[Tensor], upcoming_clients: list[int]) -> _ResultsByClient:
         """Return the results of all due blocks and of some upcoming clients, reusing the precomputed ones."""
         results: _ResultsByClient = {
             client: update
-            for (client, version), update in self._from_earlier_rounds.items()
+            for (client, version), update in self._precomputed.items()
             if self._version_by_client.get(client) == version
         }
         missing_blocks = [block for block in due_blocks if _first_client(block) not in results]
@@ -96,33 +94,39 @@ class BufferTrainer:
         return results | self._train_on_pool(missing_blocks + extra_blocks)
 
     def _train_on_pool(self, blocks: list[Tensor]) -> _ResultsByClient:
-        session = self._session
-        pool = session.pool
-
-        def build_input(block: Tensor) -> tuple[int, BlockClients]:
-            return self._version_by_client[_first_client(block)], session.build_block_inputs(block)
-
-        versions = {self._version_by_client[_first_client(block)] for block in blocks}
-        inputs_by_version = {
-            version: ExchangeInputs(version, load_version(session, self._broadcast, version)) for version in versions
-        }
-        nodes = []
-        if pool.remote:
-            equal_costs = np.ones(len(blocks))
-            nodes = assign_consecutive_to_nodes(equal_costs, pool.nodes, [session.node_of(block) for block in blocks])
-        items = TaskItems.of_blocks(blocks, build_input, nodes)
+        pool = self._session.pool
+        inputs_by_version = {}
+        for version in {self._version_of(block) for block in blocks}:
+            broadcast = load_version(self._session, self._broadcast, version)
+            inputs_by_version[version] = ExchangeInputs(version, broadcast)
+        items = TaskItems.of_blocks(blocks, self._build_task_input, self._choose_nodes(blocks))
 
         results: _ResultsByClient = {}
-        # A task leaves one value with its worker: a page that has all tensors of the update.
+        # A task keeps one value on its worker: a *page* that has the large tensors of the update.
         for number, result in enumerate(pool.map(train_on_version, items, inputs_by_version, keep=1)):
             client = _first_client(blocks[number])
             if isinstance(result, BlockFailure):
                 results[client] = result
                 continue
-            sent, page = result
-            update = StaleUpdate.of(sent, page, pool.fetch)
+            rest_of_update, page = result
+            update = StaleUpdate.of(rest_of_update, page, pool.fetch)
             results[client] = update if pool.remote else _copy_out_of_pool(update)
         return results
+
+    def _version_of(self, block: Tensor) -> int:
+        return self._version_by_client[_first_client(block)]
+
+    def _build_task_input(self, block: Tensor) -> tuple[int, BlockClients]:
+        return self._version_of(block), self._session.build_block_inputs(block)
+
+    def _choose_nodes(self, blocks: list[Tensor]) -> list[str]:
+        """On a cluster, spread the blocks evenly, preferring the nodes that have their clients' state."""
+        pool = self._session.pool
+        if not pool.remote:
+            return []
+        equal_costs = np.ones(len(blocks))
+        preferred_nodes = [self._session.node_of(block) for block in blocks]
+        return assign_consecutive_to_nodes(equal_costs, pool.nodes, preferred_nodes)
 
 
 def _copy_out_of_pool(update: StaleUpdate) -> StaleUpdate:
@@ -152,7 +156,8 @@ class SessionWithUpdates(Session):
     @classmethod
     def copy_of(cls, session: Session) -> SessionWithUpdates:
         """Copy a session. The updates are admitted where they are: on the cluster, or else in this process."""
-        copy = cls(**{field.name: getattr(session, field.name) for field in fields(session)})
+        values = {attribute.name: getattr(session, attribute.name) for attribute in fields(session)}
+        copy = cls(**values)
         copy.failed_blocks = dict(session.failed_blocks)
         if not session.pool.remote:
             copy.pool = SerialPool(session.federation, Interrupt())
@@ -160,9 +165,14 @@ class SessionWithUpdates(Session):
 
     def build_block_inputs(self, clients: Tensor) -> BlockClients:
         update = self.updates.get(_first_client(clients))
-        return super().build_block_inputs(clients) if update is None else BlockClients(clients, {}, sent=update)
+        if update is None:
+            return super().build_block_inputs(clients)
+        return BlockClients(clients, client_state={}, sent=update)  # a block that is given its update does not train
 
     def node_of(self, clients: Tensor) -> str:
         """Return the node on which the block has trained, which still has the tensors of its update."""
         update = self.updates.get(_first_client(clients))
-        return update.origin.ref.node if update and isinstance(update.origin, NodeTensor) else ""
+        if update is None:
+            return ANY_NODE
+        starting_point = update.origin  # it lies in the same page as the other tensors
+        return starting_point.ref.node if isinstance(starting_point, NodeTensor) else ANY_NODE

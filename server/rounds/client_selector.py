@@ -83,10 +83,10 @@ class ClientSelector:
     def _describe_candidates(self, clients: Tensor, polls: Polls | None) -> Candidates:
         """Build the strategy's input. If it asks for losses, the time is added to `polls`; with None they are free."""
 
-        def seconds(asked: Tensor) -> Tensor:
+        def estimate_seconds(asked: Tensor) -> Tensor:
             return torch.from_numpy(self._timing.round_trip_s(np.asarray(asked)))
 
-        def losses(asked: Tensor) -> list[Tensor]:
+        def poll_losses(asked: Tensor) -> list[Tensor]:
             return self._ask_for_losses(torch.as_tensor(asked), polls)
 
         memory = {}
@@ -94,7 +94,8 @@ class ClientSelector:
             if name.startswith(SELECTION_MEMORY):
                 memory[name.removeprefix(SELECTION_MEMORY)] = value
         sample_counts = self._federation.client_split.counts
-        return Candidates(clients, sample_counts, self._round, self._federation.streams, memory, seconds, losses)
+        streams = self._federation.streams
+        return Candidates(clients, sample_counts, self._round, streams, memory, estimate_seconds, poll_losses)
 
     def _ask_for_losses(self, clients: Tensor, polls: Polls | None) -> list[Tensor]:
         """Return each client's training losses under the global model, or -inf if its answer is too late."""
@@ -118,13 +119,13 @@ class ClientSelector:
         timing = self._timing
         batch_size = self._federation.experiment.training.batch_size
         sample_counts = self._federation.counts.numpy()[clients]
-        batches = -(-sample_counts // batch_size)  # rounded up
+        batches = np.ceil(sample_counts / batch_size)
         transfer_s = 2 * timing.devices.latency_s[clients] + timing.download_s(clients)
         answer_s = transfer_s + FORWARD_PASS * batches * timing.devices.step_s[clients]
         remaining_work_s = timing.round_trip_s(clients) - timing.download_s(clients)
         is_in_time: Array = polls.waited_s + answer_s + remaining_work_s <= timing.deadline_s
         polls.waited_s += float(answer_s[is_in_time].max(initial=0))
-        polls.has_answered |= zip(clients.tolist(), is_in_time.tolist(), strict=True)
+        polls.has_answered.update(zip(clients.tolist(), is_in_time.tolist(), strict=True))
         return is_in_time
 
 
@@ -133,6 +134,8 @@ def _is_valid_selection(chosen: Array, candidates: Array, count: int) -> bool:
     is_integer_list = chosen.ndim == 1 and (chosen.dtype.kind in "iu" or not len(chosen))
     if not is_integer_list:
         return False
+    # A binary search is faster than `np.isin` among many candidates.
     nearest = candidates.take(candidates.searchsorted(chosen), mode="clip")
+    are_candidates = bool((nearest == chosen).all())
     are_distinct = len(set(chosen.tolist())) == len(chosen)
-    return bool((nearest == chosen).all()) and are_distinct and len(chosen) <= count
+    return are_candidates and are_distinct and len(chosen) <= count

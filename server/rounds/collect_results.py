@@ -115,13 +115,13 @@ class ResultCollector:
         session = self._session
         results = map_blocks(session, train_block, self._inputs, self._blocks, session.build_block_inputs)
         for number in range(len(self._blocks)):
-            result = next(results)
+            result = next(results)  # `enumerate` would keep the previous result in memory
             if isinstance(result, BlockFailure):
                 self.results[number] = result
             else:
                 self.results[number] = result.report
                 leaf = Subtree(level=0, position=number)
-                self._local_sum.add(leaf, leaf_of_sum(self._inputs, result))
+                self._local_sum.add(leaf, leaf_of_sum(self._inputs, result))  # the block's sum, if it has one
                 self._chunks_by_plan.append(([number], result.chunks))
             del result  # frees its sum before the next block is computed
 
@@ -157,19 +157,19 @@ class ResultCollector:
         chunks_by_plan = sorted((plan, chunks) for plan, chunks in self._chunks_by_plan if chunks)
         if not chunks_by_plan:
             return LocalRows(torch.empty(0, self._layout.size, dtype=self._layout.dtype), slice_width)
-        # The rows come plan by plan, but the blocks of a plan need not be consecutive. `order` sorts them by block.
+        # The rows come plan by plan, but the blocks of a plan need not be consecutive. They are sorted below.
         block_of_each_row = self._list_block_of_each_row([plan for plan, _ in chunks_by_plan])
-        order = torch.tensor(block_of_each_row, dtype=torch.int64).argsort(stable=True)
+        block_order = torch.tensor(block_of_each_row, dtype=torch.int64).argsort(stable=True)
         chunks_by_stripe = tuple(zip(*(chunks for _, chunks in chunks_by_plan), strict=True))  # [stripe][plan]
 
         are_on_nodes = isinstance(chunks_by_stripe[0][0], RemoteRef)
         if not are_on_nodes:
             stripes = [torch.cat(chunks) for chunks in chunks_by_stripe]
-            return LocalRows(torch.cat(stripes, dim=1)[order], slice_width)
-        # Each node has the chunks of its plans, and is to aggregate those of its stripes.
+            return LocalRows(torch.cat(stripes, dim=1)[block_order], slice_width)
+        # Each node has all stripes of some plans. `transpose` gives it some stripes of all plans, as a rule needs.
         rows = self._session.transport.transpose(chunks_by_stripe, self._layout.size, slice_width, stripe_width)
         is_in_order = block_of_each_row == sorted(block_of_each_row)
-        return rows if is_in_order else rows.map(Reorder(order))
+        return rows if is_in_order else rows.map(Reorder(block_order))
 
     def _list_block_of_each_row(self, plans: list[Plan]) -> list[int]:
         """Return the number of the block of each admitted update, in the order of these plans."""

@@ -12,8 +12,7 @@ lets the rule combine the generator's gradients against them. Derived rows take 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -36,10 +35,23 @@ class TooFewRows(Exception):
 
 
 @dataclass
+class DerivationRecord:
+    """What the calls of `Inbox.derive` have done so far, for the round's log and commit.
+
+    Attributes:
+        last_aggregation: The result of the rule's latest call, whose memory the next call continues.
+        quorum: The quorum of the latest call without groups, even if it was not met.
+        aggregate_count: The number of aggregates, each of which is charged for privacy.
+    """
+
+    last_aggregation: Aggregation | None = None
+    quorum: Quorum | None = None
+    aggregate_count: int = 0
+
+
+@dataclass
 class RowDerivation:
     """The implementation of `Inbox.derive` for one round.
-
-    The fields up to `rejected_count` are inputs. The others record the calls so far, for the round's log and commit.
 
     Attributes:
         weights: [n], the weights of the clients whose received rows were admitted.
@@ -47,11 +59,9 @@ class RowDerivation:
         limits: The bounds above which a row is rejected.
         mechanism_context: What the privacy mechanism is told about the clients and the round.
         rejected_count: The number of received rows that were rejected before any were derived.
-        last_aggregation: The result of the rule's latest call, whose memory the next call continues.
-        last_quorum: The quorum of the latest call, even if it was not met.
-        last_honest_mean: The mean of the honest rows in that call, with which the log compares the aggregate.
-        aggregate_count: The number of aggregates so far, each of which is charged for privacy.
-        logged_clients: The clients whose rejection has been logged, which happens once per round.
+        record: The calls so far.
+        last_honest_mean: The mean of the honest rows in the latest call without groups. The log compares the aggregate
+            with it. It refers to all rows, so it is not part of the record, which is sent between processes.
     """
 
     rule: Rule
@@ -65,114 +75,126 @@ class RowDerivation:
     find_honest_mean: Callable[[Decision], HonestMean | None]
     has_client_level_noise: bool = False
     rejected_count: int = 0
-    last_aggregation: Aggregation | None = None
-    last_quorum: Quorum | None = None
-    last_honest_mean: HonestMean | None = None
-    aggregate_count: int = 0
-    logged_clients: set[int] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.record = DerivationRecord()
+        self.last_honest_mean: HonestMean | None = None
+        self._logged_clients: set[int] = set()
 
     def __call__(self, derived: Derived) -> Aggregation:
         """Aggregate the derived rows. Raises TooFewRows if fewer are admitted than the rule needs."""
         mark_used(*RULE_KEYS, *CENTRAL_NOISE_KEYS)  # so that these settings are not reported as unused
         if derived.groups is None:
-            return self._aggregate_all(derived)
-        # A method that clusters its clients gives the group of each row, and asks for the aggregate of one group.
-        return self._aggregate_group(derived, is_member=on_host(derived.groups) == derived.group)
+            aggregation = self._aggregate_all(derived)
+        else:  # a method that clusters its clients gives the group of each row, and asks for the aggregate of one
+            aggregation = self._aggregate_group(derived, is_member=on_host(derived.groups) == derived.group)
+        self.record.aggregate_count += 1
+        return aggregation
+
+    def run_on_one_server(self, work: Callable[[Collect], Result], collect: Collect) -> Result:
+        """Implement `Inbox.once`: return work(collect), where collect() fetches all received rows.
+
+        With the collective transport, every worker runs a copy of the server. Only one does the work, so the others
+        receive its record together with the result.
+        """
+
+        def work_and_report(collect_rows: Collect) -> tuple[Result, DerivationRecord]:
+            result = work(collect_rows)
+            return result, self.record
+
+        result, self.record = run_once(work_and_report, collect)
+        return result
 
     @property
     def _rule_memory(self) -> Tensors:
-        return self.context.memory if self.last_aggregation is None else self.last_aggregation.memory
+        last_aggregation = self.record.last_aggregation
+        return self.context.memory if last_aggregation is None else last_aggregation.memory
+
+    @property
+    def _adds_noise_without_clients(self) -> bool:
+        """A mechanism that divides by a fixed number hides how many clients took part, even if none did."""
+        return self.privacy_mechanism.fixed_divisor is not None
 
     def _aggregate_all(self, derived: Derived) -> Aggregation:
-        rule_context = replace(
-            self.context,
-            reference=derived.reference,
-            layout=derived.layout,
-            memory=self._rule_memory,
-            root=derived.root,
-        )
-        mechanism_context = replace(
-            self.mechanism_context, layout=derived.layout, derived=True, aggregates=self.aggregate_count
-        )
-        always_adds_noise = self.privacy_mechanism.fixed_divisor is not None  # which hides that no client took part
-        if always_adds_noise and not len(self.weights):
-            return self._add_noise(Aggregation(torch.zeros_like(derived.reference)), mechanism_context)
+        clients = self.context.clients
+        if self._adds_noise_without_clients and not len(clients):
+            mechanism_context = self._build_mechanism_context(derived, clients, self.weights)
+            return Aggregation(self.privacy_mechanism.combined(torch.zeros_like(derived.reference), mechanism_context))
 
-        # 1. The privacy mechanism acts on each row.
-        rows = LocalRows(apply_to_sent(self.privacy_mechanism, derived.rows, mechanism_context), self.slice_width)
-
-        # 2. `decide` admits the valid rows, and checks the quorum.
-        decision = decide(self.rule, rows, self.weights, rule_context, self.limits, self.rejected_count)
-        assert decision.admission is not None
-        rejections = decision.admission.reasons_by_client(self.context.clients)
-        self._log_new_rejections(rejections)
-        self.last_quorum = decision.quorum
+        decision, rejections = self._admit(derived, clients, self.weights, self._rule_memory)
+        self.record.quorum = decision.quorum
         self.last_honest_mean = self.find_honest_mean(decision)
         if not decision.quorum.met:
-            reason = next(iter(rejections.values()), "")
+            first_reason = next(iter(rejections.values()), "")
             raise TooFewRows(
-                f"{decision.quorum.rows} of {len(self.weights)} derived updates were admitted, aggregation needs "
-                f"{decision.quorum.needed}" + (f" ({reason})" if reason else "")
+                f"{decision.quorum.rows} of {len(clients)} derived updates were admitted, aggregation needs "
+                f"{decision.quorum.needed}" + (f" ({first_reason})" if first_reason else "")
             )
-
-        # 3. Reading `decision.aggregation` runs the rule on the admitted rows.
-        admitted_context = replace(mechanism_context, clients=decision.context.clients, weights=decision.weights)
-        aggregation = self._add_noise(decision.aggregation, admitted_context)
-        if rejections:  # the result lists these rows too, with a coefficient of 0
-            aggregation = with_all_rows(aggregation, decision.admission.mask)
-        self.last_aggregation = aggregation
-        return aggregation
-
-    def run_once(self, work: Callable[[Collect], Result], collect: Collect) -> Result:
-        """Implement `Inbox.once` for work that aggregates derived rows.
-
-        With the collective transport, every worker runs a copy of the server. Only one does the work, so the others
-        receive the fields that it has changed here, together with its result.
-        """
-
-        def work_and_report(collect_here: Collect) -> tuple[Result, Aggregation | None, Quorum | None, int]:
-            result = work(collect_here)
-            return result, self.last_aggregation, self.last_quorum, self.aggregate_count
-
-        result, self.last_aggregation, self.last_quorum, self.aggregate_count = run_once(work_and_report, collect)
-        return result
+        self.record.last_aggregation = self._combine(derived, decision)
+        return self.record.last_aggregation
 
     def _aggregate_group(self, derived: Derived, is_member: Tensor) -> Aggregation:
-        """Aggregate the rows of is_member bool[n] alone. The rule has a separate memory for each group."""
+        """Aggregate the rows of is_member bool[n] alone. A group with too few gets zeros, and the round continues."""
         if self.has_client_level_noise:
             raise FedgenError("aggregates of groups have no client-level privacy; set privacy.unit = 'sample'")
 
-        # A copy of this object aggregates, which knows only the group's clients and the group's part of the memory.
+        # The rule has a separate memory for each group, whose names begin with this prefix.
         prefix = f"group{derived.group}."
         memory = self._rule_memory
         group_memory = {name.removeprefix(prefix): value for name, value in memory.items() if name.startswith(prefix)}
-        context = replace(self.context, clients=self.context.clients[is_member], memory=group_memory)
-        group_derivation = replace(self, weights=self.weights[is_member], context=context, last_aggregation=None)
-        group_rows = replace(derived, rows=derived.rows[is_member], groups=None)
-        aggregation = group_derivation._aggregate_or_zeros(group_rows)
 
-        # The copy has recorded the call only in its own fields.
-        self.aggregate_count += 1
+        group = replace(derived, rows=derived.rows[is_member], groups=None)
+        aggregation = Aggregation(torch.zeros_like(derived.reference), memory=group_memory)
+        if len(group.rows):
+            decision, _ = self._admit(group, self.context.clients[is_member], self.weights[is_member], group_memory)
+            if decision.quorum.met:
+                aggregation = self._combine(group, decision)
+
         new_memory = {prefix + name: value for name, value in aggregation.memory.items()}
-        self.last_aggregation = Aggregation(aggregation.aggregate, memory={**memory, **new_memory})
+        self.record.last_aggregation = Aggregation(aggregation.aggregate, memory={**memory, **new_memory})
         return aggregation
 
-    def _aggregate_or_zeros(self, derived: Derived) -> Aggregation:
-        """Aggregate all rows. With too few, return zeros, so that a small group does not make the round fail."""
-        if len(derived.rows):
-            with suppress(TooFewRows):
-                return self._aggregate_all(derived)
-        return Aggregation(torch.zeros_like(derived.reference), memory=self.context.memory)
-
-    def _add_noise(self, aggregation: Aggregation, mechanism_context: MechanismContext) -> Aggregation:
-        self.aggregate_count += 1
-        return replace(aggregation, aggregate=self.privacy_mechanism.combined(aggregation.aggregate, mechanism_context))
-
-    def _log_new_rejections(self, reasons: dict[int, str]) -> None:
-        for client, reason in reasons.items():
-            if client not in self.logged_clients:
-                self.logged_clients.add(client)
+    def _admit(
+        self, derived: Derived, clients: Tensor, weights: Tensor, rule_memory: Tensors
+    ) -> tuple[Decision, dict[int, str]]:
+        """Take steps 1 and 2. Return the admitted rows with their quorum, and the reason for each rejected client."""
+        mechanism_context = self._build_mechanism_context(derived, clients, weights)
+        rows = LocalRows(apply_to_sent(self.privacy_mechanism, derived.rows, mechanism_context), self.slice_width)
+        rule_context = replace(
+            self.context,
+            clients=clients,
+            reference=derived.reference,
+            layout=derived.layout,
+            memory=rule_memory,
+            root=derived.root,
+        )
+        decision = decide(self.rule, rows, weights, rule_context, self.limits, self.rejected_count)
+        assert decision.admission is not None
+        rejections = decision.admission.reasons_by_client(clients)
+        for client, reason in rejections.items():
+            if client not in self._logged_clients:  # a client is logged only once per round
+                self._logged_clients.add(client)
                 self.log_rejection(client, reason)
+        return decision, rejections
+
+    def _combine(self, derived: Derived, decision: Decision) -> Aggregation:
+        """Take step 3. The result also lists the rejected rows, with a coefficient of 0."""
+        exact = decision.aggregation  # runs the rule
+        mechanism_context = self._build_mechanism_context(derived, decision.context.clients, decision.weights)
+        noisy = replace(exact, aggregate=self.privacy_mechanism.combined(exact.aggregate, mechanism_context))
+        assert decision.admission is not None
+        is_admitted = decision.admission.mask
+        return noisy if is_admitted.all() else with_all_rows(noisy, is_admitted)
+
+    def _build_mechanism_context(self, derived: Derived, clients: Tensor, weights: Tensor) -> MechanismContext:
+        return replace(
+            self.mechanism_context,
+            clients=clients,
+            weights=weights,
+            layout=derived.layout,
+            derived=True,
+            aggregates=self.record.aggregate_count,
+        )
 
 
 def find_derivation(inbox: Inbox) -> RowDerivation | None:

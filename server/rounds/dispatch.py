@@ -120,8 +120,10 @@ class TimedDispatch(Dispatch):
 
     def choose_blocks(self) -> list[Tensor]:
         """Send the model to clients, and return the blocks of those whose updates count."""
-        samples_uniformly = not resampled_by(self.federation.experiment, self.devices)
-        return self._send_to_uniform_cohort() if samples_uniformly else self._send_to_selected_cohort()
+        settings_that_change_sampling = resampled_by(self.federation.experiment, self.devices)
+        if settings_that_change_sampling:
+            return self._send_to_selected_cohort()
+        return self._send_to_uniform_cohort()
 
     def _send_to_uniform_cohort(self) -> list[Tensor]:
         """Use the cohort that a run without a clock would sample."""
@@ -137,7 +139,7 @@ class TimedDispatch(Dispatch):
         """Wait until enough clients are online, and select a cohort of them, with any spare ones."""
         experiment = self.federation.experiment
         is_present = self.find_present()
-        needed_by_rule = self.federation.quorum(rows=0).needed
+        needed_by_rule = self.federation.quorum(rows=0).needed  # the same for any number of rows
         min_online = max(needed_by_rule, experiment.federation.min_clients)
         self.now_s = self.devices.when_online(self.now_s, is_present, min_online)
         over_selected = experiment.cohort_size * (1 + experiment.federation.over_selection)
@@ -146,8 +148,9 @@ class TimedDispatch(Dispatch):
 
     def _accept_first_arrivals(self, flights: Flights, cohort_size: int) -> list[Tensor]:
         """Return the blocks of the first clients whose updates arrive, and count the others as lost or late."""
-        by_end = flights.ends_s.argsort(kind="stable")
-        accepted = by_end[flights.fates[by_end] == ARRIVES][:cohort_size]
+        positions_by_end = flights.ends_s.argsort(kind="stable")
+        arriving_positions = positions_by_end[flights.fates[positions_by_end] == ARRIVES]
+        accepted = arriving_positions[:cohort_size]
         self._accepted = Flights(flights.clients[accepted], flights.ends_s[accepted], flights.fates[accepted])
         if len(accepted) < cohort_size:  # the server also waits for those that will never answer
             self._earliest_end_s = float(flights.ends_s[flights.fates != ARRIVES].max(initial=self.now_s))
@@ -178,24 +181,31 @@ class TimedDispatch(Dispatch):
 
         A selection strategy may first have sent the model to some candidates to ask for their loss. `polls` lists them.
         """
-        timing = self._timing
-        seconds = timing.round_trip_s(clients)
-        self.download_count += len(polls.has_answered.keys() | clients.tolist())
-        answered = [client for client, has_answered in polls.has_answered.items() if has_answered]
-        if answered:
-            # They have the model already, but the server first waits for all answers.
-            saved_s = np.isin(clients, answered) * timing.download_s(clients)
-            seconds = seconds - saved_s + polls.waited_s
+        downloading_clients = set(polls.has_answered).union(clients.tolist())
+        self.download_count += len(downloading_clients)
+        durations_s = self._compute_durations(clients, polls)
         fates = np.full(len(clients), ARRIVES, np.int64)
         may_go_offline = self.devices.windows is not None
         if self.devices.dropout or may_go_offline:
-            interrupted_s = self.devices.interrupted_s(clients, self.round, self.now_s, seconds, attempt)
-            fates[interrupted_s < inf] = LOST
-            seconds = np.minimum(seconds, interrupted_s)
-        if timing.deadline_s < inf:
-            fates[seconds > timing.deadline_s] = LATE
-            seconds = np.minimum(seconds, timing.deadline_s)
-        return Flights(clients, self.now_s + seconds, fates)
+            until_dropout_s = self.devices.interrupted_s(clients, self.round, self.now_s, durations_s, attempt)
+            drops_out = until_dropout_s < inf
+            fates[drops_out] = LOST
+            durations_s = np.minimum(durations_s, until_dropout_s)
+        deadline_s = self._timing.deadline_s
+        if deadline_s < inf:
+            fates[durations_s > deadline_s] = LATE
+            durations_s = np.minimum(durations_s, deadline_s)
+        return Flights(clients, self.now_s + durations_s, fates)
+
+    def _compute_durations(self, clients: Array, polls: Polls) -> Array:
+        """Return the seconds until each client's update arrives, if nothing interrupts its work."""
+        durations_s = self._timing.round_trip_s(clients)
+        answered = [client for client, has_answered in polls.has_answered.items() if has_answered]
+        if answered:
+            # They have the model already, but the server first waits for all answers.
+            saved_s = np.isin(clients, answered) * self._timing.download_s(clients)
+            durations_s = durations_s - saved_s + polls.waited_s
+        return durations_s
 
     def finish(self, outcome: Outcome) -> Tensors:
         """Advance the clock to the end of the round, and return the schedule that the run commits."""
@@ -215,7 +225,8 @@ class TimedDispatch(Dispatch):
         clients = self._accepted.clients
         expected_bytes = self._timing.up_bytes
         actual_bytes = np.array([bytes_by_client.get(client, expected_bytes) for client in clients.tolist()])
-        delay_s = (actual_bytes - expected_bytes) * self.devices.up_s[clients]
+        upload_s_per_byte = self.devices.up_s[clients]
+        delay_s = (actual_bytes - expected_bytes) * upload_s_per_byte
         arrivals_s: Array = np.minimum(self._accepted.ends_s + delay_s, self.now_s + self._timing.deadline_s)
         return arrivals_s
 

@@ -83,36 +83,35 @@ def finish_round(
     run_state = session.run_state
     round = run_state.round
     _collect_worker_reports(session, result.reports)
-    # With `data.synthetic`, every participant downloads a generator before round 0.
-    generator_bytes = session.federation.download_bytes(round) * session.federation.run_info.clients
-    if generator_bytes:
-        details["bytes"] = replace(details["bytes"], down=details["bytes"].down + generator_bytes)
     record = RoundRecord(
         round, evaluated=False, metrics={}, clients=Outcomes(**result.counts), skipped=skipped, seconds={}, **details
     )
+    record = _add_generator_download(session, record)
     record = with_rejections(session.federation, record, session.journal.pending)
 
     # 1. Does the run end early? All that can fail comes before the commit, so an interrupted round leaves no trace.
     ledger = charge_exchange(session, result.broadcast, result.inbox, result.asked, result.reports)
     held_out_metrics: Metrics = {}
     by_peer: Tensors = {}
-    evaluated_state = None
+    is_evaluated = False
     is_last_as_planned = session.is_last(record)
     if not is_last_as_planned:
         if evaluate is not None and is_due:
             held_out_metrics, by_peer = evaluate(result.state)
-            evaluated_state = result.state
+            is_evaluated = True
         record = replace(record, metrics=held_out_metrics | result.metrics)
         record = replace(record, ending=_find_early_ending(session, record, ledger))
 
     # 2. The end of the run, as planned or by step 1. Only its last record lists the metrics of every peer.
     if is_last_as_planned or record.ending is not None:
         if conclude is not None:
+            previous_state = result.state
             result = conclude(result)
-        is_evaluated = evaluated_state is result.state  # `conclude` may have replaced the state
+            if result.state is not previous_state:
+                is_evaluated = False
         if evaluate is not None and not is_evaluated:
             held_out_metrics, by_peer = evaluate(result.state)
-            evaluated_state = result.state
+            is_evaluated = True
         record = replace(record, peers={name: values.tolist() for name, values in by_peer.items()})
     held_out_metrics = screen_metrics(session, held_out_metrics)  # drops undefined ones, and logs a divergence
     stopwatch.lap("evaluate")
@@ -123,7 +122,17 @@ def finish_round(
     run_state.ledger = ledger
     run_state.round = round + 1
     metrics = held_out_metrics | result.metrics
-    return replace(record, evaluated=evaluated_state is not None, metrics=metrics, seconds=stopwatch.laps)
+    return replace(record, evaluated=is_evaluated, metrics=metrics, seconds=stopwatch.laps)
+
+
+def _add_generator_download(session: Session, record: RoundRecord) -> RoundRecord:
+    """Count the generator that every participant downloads before round 0, if `data.synthetic` is set."""
+    federation = session.federation
+    generator_bytes = federation.download_bytes(record.round) * federation.run_info.clients
+    if not generator_bytes:
+        return record
+    traffic = replace(record.bytes, down=record.bytes.down + generator_bytes)
+    return replace(record, bytes=traffic)
 
 
 def _find_early_ending(session: Session, record: RoundRecord, ledger: Ledger) -> Ending | None:

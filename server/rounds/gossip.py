@@ -54,7 +54,8 @@ class Gossip(Loop):
 
         broadcast = federation.method.broadcast(run_state.state, round)
         everyone = federation.cohort(round, everyone=True)
-        if broadcast.reduce != "aggregate":  # in gossip, only exchanges before round 0 do without the rule
+        is_setup = broadcast.reduce != "aggregate"  # in gossip, only exchanges before round 0 do without the rule
+        if is_setup:
             blocks = remove_absent_peers(everyone, federation.participants.find_away(round))
             log_resampled_attackers(session, blocks)
             return run_setup_exchange(session, broadcast, blocks, evaluate, stopwatch)
@@ -81,7 +82,7 @@ class Gossip(Loop):
 
         # 4. Every peer merges its inbox and runs `server_update`.
         # Training has measured the models' norms, except those of failed peers. If any are missing, all are measured.
-        own_observations = None if trained.failed_count else trained.own_observations
+        known_norms = None if trained.failed_count else trained.own_observations
         merged = merge_inboxes(
             session,
             broadcast,
@@ -89,7 +90,7 @@ class Gossip(Loop):
             own_models=trained.own_models,
             messages=messages,
             inbox_weights=inbox_weights,
-            own_observations=own_observations,
+            own_observations=known_norms,
             public_copies=trained.public_copies(session),
         )
         transfers = deliveries.transfers
@@ -100,8 +101,9 @@ class Gossip(Loop):
         late = LateMessages.select(
             messages, deliveries.late_receivers, deliveries.late_senders, deliveries.late_weights
         )
-        traffic = _count_traffic(session, messages, inbox_weights.nnz, transfers, refreshes)
-        counts = MessageCounts(merged=inbox_weights.nnz, traffic=traffic, transfers=transfers)
+        arrived_count = inbox_weights.nnz
+        traffic = _count_traffic(session, messages, arrived_count, transfers, refreshes)
+        counts = MessageCounts(merged=arrived_count, traffic=traffic, transfers=transfers)
         record = finish_gossip_round(
             session,
             broadcast,
@@ -131,7 +133,8 @@ class Gossip(Loop):
         state = dict(federation.method.initial_state(0))
         per_peer_names = [name for name in state if name not in federation.common_state]
         for name in per_peer_names:
-            state[name] = state[name].repeat(peers, *[1] * state[name].ndim)  # one copy per peer
+            repeats = [peers] + [1] * state[name].ndim  # a new first dimension, with one copy per peer
+            state[name] = state[name].repeat(repeats)
         if not federation.experiment.gossip.seed_agreement:  # each peer draws its own initial model
             for peer in range(1, peers):
                 peer_state = federation.method.initial_state(peer)

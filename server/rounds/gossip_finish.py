@@ -71,17 +71,18 @@ def finish_gossip_round(
         evaluate: Whether an evaluation is scheduled.
         stopwatch: The stopwatch of the round's phases.
     """
-    state = merged.state
     round = session.run_state.round
     counted = presence.counted_peers(session.federation, round)
     had_merged_before = session.run_state.schedule.get(HAS_MERGED, round > 0)  # versions up to 0.4 stored no flag
     has_ever_merged = message_counts.merged > 0 or bool(had_merged_before)
     client_metrics = average_training_metrics(session, trained.reports, weighted=False)
     # The rule's diagnostics, such as the factors of variance correction.
-    means = average_diagnostics(session.peer_storage, counted, merged.diagnostics)
+    diagnostics = average_diagnostics(session.peer_storage, counted, merged.diagnostics)
     # With compression, the next round has to know which receivers have missed a message.
     link_state = message_counts.transfers.next_state(session, is_away)
-    variances: Metrics = {}  # filled by `measure`, if the round is evaluated
+    # The variances of the models' weights are measured with each evaluation, but the record keeps them outside its
+    # metrics. `measure` therefore leaves them here.
+    variances: Metrics = {}
 
     def measure(state: Tensors) -> tuple[Metrics, Tensors]:
         variances.update(mean_variances(session.peer_storage, counted, state["model"]))
@@ -95,7 +96,7 @@ def finish_gossip_round(
         run_state.schedule = link_state | presence.to_tensors() | {HAS_MERGED: torch.tensor(has_ever_merged)}
 
     result = RoundResult(
-        state=state,
+        state=merged.state,
         broadcast=broadcast,
         inbox=build_accounting_inbox(trained.peers),
         asked=trained.asked,
@@ -113,10 +114,10 @@ def finish_gossip_round(
         bytes=message_counts.traffic,
         members=presence.count_members(counted),
         messages=message_counts.merged,
-        alone=len(merged.alone),
-        aggregation=means.aggregation,
-        factor=means.factor,
-        by_weight=means.by_weight,
+        alone=len(merged.alone),  # the peers that received too few messages to merge
+        aggregation=diagnostics.aggregation,
+        factor=diagnostics.factor,
+        by_weight=diagnostics.by_weight,
     )
     if not has_ever_merged:
         note_isolation(session, record)

@@ -49,7 +49,8 @@ class Transfers:
             return cls(receivers, senders, full_sizes, arrives, out_of_sync=np.empty(0, np.int64))
         out_of_sync = _load_out_of_sync(session, peer_count=len(models))
         compressed_sizes = np.zeros(len(models), np.int64)
-        compressed_sizes[list(trained_peers.sizes)] = list(trained_peers.sizes.values())
+        bytes_by_sender = trained_peers.sizes
+        compressed_sizes[list(bytes_by_sender.keys())] = list(bytes_by_sender.values())
         is_uncompressed = np.isin(_edge_ids(receivers, senders, len(models)), out_of_sync)
         sizes = np.where(is_uncompressed, full_sizes, compressed_sizes[senders])
         return cls(receivers, senders, sizes, arrives, out_of_sync)
@@ -74,10 +75,13 @@ def _load_out_of_sync(session: Session, peer_count: int) -> Array:
     return np.empty(0, np.int64)  # the neighbours know each other's initial models from the seed
 
 
-def _edges_of(session: Session, peers: Array) -> Array:
-    """Return the ids of the edges from or to the peers that bool[N] marks."""
+def _edges_of(session: Session, is_selected: Array) -> Array:
+    """Return the ids of the edges from or to the peers that is_selected bool[N] marks."""
     graph = session.federation.network.graph(0).in_weights.tocoo()
-    return np.extract(peers[graph.row] | peers[graph.col], _edge_ids(graph.row, graph.col, len(peers)))
+    receivers = graph.row
+    senders = graph.col
+    has_selected_end = is_selected[receivers] | is_selected[senders]
+    return _edge_ids(receivers[has_selected_end], senders[has_selected_end], peer_count=len(is_selected))
 
 
 def _edge_ids(receivers: Array, senders: Array, peer_count: int) -> Array:

@@ -33,7 +33,8 @@ class LocalLoop(StarLoop):
     def evaluate_state(self, session: Session, state: Tensors, pending_states: Sequence[PendingState]) -> Metrics:
         """Evaluate the clients' models on the workers, with the client state that this round has yet to commit."""
         federation = session.federation
-        scored_clients = without_away(federation, federation.cross_evaluated, session.run_state.round)
+        candidates = federation.cross_evaluated  # all clients, or a sample if scoring all would take too long
+        scored_clients = without_away(federation, candidates, session.run_state.round)
         all_blocks = federation.cohort(round=0, everyone=True)  # the same in every round
         blocks = [clients[torch.isin(clients, scored_clients)] for clients in all_blocks]
         blocks = [clients for clients in blocks if len(clients)]
@@ -64,17 +65,18 @@ def evaluate_own_models(
     models = {"model": canonical(federation.method.personalised_models(block))}
     everyone = torch.arange(len(block_clients.clients))
     nobody = everyone[:0]
-    test_request = PeersToEvaluate(
-        set_number=TEST_SET,
-        peers=slice(None),
-        tallied_positions=everyone,
-        state=models,
-        client_state=block.client_state,
-        round=evaluated.round - 1,  # the round that has just ended
-    )
-    test_result = evaluate_peers(federation, models, test_request)
-    metrics = dict(test_result.metrics)
-    for number in range(1, len(federation.evaluations)):
-        request = replace(test_request, set_number=number, tallied_positions=nobody)
-        metrics |= evaluate_peers(federation, models, request).metrics
-    return replace(test_result, metrics=metrics)
+    results_by_set = []
+    metrics: Tensors = {}
+    for set_number in range(len(federation.evaluations)):
+        request = PeersToEvaluate(
+            set_number=set_number,
+            peers=slice(None),  # all rows of `models`
+            tallied_positions=everyone if set_number == TEST_SET else nobody,
+            state=models,
+            client_state=block.client_state,
+            round=evaluated.round - 1,  # the round that has just ended
+        )
+        result = evaluate_peers(federation, models, request)
+        results_by_set.append(result)
+        metrics |= result.metrics
+    return replace(results_by_set[TEST_SET], metrics=metrics)

@@ -37,6 +37,18 @@ TEST_SET = 0
 
 def evaluate_server(session: Session, state: Tensors) -> Metrics:
     """Return the metrics of a server's state, and keep its tallies in the session."""
+    blocks_by_set = _measure_samples(session, state)
+    session.tallies = {}
+    # `_join_blocks` copies. The tallies and the metrics each call it, as a custom measure may change its input.
+    for name, values in _join_blocks(blocks_by_set[TEST_SET]).items():
+        tally = tally_of(session.federation.measures.get(name), values)
+        if tally is not None:
+            session.tallies[name] = tally
+    return reduce_to_metrics(session.federation, blocks_of_set=lambda set_number, _: blocks_by_set[set_number])
+
+
+def _measure_samples(session: Session, state: Tensors) -> list[list[Tensors]]:
+    """Return {measure: its value for each sample}, indexed by the held-out set and then by the block of its samples."""
     evaluations = session.federation.evaluations
     requests = []
     for set_number, evaluation in enumerate(evaluations):
@@ -48,14 +60,9 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
         blocks_by_set[request.set_number].append(measured)
         # Warn of the metrics that were undefined for some batches.
         incomplete = [name for name, values in measured.items() if leaves_out_batches(measures.get(name), values)]
-        note_undefined(session, map(evaluations[request.set_number].report_name, incomplete), FOR_SOME_BATCHES)
-    session.tallies = {}
-    # `_join_blocks` copies. The tallies and the metrics each call it, as a custom measure may change its input.
-    for name, values in _join_blocks(blocks_by_set[TEST_SET]).items():
-        tally = tally_of(measures.get(name), values)
-        if tally is not None:
-            session.tallies[name] = tally
-    return reduce_to_metrics(session.federation, lambda set_number, _: blocks_by_set[set_number])
+        reported_names = [evaluations[request.set_number].report_name(name) for name in incomplete]
+        note_undefined(session, reported_names, FOR_SOME_BATCHES)
+    return blocks_by_set
 
 
 def reduce_to_metrics(federation: Federation, blocks_of_set: Callable[[int, Evaluation], Iterable[Tensors]]) -> Metrics:
@@ -111,8 +118,7 @@ def _build_peer_requests(
     nobody = everyone[:0]
     requests = []
     for set_number, evaluation in enumerate(federation.evaluations):
-        max_peers = PEERS_PER_TASK * BLOCK // max(BLOCK, len(evaluation.y))  # fewer for a larger set
-        peers_per_task = _rows_per_task(tables["model"], max_peers)
+        peers_per_task = _choose_peers_per_task(tables["model"], sample_count=len(evaluation.y))
         tallied_on_set = tallied_peers if set_number == TEST_SET else nobody
         for first in range(0, peer_count, peers_per_task):
             peer_range = slice(first, min(first + peers_per_task, peer_count))
@@ -144,9 +150,12 @@ def join_peer_metrics(session: Session, blocks: list[Tensor], results: list[Peer
     return by_peer
 
 
-def _rows_per_task(models: Tensor, max_rows: int) -> int:
-    """Return how many rows of models[N, d] to process together: `max_rows`, or fewer if they are large."""
-    return max(1, min(max_rows, PIECE_BYTES // max(1, models.shape[1] * models.itemsize)))
+def _choose_peers_per_task(models: Tensor, sample_count: int) -> int:
+    """Return how many of models[N, d] a task evaluates: `PEERS_PER_TASK`, or fewer for a large set or large models."""
+    limit_by_samples = PEERS_PER_TASK * BLOCK // max(BLOCK, sample_count)
+    model_bytes = models.shape[1] * models.itemsize
+    limit_by_memory = PIECE_BYTES // max(1, model_bytes)
+    return max(1, min(limit_by_samples, limit_by_memory))
 
 
 def average_over_peers(session: Session, by_peer: Tensors, peers: Tensor) -> Metrics:
@@ -164,6 +173,7 @@ def average_over_peers(session: Session, by_peer: Tensors, peers: Tensor) -> Met
         if name in lower_is_better and further_names:
             p10_name, worst_name = further_names
             sign = -1 if lower_is_better[name] else 1
-            metrics[p10_name] = sign * float((sign * counted_values).quantile(0.1))
-            metrics[worst_name] = sign * float((sign * counted_values).min())
+            scores = sign * counted_values  # a higher score is always better
+            metrics[p10_name] = sign * float(scores.quantile(0.1))
+            metrics[worst_name] = sign * float(scores.min())
     return {**with_domain_means(session.federation.evaluations, metrics)}

@@ -59,7 +59,8 @@ class NodePeerStorage(PeerStorage):
     def make_plans(self, blocks: Mapping[int, Tensor], row_bytes: int) -> list[Plan]:
         """Group {number: peers of the block} into plans: lists of blocks with one home node, each for one task."""
         node_of_block = {number: self.node_of(peers) for number, peers in blocks.items()}
-        equal_costs = np.ones(max(blocks, default=0) + 1)
+        last_number = max(blocks.keys(), default=0)
+        equal_costs = np.ones(last_number + 1)  # indexed by the number of a block
         block_bytes = row_bytes * max(map(len, blocks.values()), default=1)
         max_blocks_per_plan = PLAN_BYTES // max(1, block_bytes)
         return split_into_plans(node_of_block, equal_costs, self._pool.nodes, max_blocks_per_plan)
@@ -72,21 +73,26 @@ class NodePeerStorage(PeerStorage):
     def transform(self, function: RowFunction, peers: Tensor, *tables: Tensor) -> Tensors:
         """Call the function on the nodes that have the peers' rows, and leave its results there as new tables."""
         row_bytes = tables[0].nbytes // max(1, len(peers))
-        # With one peer in each block, a plan lists the positions of some peers that have the same home node.
-        one_block_per_peer = dict(enumerate(peers.split(1)))
-        positions_by_plan = [
-            torch.tensor(plan) for plan in self.make_plans(one_block_per_peer, row_bytes * len(tables))
-        ]
-        arguments = self._build_task_items(peers, tables, positions_by_plan)
-        paging = Paging.of(positions_by_plan, row_bytes)
+        positions_by_task = self._group_by_home_node(peers, bytes_per_peer=row_bytes * len(tables))
+        arguments = self._build_task_items(peers, tables, positions_by_task)
+        paging = Paging.of(positions_by_task, row_bytes)  # how each task cuts its results into pages
         results = run_on_nodes(
             self._pool, transform_rows, arguments, shared=(function, paging), max_references=paging.pages_per_block
         )
 
         # A result with one number per peer is returned as it is, and the others as references to pages.
-        tables_by_plan = [join_pages(pages, self._pool.fetch) | small_results for pages, small_results in results]
-        original_order = torch.cat(positions_by_plan).argsort()
-        return {name: select_rows(table, original_order) for name, table in concatenate_tables(tables_by_plan).items()}
+        tables_by_task = []
+        for pages, small_tables in results:
+            sharded_tables = join_pages(pages, self._pool.fetch)
+            tables_by_task.append(sharded_tables | small_tables)
+        new_tables = concatenate_tables(tables_by_task)
+        original_order = torch.cat(positions_by_task).argsort()
+        return {name: select_rows(table, original_order) for name, table in new_tables.items()}
+
+    def _group_by_home_node(self, peers: Tensor, bytes_per_peer: int) -> list[Tensor]:
+        """Divide the positions in `peers` into groups that have one home node, and are small enough for one task."""
+        block_by_position = dict(enumerate(peers.split(1)))  # each peer is a block by itself
+        return [torch.tensor(positions) for positions in self.make_plans(block_by_position, bytes_per_peer)]
 
     def to_rows(self, table: Tensor, peers: Tensor) -> Rows:
         """Return table[peers] as the input of a rule or an attack, for which each node has some columns of all rows."""
@@ -131,7 +137,7 @@ def assign_home_nodes(components: Components, worker_nodes: Sequence[str]) -> li
     block_of_peer = np.empty(peer_count, np.int64)
     for number, block in enumerate(blocks):
         block_of_peer[block.numpy()] = number
-    edges = components.network.graph(0).in_weights.tocoo()
+    edges = components.network.graph(0).in_weights.tocoo()  # `row` has the receivers, and `col` the senders
     block_pairs = (block_of_peer[edges.row], block_of_peer[edges.col])
     edges_between_blocks = sparse.csr_array((np.ones(edges.nnz), block_pairs), shape=(len(blocks), len(blocks)))
     node_of_block = partition_graph(edges_between_blocks, worker_nodes)

@@ -69,14 +69,14 @@ class Outcome:
 
     @property
     def _derivation(self) -> RowDerivation | None:
-        """The record of the derived rows, if the rule runs on such. The next three properties then describe these."""
+        """The derivation, if the rule runs on derived rows. The next three properties then describe these rows."""
         return find_derivation(self.inbox)
 
     @property
     def aggregation(self) -> Aggregation | None:
         """The last result of the rule in this round, or None if it has not run."""
         if self._derivation is not None:
-            return self._derivation.last_aggregation
+            return self._derivation.record.last_aggregation
         return self.inbox.outcome  # unlike `Inbox.aggregation`, this does not run the rule
 
     @property
@@ -90,8 +90,8 @@ class Outcome:
     @property
     def final_quorum(self) -> Quorum:
         """The quorum of the rows that the rule received last."""
-        if self._derivation is not None and self._derivation.last_quorum:
-            return self._derivation.last_quorum
+        if self._derivation is not None and self._derivation.record.quorum:
+            return self._derivation.record.quorum
         return self.quorum
 
     @property

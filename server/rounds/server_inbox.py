@@ -43,7 +43,7 @@ def build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> I
         derivation = _build_derivation(session, broadcast, context_with_configured_f, weights, decision.quorum.rejected)
 
     # With the collective transport, every worker runs a copy of the server. `Inbox.once` gives work to only one.
-    once = partial(run_once if derivation is None else derivation.run_once, collect=rows.collect)
+    once = partial(run_once if derivation is None else derivation.run_on_one_server, collect=rows.collect)
 
     def aggregate() -> Aggregation:
         if broadcast.reduce == "sum":

@@ -67,7 +67,7 @@ def _count_aggregates(inbox: Inbox) -> int:
     """Count the aggregate of the updates, and those of values that a method derives from them, such as gradients."""
     has_aggregated_updates = inbox.outcome is not None
     derivation = find_derivation(inbox)
-    derived_count = 0 if derivation is None else derivation.aggregate_count
+    derived_count = 0 if derivation is None else derivation.record.aggregate_count
     return int(has_aggregated_updates) + derived_count
 
 
@@ -99,7 +99,7 @@ def _check_noise_was_added(session: Session, inbox: Inbox, reports: Sequence[Blo
 def _has_asked_for_aggregate(inbox: Inbox) -> bool:
     """Return whether the method has asked for an aggregate, even if too few derived values were valid for one."""
     derivation = find_derivation(inbox)
-    has_tried_derived_values = derivation is not None and derivation.last_quorum is not None
+    has_tried_derived_values = derivation is not None and derivation.record.quorum is not None
     return has_tried_derived_values or _count_aggregates(inbox) > 0
 
 

@@ -254,7 +254,7 @@ def test_a_rules_memory_carries_over_between_steps() -> None:
     first = derive(Derived(rows, layout, reference))
     second = derive(Derived(rows, layout, reference))
     assert (first.aggregate.tolist(), second.aggregate.tolist()) == ([1, 1], [2, 2])
-    assert derive.last_aggregation is second
+    assert derive.record.last_aggregation is second
 
 
 def test_generators_draw_the_labels_that_are_asked_for() -> None:
