@@ -40,7 +40,7 @@ class DerivationRecord:
 
     Attributes:
         last_aggregation: The result of the rule's latest call, whose memory the next call continues.
-        quorum: The quorum of the latest call without groups, even if it was not met.
+        quorum: The quorum of the latest call, even if it was not met. A group's counts only if it has lowered f.
         aggregate_count: The number of aggregates, each of which is charged for privacy.
     """
 
@@ -147,6 +147,8 @@ class RowDerivation:
         aggregation = Aggregation(torch.zeros_like(derived.reference), memory=group_memory)
         if len(group.rows):
             decision, _ = self._admit(group, self.context.clients[is_member], self.weights[is_member], group_memory)
+            if decision.quorum.lowered:
+                self.record.quorum = decision.quorum
             if decision.quorum.met:
                 aggregation = self._combine(group, decision)
 

@@ -247,6 +247,17 @@ def test_too_few_derived_rows_skip_the_round() -> None:
         derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2)))
 
 
+def test_a_bound_that_one_group_lowers_is_recorded() -> None:
+    derive, _ = derivation_with_log(Median(), 6, f=1)
+    rows = torch.ones(6, 2)
+    rows[0] = torch.nan
+    groups = torch.tensor([0, 0, 0, 1, 1, 1])
+    for group in (0, 1):
+        derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2), groups=groups, group=group))
+    assert derive.record.quorum is not None
+    assert derive.record.quorum.lowered == "aggregation.f = 1, and with 1 rejected the 2 updates left withstand 0"
+
+
 def test_a_rules_memory_carries_over_between_steps() -> None:
     derive, _ = derivation_with_log(CallCounter(), 4)
     layout, reference = Layout({"w": (2,)}), torch.zeros(2)
