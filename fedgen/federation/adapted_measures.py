@@ -5,11 +5,13 @@ Two conversions may be needed:
 - Built-in measures of classes take logits. Outputs of another *form*, such as probabilities, are converted for them.
 - fedgen may have converted the targets when it read them. Custom code gets them back as the user has *given* them.
 
-For example, given targets int32[b, 1] of -1 and 1 become int64[b] of 0 and 1. `as_given` undoes that with:
+`as_given` restores the targets from a *template*, an empty tensor of their dtype and shape, and from their labels:
 
-- A *template*, `dataset.given_y`. It holds no targets, only their dtype and shape: int32[0, 1].
-- `dataset.given_labels`, whose `values` are the label of each class: (-1, 1). They are empty if the labels kept their
-  values, and `given_labels` is None if nothing else is special either, such as a label that the loss ignores.
+    the user's targets       fedgen's targets    template (`dataset.given_y`)   `dataset.given_labels`
+    int32[b, 1] of -1, 1     int64[b] of 0, 1    int32[0, 1]                    values = (-1, 1)
+    int32[b] of 0, 1, 2      int64[b], the same  int32[0]                       None
+
+If the labels have kept their values, but the loss ignores one of them, `given_labels` has that one and no `values`.
 """
 
 from __future__ import annotations
@@ -47,17 +49,22 @@ def adapt_measures(section: ModelSection, model: Model, form: OutputForm | None,
 
 def _form_for_loss(section: ModelSection, form: OutputForm | None) -> OutputForm | None:
     """Let a loss that the user has named, such as torch's cross-entropy, get the values of the outputs unchanged."""
-    if form and names_custom_code(section.loss_name):
-        without_rescaling = replace(form, scale="logits")  # outputs that count as logits keep their values
-        return without_rescaling
-    return form
+    if form is None or not names_custom_code(section.loss_name):
+        return form
+    return replace(form, scale="logits")  # only other scales are converted, so this switches the conversion off
 
 
 def _wrap_measure(measure: PerSample, form: OutputForm | None, dataset: Dataset, padding: int | None) -> PerSample:
     """Give a measure either logits, if it declares that it takes them, or else the given targets."""
-    if declared_traits(measure).takes_logits:
-        with_logits = measure if form is None else adapted(measure, form)
-        return without_padding(with_logits, padding)
+    if not declared_traits(measure).takes_logits:
+        return _with_given_targets(measure, dataset)
+    if form is not None:
+        measure = adapted(measure, form)  # converts outputs of this form to logits before each call
+    return without_padding(measure, padding)
+
+
+def _with_given_targets(measure: PerSample, dataset: Dataset) -> PerSample:
+    """Wrap a measure so that it gets the user's targets, unless fedgen's serve as well."""
     template = dataset.given_y
     if template is None or not dataset.is_converted:
         return measure
@@ -66,7 +73,8 @@ def _wrap_measure(measure: PerSample, form: OutputForm | None, dataset: Dataset,
     is_built_in = getattr(measure, "__module__", "").startswith("fedgen.evaluation.")
     if is_built_in and dataset.kind == "numbers":
         return measure
-    return with_targets(measure, partial(as_given, template, labels=dataset.given_labels))
+    restore_targets = partial(as_given, template, labels=dataset.given_labels)
+    return with_targets(measure, restore_targets)
 
 
 def _template_for_custom_loop(form: OutputForm | None, dataset: Dataset) -> Tensor | None:
@@ -92,20 +100,31 @@ def _find_padding(section: ModelSection, loss: PerSample) -> int | None:
 
 def adapt_measures_later(section: ModelSection, model: Model, dataset: Dataset) -> Model:
     """Adapt the measures in debug mode, which makes no trials and so learns the form only from the first outputs."""
-    final_measures: dict[str, PerSample] = {}  # the first call of a measure fills this for all of them
-
-    def call_final_measure(name: str, outputs: Tensor, y: Tensor) -> Tensor:
-        if not final_measures:
-            form = find_form(section, model, dataset, outputs)
-            final_measures.update(adapt_measures(section, model, form, dataset).measures)
-        return final_measures[name](outputs, y)
-
-    # Assume logits for now. That gives all measures their traits, such as the weights of samples, and completes those
-    # that do not depend on the form. The others keep these traits, but pass their calls on.
+    # Assume logits for now. That completes the measures that do not depend on the form.
     assumed_form = OutputForm(dataset.targets)
     measures = dict(adapt_measures(section, model, assumed_form, dataset).measures)
+
+    # The others keep what they declare, such as the weights of samples, but `deferred` computes their values.
+    deferred = _DeferredMeasures(section, model, dataset)
     for name, original in model.measures.items():
         if declared_traits(original).takes_logits:
-            measures[name] = with_call(measures[name], partial(call_final_measure, name))
+            measures[name] = with_call(measures[name], call=partial(deferred.compute, name))
     loss = measures.pop("loss")
     return model.replace(loss=loss, metrics=measures)
+
+
+class _DeferredMeasures:
+    """The measures of a model, which are all adapted when the first of them gets outputs."""
+
+    def __init__(self, section: ModelSection, model: Model, dataset: Dataset) -> None:
+        self._section = section
+        self._model = model
+        self._dataset = dataset
+        self._adapted_model: Model | None = None
+
+    def compute(self, name: str, outputs: Tensor, y: Tensor) -> Tensor:
+        if self._adapted_model is None:
+            form = find_form(self._section, self._model, self._dataset, outputs)
+            self._adapted_model = adapt_measures(self._section, self._model, form, self._dataset)
+        measure = self._adapted_model.measures[name]
+        return measure(outputs, y)

@@ -2,7 +2,10 @@
 
 The rule is always `voices`, which ignores distant updates. Where they help, two wrappers are added: `history` on the
 server, which also uses each client's earlier updates, and `worker_momentum` on the clients, which averages out sampling
-noise. Later versions tune their parameters. Earlier ones stay, so that stored runs keep their results.
+noise.
+
+Version 2 is more lenient towards clients with unusual data, and version 3 also towards clients that take different
+numbers of steps, whose honest updates differ in length. Earlier versions stay, so that stored runs keep their results.
 """
 
 from __future__ import annotations
@@ -19,27 +22,43 @@ def expand_auto_rule(experiment: Experiment) -> Experiment:
     if section.rule.name != "auto":
         return experiment
     version = section.rule.params["version"]
-    rule: Table = {"name": "voices", "far": section.rule.params["far"]}
-    history: Table = {"name": "history", "group": 2 if version == 1 else 3, "earlier_form": version < 3}
-    momentum: Table = {"name": "worker_momentum"}
-    if version >= 2 and gains_by_history(experiment):
-        rule["radius"] = 2.0  # which spares clients with unusual data; without `history`, `voices` must be stricter
-    if version >= 3 and steps_may_differ(experiment):  # honest updates then differ in length
-        rule["spare_aligned"] = True
-        history["tolerance"] = 2.5
-        if is_plain_fedavg(experiment):
-            rule["rescale"] = True
-            momentum["beta"] = 0.5  # an epoch leaves little sampling noise, and a longer average delays training
     method_wrappers: list[Choice | Table] = [*experiment.training.wrappers]
     if gains_by_momentum(experiment):
-        method_wrappers.append(momentum)
+        method_wrappers.append(_momentum_settings(experiment, version))
     rule_wrappers: list[Choice | Table] = [*section.wrappers]
     if gains_by_history(experiment):
-        rule_wrappers.append(history)
-    aggregation: Table = {"rule": rule, "wrappers": rule_wrappers}
-    if not experiment.merges_models:
+        rule_wrappers.append(_history_settings(experiment, version))
+    aggregation: Table = {"rule": _voices_settings(experiment, version), "wrappers": rule_wrappers}
+    if not experiment.merges_models:  # in gossip, f depends on the graph instead
         aggregation["f"] = section.f or default_f_of_auto_rule(experiment.cohort_size)
     return experiment.replace(training={"wrappers": method_wrappers}, aggregation=aggregation)
+
+
+def _voices_settings(experiment: Experiment, version: int) -> Table:
+    distance_limit = experiment.aggregation.rule.params["far"]
+    settings: Table = {"name": "voices", "far": distance_limit}
+    if version >= 2 and gains_by_history(experiment):
+        settings["radius"] = 2.0  # which spares clients with unusual data; without `history`, it must be stricter
+    if version >= 3 and steps_may_differ(experiment):
+        settings["spare_aligned"] = True  # keeps a distant update if its direction agrees with the others
+        if is_plain_fedavg(experiment):
+            settings["rescale"] = True  # as if all updates had the (f + 1)-th largest norm
+    return settings
+
+
+def _history_settings(experiment: Experiment, version: int) -> Table:
+    smallest_suspected_group = 2 if version == 1 else 3
+    settings: Table = {"name": "history", "group": smallest_suspected_group, "earlier_form": version < 3}
+    if version >= 3 and steps_may_differ(experiment):
+        settings["tolerance"] = 2.5  # up to this multiple of the median deviation, a client is never suspected
+    return settings
+
+
+def _momentum_settings(experiment: Experiment, version: int) -> Table:
+    settings: Table = {"name": "worker_momentum"}
+    if version >= 3 and steps_may_differ(experiment) and is_plain_fedavg(experiment):
+        settings["beta"] = 0.5  # an epoch leaves little sampling noise, and a longer average delays training
+    return settings
 
 
 def default_f_of_auto_rule(cohort_size: int) -> int:

@@ -20,6 +20,9 @@ from fedgen.models.model import Model
 from fedgen.rows import SLICE
 from fedgen.settings.experiment import Experiment
 
+BYTES_PER_WEIGHT = 4
+MIB = 2**20
+
 MIN_BLOCKS = 4
 """The smallest number of blocks of a large cohort."""
 PREFERRED_BLOCKS = 16
@@ -41,16 +44,11 @@ MIN_LOCKSTEP_SIZE = 32
 class ClientCost:
     """The cost of a client's round: its model's bytes, and its floating-point operations.
 
-    The operations are counted only if the clients train one by one, and are otherwise 0.
+    The operations are counted only if the clients train one by one, and are None for lockstep training.
     """
 
     row_bytes: int
-    operations: float = 0.0
-
-    @property
-    def trains_in_lockstep(self) -> bool:
-        """Whether blocks are sized for lockstep training, for which no operations are counted."""
-        return not self.operations
+    operations: float | None = None
 
     @classmethod
     def of(
@@ -63,11 +61,13 @@ class ClientCost:
         operations_per_sample: float | None = None,
     ) -> ClientCost:
         """Estimate the cost of a client with so many samples. The operations are counted here unless given."""
-        row_bytes = 4 * model.layout.size  # float32
+        row_bytes = BYTES_PER_WEIGHT * model.layout.size
         if engine not in ONE_BY_ONE_ENGINES or experiment.training.block != "auto":
             return cls(row_bytes)
         training = experiment.training
-        steps = training.steps or (training.epochs or 1) * max(1.0, samples / training.batch_size)
+        epochs = training.epochs or 1
+        steps_per_epoch = max(1.0, samples / training.batch_size)
+        steps = training.steps or epochs * steps_per_epoch
         batch = min(training.batch_size, samples)
         if operations_per_sample is None:
             operations_per_sample = operations(model, example_data.x, example_data.y)
@@ -77,44 +77,50 @@ class ClientCost:
 def block_size(experiment: Experiment, cost: ClientCost) -> int:
     """Choose the clients per block: a sixteenth of the cohort, but enough to be efficient, and few enough to fit."""
     cohort = experiment.cohort_size
-    size = max(1, cohort // PREFERRED_BLOCKS, _smallest_efficient_size(experiment, cost))
-    size = min(size, _largest_size(experiment, cost))
+    if experiment.federation.mode != "gossip":
+        size = min(_preferred_size(experiment, cost), _largest_size_with_server(experiment, cost))
+    elif cost.operations is None:  # lockstep training
+        size = _largest_size_in_gossip(experiment, cost)
+    else:
+        size = min(_preferred_size(experiment, cost), _largest_size_in_gossip(experiment, cost))
     block_count = _divide_up(cohort, size)
     return _divide_up(cohort, block_count)  # blocks of equal size
 
 
-def _smallest_efficient_size(experiment: Experiment, cost: ClientCost) -> int:
-    """Return the block size below which the overhead of the blocks would slow the training down."""
+def _preferred_size(experiment: Experiment, cost: ClientCost) -> int:
+    """Return the size that gives `PREFERRED_BLOCKS`, or a larger one if their overhead would slow the training down."""
     cohort = experiment.cohort_size
-    if cost.trains_in_lockstep:
-        if experiment.federation.mode == "gossip":
-            return cohort  # one block, which `_largest_size` then divides to fit the cache
+    if cost.operations is None:  # lockstep training
         rows_of_small_block = _small_block_bytes(experiment) // cost.row_bytes
         rows_worth_dividing = 2 * rows_of_small_block  # each half still fills a small block
-        return max(MIN_LOCKSTEP_SIZE, rows_worth_dividing)
-    overhead = OVERHEAD_PER_BLOCK + OVERHEAD_PER_WEIGHT * cost.row_bytes / 4  # a weight has 4 bytes
-    affordable_blocks = 1 + int(MAX_OVERHEAD_SHARE * cohort * cost.operations / overhead)
-    return _divide_up(cohort, affordable_blocks)
+        efficient_size = max(MIN_LOCKSTEP_SIZE, rows_worth_dividing)
+    else:
+        overhead = OVERHEAD_PER_BLOCK + OVERHEAD_PER_WEIGHT * cost.row_bytes / BYTES_PER_WEIGHT
+        affordable_blocks = 1 + int(MAX_OVERHEAD_SHARE * cohort * cost.operations / overhead)
+        efficient_size = _divide_up(cohort, affordable_blocks)
+    return max(cohort // PREFERRED_BLOCKS, efficient_size)
 
 
-def _largest_size(experiment: Experiment, cost: ClientCost) -> int:
-    """Return the largest size that leaves `MIN_BLOCKS` and fits into memory; in gossip, that fits a core's cache."""
-    cohort = experiment.cohort_size
-    small_block_bytes = _small_block_bytes(experiment)
-    if experiment.federation.mode == "gossip":
-        assumed_cache_bytes = 2 * small_block_bytes  # 4 MiB on a CPU
-        blocks_to_fit_cache = _divide_up(cohort * cost.row_bytes, assumed_cache_bytes)
-        return _divide_up(cohort, blocks_to_fit_cache)
-    rows_of_small_block = small_block_bytes // cost.row_bytes
-    size_for_min_blocks = max(_divide_up(cohort, MIN_BLOCKS), rows_of_small_block)
+def _largest_size_with_server(experiment: Experiment, cost: ClientCost) -> int:
+    """Return the largest size that fits into memory, and leaves `MIN_BLOCKS` unless these would be too small."""
+    rows_of_small_block = _small_block_bytes(experiment) // cost.row_bytes
+    size_for_min_blocks = max(_divide_up(experiment.cohort_size, MIN_BLOCKS), rows_of_small_block)
     rows_in_memory = max(1, _max_block_bytes(experiment) // cost.row_bytes)
     return min(size_for_min_blocks, rows_in_memory)
+
+
+def _largest_size_in_gossip(experiment: Experiment, cost: ClientCost) -> int:
+    """Return the largest size whose rows fit into a core's cache."""
+    cohort = experiment.cohort_size
+    assumed_cache_bytes = 2 * _small_block_bytes(experiment)  # 4 MiB on a CPU
+    blocks_to_fit_cache = _divide_up(cohort * cost.row_bytes, assumed_cache_bytes)
+    return _divide_up(cohort, blocks_to_fit_cache)
 
 
 def _max_block_bytes(experiment: Experiment) -> int:
     """Return the memory for the rows of a block. On a GPU it follows from a setting, never from the actual card."""
     training = experiment.training
-    return MAX_BLOCK_BYTES if training.device == "cpu" else training.gpu_budget_mb << 20
+    return MAX_BLOCK_BYTES if training.device == "cpu" else training.gpu_budget_mb * MIB
 
 
 def _small_block_bytes(experiment: Experiment) -> int:
@@ -123,7 +129,7 @@ def _small_block_bytes(experiment: Experiment) -> int:
 
 
 def _divide_up(dividend: int, divisor: int) -> int:
-    return -(-dividend // divisor)
+    return (dividend + divisor - 1) // divisor
 
 
 def slice_width(experiment: Experiment) -> int:
@@ -131,5 +137,5 @@ def slice_width(experiment: Experiment) -> int:
     if experiment.training.device == "cpu":
         return SLICE
     column_bytes = (4 + 8) * experiment.cohort_size  # each value as float32 and as float64
-    columns_in_budget = (experiment.training.gpu_budget_mb << 20) // column_bytes
+    columns_in_budget = experiment.training.gpu_budget_mb * MIB // column_bytes
     return max(1, columns_in_budget // SLICE) * SLICE

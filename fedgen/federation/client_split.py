@@ -58,7 +58,9 @@ class ClientSplit:
     @property
     def held_out_locally(self) -> list[Tensor]:
         """The indices of the training samples that each client holds out as its local test set."""
-        return [tests[:0] for tests in self.client_tests] if self.given_tests else self.client_tests
+        if self.given_tests:  # no training sample is held out
+            return [tests.new_empty(0) for tests in self.client_tests]
+        return self.client_tests
 
     @property
     def whole(self) -> list[Shard]:
@@ -137,8 +139,10 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
     section = experiment.data
     check_partition(experiment, dataset)
     streams = Streams(experiment.split_seed)
-    ownership = find_owners(experiment, dataset)
-    owners = ownership.names if ownership is not None and len(ownership.names) == section.clients else ()
+    ownership = find_owners(experiment, dataset)  # the owner of each sample, and the names of the owners
+    client_names: tuple[str, ...] = ()
+    if ownership is not None and len(ownership.names) == section.clients:
+        client_names = ownership.names
 
     training, held_out = hold_out_for_server(experiment, dataset.labelled, ownership, streams)
     whole_shards = divide_into_shards(experiment, dataset, training, streams)
@@ -148,13 +152,13 @@ def _partition_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSk
         training = training[~torch.isin(training, torch.cat(tests))]
     counts = torch.tensor([len(shard) for shard in shards])
     class_counts = _class_counts(dataset, shards) if dataset.kind == "classes" else None
-    split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners)
+    split = ClientSplit(shards, tests, training, held_out, counts, class_counts, owners=client_names)
 
     # If the test set says to which client each sample belongs, it supplies the local test sets.
     test_owners = _find_test_owners(experiment, dataset)
-    are_owners_the_clients = owners == dataset.clients
-    if test_owners is not None and are_owners_the_clients:
-        split = replace(split, client_tests=_group_by_owner(test_owners, len(owners)), given_tests=True)
+    test_owner_names = dataset.clients
+    if test_owners is not None and test_owner_names == client_names:
+        split = replace(split, client_tests=_group_by_owner(test_owners, len(client_names)), given_tests=True)
     return dataset, split
 
 
@@ -164,16 +168,20 @@ def _group_by_owner(owner_of_sample: Tensor, owner_count: int) -> list[Tensor]:
     >>> _group_by_owner(torch.tensor([1, -1, 0, 1]), 2)
     [tensor([2]), tensor([0, 3])]
     """
-    sizes = (owner_of_sample + 1).bincount(minlength=owner_count + 1).tolist()
+    sizes = (owner_of_sample + 1).bincount(minlength=owner_count + 1).tolist()  # `bincount` cannot count -1
     _without_owner, *by_owner = owner_of_sample.argsort(stable=True).split(sizes)
     return list(by_owner)
 
 
 def _find_test_owners(experiment: Experiment, dataset: Dataset) -> Tensor | None:
-    """Return the owner int64[s] of each test sample, or -1, if the test set supplies the local test sets."""
+    """Return the owner int64[s] of each test sample, or -1, if the test set supplies the local test sets.
+
+    There are two sources. `dataset.test_owner` comes with the data's files, and is used only where it suits the run.
+    `dataset.test_client` exists if the user has explicitly given a test set for each client.
+    """
     owners_in_file = dataset.test_owner
     if owners_in_file is None or (owners_in_file < 0).all():
-        return dataset.test_client  # None, unless the user has given a test set for each client
+        return dataset.test_client
     # The scores of single clients have no noise, so a private run reports them only on request.
     is_private = experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none"
     if is_private or experiment.data.client_test:
@@ -185,8 +193,9 @@ def _find_test_owners(experiment: Experiment, dataset: Dataset) -> Tensor | None
 def _class_counts(dataset: Dataset, shards: list[Tensor]) -> Tensor:
     """Return int64[N, classes], the number of samples of each client and class."""
     classes = len(dataset.classes)
-    client = torch.repeat_interleave(torch.arange(len(shards)), torch.tensor([len(shard) for shard in shards]))
+    shard_sizes = torch.tensor([len(shard) for shard in shards])
+    client_of_sample = torch.arange(len(shards)).repeat_interleave(shard_sizes)
     y = dataset.y[torch.cat(shards)]
     has_label = y >= 0
-    flat_indices = (client * classes + y)[has_label]
-    return torch.bincount(flat_indices, minlength=len(shards) * classes).view(len(shards), classes)
+    cell_of_sample = client_of_sample * classes + y  # its position in the flattened result
+    return torch.bincount(cell_of_sample[has_label], minlength=len(shards) * classes).view(len(shards), classes)

@@ -7,6 +7,9 @@ The constructor lists the steps of building, which follow it in that order. The 
 queries, grouped by topic. Three of the components are easily confused: the *model* is the network with its loss, the
 *learner* can train it on a client's samples, and the *method* is the federated algorithm that calls the learner.
 
+Some conflicts between settings show only in the built components. `check_combinations(..., built=self)` reads the
+attributes that exist so far and skips the other checks, so it can be called at any step.
+
 A *row* is a flat vector that a client sends. There are N clients, n of them in a block, and a model has d values.
 """
 
@@ -97,6 +100,9 @@ class Components:
         owners: The names of the clients, if the data has them.
     """
 
+    experiment: Experiment
+    probe: ProbeResult
+    learner: Learner
     owners: tuple[str, ...] = ()
 
     def __init__(
@@ -118,23 +124,14 @@ class Components:
         with reporting_conflicts(unresolved, built=self):  # if building fails, conflicting settings may be the cause
             method_class = registry.declared_class("method", unresolved.training.effective_method.name)
             self.method_traits: Traits = method_class.traits
-
-            # 1. The model and its trainer.
-            self.learner, self.experiment = self._build_learner(unresolved, example_data, counts, probe, on_host)
-
-            # 2. The participants, and how they communicate.
-            self.participants = Participants(self.experiment, counts, self.streams)
+            model = self._build_and_probe_model(unresolved, example_data, probe, on_host)
+            self._add_learner(unresolved, model, example_data, counts, on_host)
+            self.participants: Participants = Participants(self.experiment, counts, self.streams)
             self.run_info = build_run_info(unresolved, example_data, counts, class_counts, self.streams)
-            self.compressor: Compressor = self._build("compression", unresolved.training.compression)
-            if unresolved.compresses and not self.compressor.error_feedback and not self.run_info.gossip:
-                self.run_info = replace(self.run_info, lossy_updates=True)
-
-            # 3. The method, which resolves its own parameters.
-            self.method = build_method(unresolved, self.run_info, self.learner, counts)
+            self._add_compressor(unresolved)
+            self.method: Method = build_method(unresolved, self.run_info, self.learner, counts)
             self.experiment = resolve_method_parameters(self.experiment, self.method, self.method_traits.resolves)
             self.function_setup = function_setup(unresolved, method_class, self.method, self.learner, counts)
-
-            # 4. The other components.
             self._add_rule(unresolved)
             self._add_privacy_mechanism(unresolved, counts)
             self._add_attack(unresolved, counts)
@@ -146,28 +143,30 @@ class Components:
             start_on_device(self.method, self.learner.device)
         check_combinations(unresolved, built=self)
 
-    def _build_probed_model(
-        self, unresolved: Experiment, example_data: Dataset, given_probe: ProbeResult | None, on_host: bool
-    ) -> tuple[Model, ProbeResult]:
-        """Build the model, and try it on some samples unless that has been done."""
-        # The custom code of a GPU run is probed beforehand. Any other model is probed by `build_model`.
-        earlier_probe = given_probe or probe_for_gpu(unresolved, example_data, self.streams)
-        model = build_model(unresolved, example_data, self.streams, earlier_probe, building_device(unresolved, on_host))
+    def _build_and_probe_model(
+        self, unresolved: Experiment, example_data: Dataset, probe: ProbeResult | None, on_host: bool
+    ) -> Model:
+        """Return the model, and record in `self.probe` what trying it has shown, here or in another process."""
+        if probe is None:
+            probe = probe_for_gpu(unresolved, example_data, self.streams)  # None unless a GPU run has custom code
+        device = building_device(unresolved, on_host)
+        model = build_model(unresolved, example_data, self.streams, probe, device)  # tries it if there is no probe
         if self.method_traits.one_shot:  # the model is not trained, and so not measured
             model = model.replace(metrics={})
         self.alternates = model.alternates
-        if self.alternates != self.method_traits.alternating:
+        method_trains_gan = self.method_traits.alternating
+        if self.alternates != method_trains_gan:
             check_combinations(unresolved, built=self)  # raises, as a GAN and a classifier need different methods
-        if earlier_probe is not None:
-            return model, earlier_probe
-        engine, engine_reason = engine_of(unresolved, model, example_data)
-        return model, ProbeResult.of(model, engine, engine_reason)
+        if probe is None:
+            engine, engine_reason = engine_of(unresolved, model, example_data)
+            probe = ProbeResult.of(model, engine, engine_reason)
+        self.probe = probe
+        return model
 
-    def _build_learner(
-        self, unresolved: Experiment, example_data: Dataset, counts: Tensor, probe: ProbeResult | None, on_host: bool
-    ) -> tuple[Learner, Experiment]:
-        """Set `probe` and `engine`. Return the learner, and the experiment as far as its model resolves it."""
-        model, self.probe = self._build_probed_model(unresolved, example_data, probe, on_host)
+    def _add_learner(
+        self, unresolved: Experiment, model: Model, example_data: Dataset, counts: Tensor, on_host: bool
+    ) -> None:
+        """Build the learner, and resolve the settings that depend on the model, such as the size of a block."""
         self.engine: str = self.probe.engine
         self.engine_reason: str = self.probe.engine_reason
         samples_per_client = float(counts.double().mean())
@@ -175,7 +174,15 @@ class Components:
         learner = build_learner(experiment, model, self.engine, example_data, samples_per_client, on_host)
         if self.custom_components:
             learner = watch_learner(learner)  # records which settings the custom code uses, for a note on the others
-        return learner, resolve_for_model(experiment, model, self.probe, example_data, samples_per_client)
+        self.experiment = resolve_for_model(experiment, model, self.probe, example_data, samples_per_client)
+        self.learner = learner
+
+    def _add_compressor(self, unresolved: Experiment) -> None:
+        """Build the compressor, and inform the later components if a part of each update is lost for good."""
+        self.compressor: Compressor = self._build("compression", unresolved.training.compression)
+        sends_remainder_later = self.compressor.error_feedback or self.run_info.gossip
+        if unresolved.compresses and not sends_remainder_later:
+            self.run_info = replace(self.run_info, lossy_updates=True)
 
     def _add_rule(self, unresolved: Experiment) -> None:
         """Build the rule inside its wrappers, and resolve `aggregation.f` to a number that it can tolerate."""
@@ -184,6 +191,7 @@ class Components:
         for wrapper in unresolved.aggregation.wrappers:
             rule = self._build("rule_wrapper", wrapper, inner=rule)
         self.rule: Rule = rule
+        # The network is built only if f depends on it; a run with a server has none.
         self.experiment = with_byzantine_bound(
             self.experiment, rule, self.participants, get_network=lambda: self.network
         )
@@ -200,7 +208,7 @@ class Components:
     def _add_attack(self, unresolved: Experiment, counts: Tensor) -> None:
         """Build the attack, which alone knows the Byzantine clients, and the method with which these train."""
         attack_run_info = replace(self.run_info, byzantine=self.byzantine)
-        attach_old_learner(attack_run_info, self.learner)
+        attach_old_learner(attack_run_info, self.learner)  # attacks written for earlier versions look for it there
         self.attack: Attack = self._build(
             "attack", unresolved.byzantine.attack, run_info=attack_run_info, function_setup=self.function_setup
         )
@@ -312,7 +320,7 @@ class Components:
         return width
 
     def seeded(self, kind: str, *key: object) -> AbstractContextManager[None]:
-        """Return a context that seeds the global generators for custom code that runs outside the hooks."""
+        """Return a context that seeds the global generators for custom code outside a component's methods."""
         return seeded(kind, self.streams, *key) if self.custom_components else nullcontext()
 
     # Privacy
@@ -389,7 +397,8 @@ class Components:
 
     def evaluation_blocks(self, samples: int) -> list[slice]:
         """Cut a held-out set into the slices that are evaluated at a time, independently of the workers."""
-        return columns_of(samples, self.whole_batches(BLOCK))
+        samples_per_slice = self.whole_batches(BLOCK)
+        return columns_of(samples, samples_per_slice)  # consecutive slices of range(samples)
 
     @lazy_property
     def evaluates_clients_together(self) -> bool:
@@ -397,8 +406,8 @@ class Components:
         has_custom_metrics = "model.loss" in self.custom_components or "model.metrics" in self.custom_components
         is_custom = has_custom_metrics or has_custom_hook(self.method, "evaluate")
         scores_single_samples = self.whole_batches(1) == 1
-        has_changing_attribute = bool(self.learner.model.remembers)
-        return scores_single_samples and not has_changing_attribute and not is_custom
+        needs_module_per_client = bool(self.learner.model.remembers)  # training changes a plain attribute
+        return scores_single_samples and not needs_module_per_client and not is_custom
 
     @property
     def evaluator_client_state(self) -> frozenset[str]:

@@ -62,11 +62,9 @@ class CustomEvaluation:
         # A direction is True if lower is better, and None if that is unknown.
         directions = {name: find_direction(function, name) for name in self.names if name != self.weight}
         self.measures = {name: SetScalar(lower_is_better) for name, lower_is_better in directions.items()}
-        losses_last = sorted(self.measures, key=lambda name: MetricName(name).is_loss)
-        first_metric = losses_last[0] if losses_last else ""
-        self.leading: str = declared_by(function, "leading", first_metric)
         known_directions = {name: lower for name, lower in directions.items() if lower is not None}
         self.evaluator = Evaluator(self._evaluate_state, known_directions)
+        self.leading: str = declared_by(function, "leading", _default_leading_metric(list(self.measures)))
 
     def _try_initial_model(self, components: Components, dataset: Dataset) -> Mapping[str, float]:
         device = self._model.device
@@ -90,9 +88,9 @@ class CustomEvaluation:
         """Call the function with a new module, so that nothing that it caches or changes reaches another call."""
         module = self._model.module_at(state["model"])
         tensors = list_module_tensors(module)
-        initial_values = self._model.first_kept
+        initial_local_tensors = self._model.first_kept
         for name in self._model.local_statistics:  # these buffers stay with the clients, so the state lacks them
-            tensors[name].copy_(initial_values[name])
+            tensors[name].copy_(initial_local_tensors[name])
         with self._model.guard_frozen(KEY, module):
             return self.evaluate_module(module, eval_data)
 
@@ -113,16 +111,30 @@ class CustomEvaluation:
                 f"{KEY} returned {new_names[0]!r}, which its first result lacked; always return the same keys, with "
                 "None where a metric is undefined"
             )
-        optional_weight = []
-        if self.weight is not None:
-            weight = result.get(self.weight, nan)
-            if not 0 <= weight < inf:
-                raise FedgenError(f"{KEY} returned the weight {self.weight!r} = {weight}; it must be 0 or more")
-            optional_weight.append(weight)
-        return {
-            name: measure(torch.tensor([result.get(name, nan), *optional_weight], dtype=torch.float64), y)
-            for name, measure in self.measures.items()
-        }
+        weight = self._read_weight(result)
+        per_sample = {}
+        for name, repeat_per_sample in self.measures.items():
+            value = result.get(name, nan)
+            columns = [value] if weight is None else [value, weight]
+            per_sample[name] = repeat_per_sample(torch.tensor(columns, dtype=torch.float64), y)
+        return per_sample
+
+    def _read_weight(self, result: Mapping[str, float]) -> float | None:
+        """Return the weight of a result, or None if the function declares none."""
+        if self.weight is None:
+            return None
+        weight = result.get(self.weight, nan)
+        if not 0 <= weight < inf:
+            raise FedgenError(f"{KEY} returned the weight {self.weight!r} = {weight}; it must be 0 or more")
+        return weight
+
+
+def _default_leading_metric(names: list[str]) -> str:
+    """Return the first metric that is not a loss, or else the first loss; "" if there are no names."""
+    for name in names:
+        if not MetricName(name).is_loss:
+            return name
+    return names[0] if names else ""
 
 
 def _check_declarations(function: object, names: tuple[str, ...]) -> None:
@@ -132,7 +144,8 @@ def _check_declarations(function: object, names: tuple[str, ...]) -> None:
     if not metrics:
         raise SettingError(f'{KEY} returned no metric; return one, as in {{"f1": f1}}')
     for name in metrics:
-        if not name or MetricName.of(name).measure != name:
+        without_prefix = MetricName.of(name).measure
+        if not name or name != without_prefix:
             raise SettingError(
                 f"{KEY} returns {name!r}; name it without a prefix such as train_, validation_, worst_ or client_, "
                 "which fedgen adds itself"

@@ -38,7 +38,8 @@ def load_function(key: str, setting: str | Choice | None, *arguments: str) -> Ca
         return None
     chosen = Choice.model_validate(setting)
     function: Callable[..., Any] = registry.import_object(key, chosen.name)
-    binding = bind(Convention(key, arguments), chosen.name, function, chosen.params)
+    expected_signature = Convention(key, arguments)
+    binding = bind(expected_signature, chosen.name, function, chosen.params)
     return partial(function, **binding.settings)
 
 
@@ -49,7 +50,7 @@ def load_fit(experiment: Experiment) -> Fit | None:
     why_cannot_send = _why_no_extras(experiment)
     if not why_cannot_send and not experiment.training.server:
         why_cannot_send = "nothing reads it; name a function as training.server"
-    return Fit(function, experiment.data.augment_dataset, why_cannot_send)
+    return Fit(function, experiment.data.augment_dataset, cannot_send=why_cannot_send)
 
 
 def load_personalise(experiment: Experiment) -> Fit | None:
@@ -57,7 +58,7 @@ def load_personalise(experiment: Experiment) -> Fit | None:
     function = load_function(key, experiment.training.personalise, "model", "loader", "context")
     if function is None:
         return None
-    return Fit(function, experiment.data.augment_dataset, "only training.fit can send", key)
+    return Fit(function, experiment.data.augment_dataset, cannot_send="only training.fit can send", key=key)
 
 
 def with_training_functions(
@@ -82,27 +83,32 @@ def _find_local_parameters(experiment: Experiment, learner: Learner) -> frozense
     """Return the names of the trained parameters that `model.local_tensors` keeps with the clients."""
     policy = learner.model.policy
     has_local_patterns = bool(policy.local)
-    must_send_all = bool(policy.why_sent) or experiment.training.effective_method.name != "sgd"
+    why_all_are_sent = policy.why_sent  # "" unless another setting forbids local parameters
+    must_send_all = bool(why_all_are_sent) or experiment.training.effective_method.name != "sgd"
     if not has_local_patterns or must_send_all:
         return frozenset()
     return frozenset(policy.local_parameters(learner.model.skeleton))
 
 
 def _build_server_step(experiment: Experiment, run_info: RunInfo, counts: Tensor) -> object:
-    """Build the step that calls `training.server`."""
+    """Build the step that calls `training.server`. The step loads that function itself."""
     training = experiment.training
     load_server_function = partial(load_function, "training.server", training.server, "model", "replies", "context")
     load_server_function()  # refuses an invalid function before the run
-    settings = SettingValues(experiment, path="", values={}, defaults={})
-    configures_aggregate = any(settings.is_set(key) for key in AGGREGATE_KEYS)
     return registry.plugin("server_step")(
         load=load_server_function,
         streams=run_info.streams,
         counts=counts,
         sends_weights=training.send_weights,
         hidden=_why_replies_are_hidden(experiment),
-        watches=configures_aggregate,  # to warn if the function discards that aggregate
+        watches=_configures_aggregate(experiment),  # whether to warn if the function discards the aggregate
     )
+
+
+def _configures_aggregate(experiment: Experiment) -> bool:
+    """Return whether the user has changed a setting that acts only through the aggregate, such as the rule."""
+    settings = SettingValues(experiment, path="", values={}, defaults={})  # dotted keys need only the experiment
+    return any(settings.is_set(key) for key in AGGREGATE_KEYS)
 
 
 def _why_no_extras(experiment: Experiment) -> str:

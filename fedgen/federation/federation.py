@@ -127,7 +127,11 @@ class Federation(Components):
             data = load_dataset(experiment)
         skew = experiment.data.feature_skew
         self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
-        data, client_split = _check_and_divide(experiment, data, client_split, self.feature_skew)
+        with reporting_conflicts(experiment):  # adds any conflicts between settings to an error
+            if client_split is None:
+                data, client_split = _check_and_divide(experiment, data, self.feature_skew)
+            else:
+                check_targets(experiment, data.dataset.targets)
         self.owners = client_split.owners
 
         # 2. The model, the method and the other components.
@@ -149,24 +153,31 @@ class Federation(Components):
         self.personalise = load_personalise(experiment)
 
         # 4. The tensors from which blocks are built.
-        all_shards = list(self.shards)
-        if self.root_indices is not None:
-            all_shards.append(self.root_indices)
-        self.counts = _count_samples(all_shards, client_split.counts)
+        self.counts = _count_samples(client_split, self.root_indices)
         if self.method_traits.gradients and not self.method_traits.own_data:
             check_batches(experiment, self.learner.model, self.counts.tolist(), self.root_indices)
         self._x = lazy_samples.on_device(data.x, self.learner.device)
         self._y = data.y.to(self.learner.device)
-        padding_index = len(self.dataset.y)  # `data.x` and `data.y` end with one sample of zeros
-        self._padded_shards = pad_sequence(all_shards, batch_first=True, padding_value=padding_index)
-        self._last_adaptation: Adaptation | None = None
+        self._padded_shards = self._pad_shards()
 
-        # 5. The user's functions that need samples for their trials.
+        # 5. Data poisoning and the user's test loop, which both need samples.
+        self._last_adaptation: Adaptation | None = None
         self._poisoning = self._prepare_custom_poisoning()
         self.custom_evaluation: CustomEvaluation | None = None
         if training.evaluate:
-            self.custom_evaluation = self._build_custom_evaluation(was_probed_elsewhere=probe is not None)
+            # Only the process that has tried the model calls the function, to learn which keys it returns.
+            was_tried_here = probe is None and self.probe.model_has_run
+            known_names = None if was_tried_here else self.probe.evaluation_keys
+            self.custom_evaluation = CustomEvaluation(self, self.dataset, known_names)
             self.probe = replace(self.probe, evaluation_keys=self.custom_evaluation.names)
+
+    def _pad_shards(self) -> Tensor:
+        """Return int64[N, m], the shards padded to one length. Any root samples of the server are one more row."""
+        shards = list(self.shards)
+        if self.root_indices is not None:
+            shards.append(self.root_indices)
+        padding_index = len(self.dataset.y)  # `_x` and `_y` end with one more sample, of zeros
+        return pad_sequence(shards, batch_first=True, padding_value=padding_index)
 
     def _prepare_custom_poisoning(self) -> SamplePoisoning:
         """Connect the attack to the samples of `training.compute_loss`, which are poisoned as they are read."""
@@ -175,12 +186,6 @@ class Federation(Components):
         poisoning.seed = self.streams.seed_for("attack.samples")
         prepare_poisoning(poisoning, self.attack, self.dataset)
         return poisoning
-
-    def _build_custom_evaluation(self, was_probed_elsewhere: bool) -> CustomEvaluation:
-        """Load `training.evaluate`. Only the process that probes the model calls it, to learn which keys it returns."""
-        if was_probed_elsewhere or not self.probe.model_has_run:
-            return CustomEvaluation(self, self.dataset, known_names=self.probe.evaluation_keys)
-        return CustomEvaluation(self, self.dataset)
 
     # The samples of a round
 
@@ -251,13 +256,17 @@ class Federation(Components):
         return self.synthetic.size_bytes
 
     # Data poisoning. An attack that `adapts` depends on the model, as does a backdoor that optimises its trigger.
+    # An `Adaptation` holds one model, the attack as adapted to it, and the held-out sets with that attack's trigger.
 
     def poisoned(self, block: Block) -> Block:
         """Return the block with the samples on which its Byzantine clients train."""
         byzantine = self.byzantine_among(block.clients, block.round)
         if not byzantine.any():
             return block
-        attack = self._adaptation_at(block.start[0]).attack if self.attack.adapts else self.attack
+        attack = self.attack
+        if attack.adapts:
+            first_clients_model = block.start[0]
+            attack = self._adaptation_at(first_clients_model).attack
         return attack.poison(block, byzantine.to(block.start.device))
 
     def _adaptation_at(self, row: Tensor) -> Adaptation:
@@ -285,7 +294,9 @@ class Federation(Components):
     @property
     def measures(self) -> Mapping[str, object]:
         """The loss and the metrics that are reported for held-out samples."""
-        return (self.custom_evaluation or self.learner.model).measures
+        if self.custom_evaluation is not None:
+            return self.custom_evaluation.measures
+        return self.learner.model.measures
 
     @property
     def leading_measure(self) -> str:
@@ -364,11 +375,12 @@ class Federation(Components):
         x, y = self.samples_at(self.client_validation[client])
         if not len(y):
             return x, y
-        skew_amounts = self.feature_skew.amounts(len(self.shards))
-        if len(skew_amounts) and skew_amounts[client]:
-            streams = Streams(self.experiment.split_seed)
-            x = skewed(self.dataset, x.cpu(), self.feature_skew, float(skew_amounts[client]), client, streams).to(x)
-        return x, y
+        amounts = self.feature_skew.amounts(len(self.shards))  # one per client; empty if there is no skew
+        if len(amounts) == 0 or amounts[client] == 0:
+            return x, y
+        streams = Streams(self.experiment.split_seed)
+        skewed_on_host = skewed(self.dataset, x.cpu(), self.feature_skew, float(amounts[client]), client, streams)
+        return skewed_on_host.to(x), y
 
     # The training samples as a whole, for evaluating a generator and for the report
 
@@ -434,29 +446,31 @@ class Federation(Components):
 
     @lazy_property
     def _custom_code_name(self) -> str:
-        return name_code_that_may_write(self.experiment, module_changes_itself=not self.learner.model.settled)
+        """The custom code that could change a frozen parameter, such as "the method 'my:Method'", or ""."""
+        changes_only_weights = self.learner.model.settled  # in training: parameters and running statistics
+        return name_code_that_may_write(self.experiment, module_changes_itself=not changes_only_weights)
 
 
-def _check_and_divide(
-    experiment: Experiment, data: Loaded, client_split: ClientSplit | None, skew: FeatureSkew
-) -> tuple[Loaded, ClientSplit]:
-    """Check the targets, and divide the samples unless `client_split` is given. All errors are reported together."""
+def _check_and_divide(experiment: Experiment, data: Loaded, skew: FeatureSkew) -> tuple[Loaded, ClientSplit]:
+    """Check the targets, and divide the samples among the clients. The errors of both are reported together."""
     errors = ErrorCollector()
     with errors.collecting():
         check_targets(experiment, data.dataset.targets)
-    with reporting_conflicts(experiment):
-        if client_split is not None:
-            errors.check()
-            return data, client_split
-        # `also` raises the errors so far, together with those of this call.
-        dataset, client_split = errors.also(lambda: divide_dataset(experiment, data.dataset, skew))
-        if dataset is not data.dataset:  # the feature skew has changed the samples
-            return Loaded.of(dataset), client_split
-        return data, client_split
+    if errors:
+        with errors.collecting():
+            divide_dataset(experiment, data.dataset, skew)  # only to find further errors
+        raise errors.error
+    dataset, client_split = divide_dataset(experiment, data.dataset, skew)
+    if dataset is not data.dataset:  # the feature skew has changed the samples
+        data = Loaded.of(dataset)
+    return data, client_split
 
 
-def _count_samples(shards: list[Tensor], reported_counts: Tensor) -> Tensor:
-    """Return the size of each shard. For the shards of other sites, which are empty here, use the reported counts."""
-    local_counts = torch.tensor([len(shard) for shard in shards], dtype=torch.int64)
-    reported_counts = torch.nn.functional.pad(reported_counts, (0, len(shards) - len(reported_counts)))
-    return torch.where(local_counts > 0, local_counts, reported_counts)
+def _count_samples(client_split: ClientSplit, root_indices: Tensor | None) -> Tensor:
+    """Return the number of samples of each client, followed by that of the server's root samples if it has any."""
+    local_counts = torch.tensor([len(shard) for shard in client_split.shards], dtype=torch.int64)
+    is_at_other_site = local_counts == 0
+    counts = torch.where(is_at_other_site, client_split.counts, local_counts)
+    if root_indices is None:
+        return counts
+    return torch.cat([counts, torch.tensor([len(root_indices)])])

@@ -60,7 +60,7 @@ def custom_model_keys(experiment: Experiment) -> list[str]:
 
 
 def _custom_loss_and_metric_keys(experiment: Experiment) -> list[str]:
-    return [key for key in custom_parts(experiment) if key.startswith("model.")]
+    return [key for key in custom_parts(experiment) if key in ("model.loss", "model.metrics")]
 
 
 def building_device(experiment: Experiment, on_host: bool) -> torch.device:
@@ -77,11 +77,16 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
     keys = custom_model_keys(experiment)
     if not keys:
         return None
-    if has_gpu(experiment.training.device):
-        with _comparable_kernels(), gpu_errors():
-            probe = _probe(experiment, dataset, streams, device_of(experiment.training.device))
-        release_gpu_memory()
-        return probe
+    if not has_gpu(experiment.training.device):
+        return _probe_on_host(experiment, dataset, streams, keys)
+    with _comparable_kernels(), gpu_errors():
+        probe = _probe(experiment, dataset, streams, device_of(experiment.training.device))
+    release_gpu_memory()
+    return probe
+
+
+def _probe_on_host(experiment: Experiment, dataset: Dataset, streams: Streams, keys: list[str]) -> ProbeResult:
+    """Try the custom code of the settings `keys` with its CUDA calls redirected, and note what remains untested."""
     gpu_note = f"{' and '.join(keys)} could not be tried on a GPU, as this process has none"
     try:
         with cuda_as_host():
@@ -97,7 +102,9 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
 def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: torch.device) -> ProbeResult:
     model = build_model(experiment, dataset, streams, device=device)
     traits = registry.declared_class("method", experiment.training.effective_method.name).traits
-    if model.alternates != traits.alternating:  # a GAN with a classifier's method, or the reverse
+    is_gan = model.alternates
+    method_trains_gan = traits.alternating
+    if is_gan != method_trains_gan:
         return ProbeResult.of(model, "sequential", engine_reason="")  # `Components` refuses this model and method
     training = experiment.training
     if training.precision == "bf16" and device != HOST and not training.fit and not is_debugging():
@@ -113,7 +120,9 @@ def _probe(experiment: Experiment, dataset: Dataset, streams: Streams, device: t
 def _comparable_kernels() -> Iterator[None]:
     """Compute in full float32, as trials compare results, and allow nondeterministic kernels without a warning."""
     before = Kernels.present()  # torch's global flags for precision and determinism
-    replace(Kernels.of("cuda", "float32"), warns=True).set()  # such a kernel then warns instead of raising
+    deterministic = Kernels.of(device="cuda", precision="float32")
+    lenient = replace(deterministic, warns=True)  # a nondeterministic kernel warns instead of raising
+    lenient.set()
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", ".*deterministic")

@@ -68,16 +68,20 @@ def frozen_dtype_of(experiment: Experiment, shared_weights: SharedWeights | None
     requested: torch.dtype = getattr(torch, experiment.model.frozen_dtype)
     if shared_weights is None:  # only a model of transformers that the user has loaded has them
         return requested
-    if requested != torch.float32:
-        return requested
     users_module = shared_weights.original
-    if not _has_frozen_matrix(users_module):
-        return requested
-    autocast_dtypes = (torch.bfloat16,) if has_gradients else (torch.bfloat16, torch.float16)
-    for weight in _weights_that_need_float32(experiment, users_module).values():
-        if weight.dtype in autocast_dtypes:
-            return weight.dtype
+    if requested == torch.float32 and _has_frozen_matrix(users_module):
+        return _find_autocast_dtype(experiment, users_module, has_gradients)
     return requested
+
+
+def _find_autocast_dtype(experiment: Experiment, module: nn.Module, has_gradients: bool) -> torch.dtype:
+    """Return the 16-bit dtype in which the user has loaded the module, if the method can use it; otherwise float32."""
+    for weight in _trained_or_adapted_weights(experiment, module).values():
+        if weight.dtype == torch.bfloat16:
+            return torch.bfloat16
+        if weight.dtype == torch.float16 and not has_gradients:  # gradients would underflow in float16
+            return torch.float16
+    return torch.float32
 
 
 def check_dtypes(experiment: Experiment, model: Model) -> None:
@@ -85,7 +89,7 @@ def check_dtypes(experiment: Experiment, model: Model) -> None:
     runs_under_autocast = model.frozen_dtype != torch.float32
     if runs_under_autocast:
         return
-    for name, weight in _weights_that_need_float32(experiment, model.skeleton).items():
+    for name, weight in _trained_or_adapted_weights(experiment, model.skeleton).items():
         if weight.dtype == torch.float32:
             continue
         lora_advice = "" if _has_frozen_matrix(model.skeleton) else 'model.trained = "lora" and '
@@ -99,14 +103,13 @@ def _has_frozen_matrix(module: nn.Module) -> bool:
     return any(weight.dim() > 1 and not weight.requires_grad for weight in module.parameters())
 
 
-def _weights_that_need_float32(experiment: Experiment, module: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the trained weights, and those whose outputs are added to an adapter's without autocast.
-
-    An adapter is a parametrisation, so the frozen weight that it adapts has a name that ends in ".original".
-    """
-    has_adapters = experiment.model.trained.name in ("lora", "subspace") and experiment.training.precision == "float32"
-    return {
-        name: weight
-        for name, weight in module.named_parameters()
-        if weight.requires_grad or (has_adapters and name.endswith(".original"))
-    }
+def _trained_or_adapted_weights(experiment: Experiment, module: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the trained weights, and those whose outputs are added to an adapter's without autocast."""
+    has_adapters = experiment.model.trained.name in ("lora", "subspace")
+    uses_float32 = experiment.training.precision == "float32"
+    weights = {}
+    for name, weight in module.named_parameters():
+        is_adapted = has_adapters and name.endswith(".original")  # torch's name for a weight under a parametrisation
+        if weight.requires_grad or (is_adapted and uses_float32):
+            weights[name] = weight
+    return weights

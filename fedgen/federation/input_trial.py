@@ -58,8 +58,11 @@ def has_custom_networks(experiment: Experiment) -> bool:
 class InputTrial:
     """Answers a reader's questions, and builds the user's module only if an answer needs it.
 
-    With `data.encoder`, the module is that encoder, followed by the model if that is the user's too. `remarks` tell the
-    user how the samples were converted.
+    With `data.encoder`, the module is that encoder, followed by the model if that is the user's too.
+
+    Attributes:
+        remarks: Notes for the user on how the samples were converted.
+        was_tried: Whether an answer has needed the module, and so depends on it.
     """
 
     def __init__(self, experiment: Experiment) -> None:
@@ -69,6 +72,7 @@ class InputTrial:
         self._model_name = f"model.name {experiment.model.name!r}"
         self._first_module_name = self._model_name if encoder is None else f"data.encoder {encoder.name!r}"
         self.remarks: tuple[str, ...] = ()
+        self.was_tried = False
 
     @property
     def cache_key(self) -> str:
@@ -77,14 +81,10 @@ class InputTrial:
         float_setting = _find_setting_that_needs_floats(experiment)
         return repr((experiment.model.loss, float_setting, needs_classes(experiment), experiment.training.fit is None))
 
-    @property
-    def was_tried(self) -> bool:
-        """Whether the answers depend on the module."""
-        return "_module" in vars(self)  # where the lazy property stores it
-
     @lazy_property
     def _module(self) -> nn.Module | None:
         """The module to try. It is None for a GAN, and if it cannot be built, which a later step reports."""
+        self.was_tried = True
         try:
             with own_global_generators():
                 module = self._build_module()
@@ -95,9 +95,11 @@ class InputTrial:
         return module.cpu()
 
     def _build_module(self) -> object:
+        """Join the encoder and the user's model. If either is no torch module, neither is the result."""
         section = self._experiment.model
-        is_custom = has_custom_module(self._experiment)
-        model = registry.build("model", section.name, section.params) if is_custom else nn.Identity()
+        model: object = nn.Identity()  # in place of a built-in model, which fedgen fits to the samples
+        if has_custom_module(self._experiment):
+            model = registry.build("model", section.name, section.params)
         encoder_choice = self._experiment.data.encoder
         if encoder_choice is None or not isinstance(model, nn.Module):
             return model
@@ -111,7 +113,9 @@ class InputTrial:
         for training in (False, True):
             try:
                 with own_global_generators(), torch.no_grad():
-                    return self._module.train(training)(x[[0, 0]])
+                    module = self._module.train(training)
+                    first_sample_twice = x[[0, 0]]
+                    return module(first_sample_twice)
             except Exception:
                 raise_if_bug()
                 continue
@@ -126,29 +130,37 @@ class InputTrial:
 
     def _find_byte_form(self, x: Tensor) -> tuple[ByteForm, str]:
         """Return the form in which the module gets uint8 samples, and a remark if they are converted."""
-        scaling_remark = "so they are divided by 255 and given to it as float32 images with channels first"
-        if self._experiment.training.fit is not None:
-            scaling_remark += "; training.fit gets them so, and must not scale them again"
         if self._module is None:
             return "pixels", ""
-        if self._try_module(x) is None and self._takes_pixels(x):
+        takes_bytes = self._try_module(x) is not None
+        if not takes_bytes and self._takes_pixels(x):
             reason = f"{self._first_module_name} cannot take the uint8 samples of the data set"
-            return "pixels", f"{reason}, {scaling_remark}"
+            return "pixels", self._remark_on_pixels(reason)
         setting = _find_setting_that_needs_floats(self._experiment)
         if not setting:
             return "bytes", ""
+        if self._distinguishes_floats_from_bytes(x):  # as a module does that divides only uint8 samples by 255
+            reason = f"{setting} needs floats, which {self._model_name} treats differently from uint8 samples"
+            return "pixels", self._remark_on_pixels(reason)
+        return "floats", self._remark_on_floats(setting)
 
-        if not self._distinguishes_floats_from_bytes(x):
-            remark = f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"
-            if self._experiment.data.standardise is True:
-                remark += ", and are then standardised, so the module must not scale them again"
-            return "floats", remark
-        reason = f"{setting} needs floats, which {self._model_name} treats differently from uint8 samples"
-        return "pixels", f"{reason}, {scaling_remark}"
+    def _remark_on_pixels(self, reason: str) -> str:
+        remark = f"{reason}, so they are divided by 255 and given to it as float32 images with channels first"
+        if self._experiment.training.fit is not None:
+            remark += "; training.fit gets them so, and must not scale them again"
+        return remark
+
+    def _remark_on_floats(self, setting: str) -> str:
+        remark = f"{setting} needs floats, so the uint8 samples become float32 from 0 to 255"
+        if self._experiment.data.standardise is True:
+            remark += ", and are then standardised, so the module must not scale them again"
+        return remark
 
     def _distinguishes_floats_from_bytes(self, x: Tensor) -> bool:
         """Return whether the module takes uint8 samples like x, but does not give the same outputs for x.float()."""
-        ramp = torch.arange(x.numel()).remainder(256).to(x).view(x.shape)  # a black sample would hide a scale
+        # The values 0, 1, 2, ... replace those of x, as a black image would be the same at any scale.
+        values = torch.arange(x.numel()) % 256
+        ramp = values.to(x).view(x.shape)
         byte_outputs = self._try_module(ramp)
         float_outputs = self._try_module(ramp.float())
         if byte_outputs is None:
@@ -158,7 +170,8 @@ class InputTrial:
 
     def _takes_pixels(self, x: Tensor) -> bool:
         try:
-            return self._try_module(pixels(x.numpy(), "")) is not None
+            images = pixels(x.numpy(), where="")  # `where` serves only the error message
+            return self._try_module(images) is not None
         except SettingError:  # they are no images
             return False
 
@@ -183,19 +196,22 @@ class InputTrial:
 
 
 def _find_setting_that_needs_floats(experiment: Experiment) -> str:
-    """Return a setting that computes with the samples, or ""."""
+    """Return a setting that computes with the samples, as the subject of "... needs floats", or ""."""
     data = experiment.data
     if data.encoder is not None:  # the settings then act on its embeddings
         return ""
-    # A key completes the sentence "... needs floats".
-    has_trigger_value = "value" in experiment.byzantine.attack.params
-    settings = {
-        "data.standardise": data.standardise is True,
-        "data.augment": data.augment,
-        "data.feature_skew": data.feature_skew.name != "none",
-        "data.synthetic": data.synthetic.generator,
-        "aggregation.unlearning_samples": experiment.aggregation.unlearning_samples,
-        "training.wrappers": any(wrapper.name == "ggeur" for wrapper in experiment.training.wrappers),
-        "byzantine.attack, whose trigger has a `value` in the data's units,": has_trigger_value,
-    }
-    return next((key for key, is_set in settings.items() if is_set), "")
+    if data.standardise is True:
+        return "data.standardise"
+    if data.augment:
+        return "data.augment"
+    if data.feature_skew.name != "none":
+        return "data.feature_skew"
+    if data.synthetic.generator:
+        return "data.synthetic"
+    if experiment.aggregation.unlearning_samples:
+        return "aggregation.unlearning_samples"
+    if any(wrapper.name == "ggeur" for wrapper in experiment.training.wrappers):
+        return "training.wrappers"
+    if "value" in experiment.byzantine.attack.params:
+        return "byzantine.attack, whose trigger has a `value` in the data's units,"
+    return ""
