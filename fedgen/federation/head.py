@@ -6,7 +6,6 @@ The *head* is the last layer. The trial *traces* one forward pass, and takes the
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from copy import deepcopy
 from functools import partial
 
 from torch import nn
@@ -15,6 +14,7 @@ from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
+from fedgen.custom.module_copy import deep_copy
 from fedgen.custom.moving import criterion_on
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError, suggest
@@ -57,7 +57,7 @@ def trace_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> s
     if not [*module.parameters()]:  # which is refused later
         return set()
     try:
-        names = _run_trial(experiment, dataset, deepcopy(module))
+        names = _run_trial(experiment, dataset, deep_copy(module))
     except Exception as error:
         raise_if_bug()
         raise SettingError(
