@@ -57,7 +57,7 @@ def _takes_model_tokenizer(experiment: Experiment, snapshot: HubSnapshot) -> boo
     if names_custom_code(name):
         return False  # the data set keeps the user's tokenizer, which cannot be compared
     if registry.is_pretrained(name):
-        folder = str(HubSnapshot.of(name, dataset.params["revision"]).folder)
+        folder = str(HubSnapshot.of(name, dataset.params["revision"], weights=False).folder)
         vocabulary = from_folder("AutoTokenizer", folder).get_vocab()
         model_vocabulary = from_folder("AutoTokenizer", str(snapshot.folder)).get_vocab()
         if vocabulary == model_vocabulary:

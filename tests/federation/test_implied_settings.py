@@ -1,0 +1,29 @@
+"""The settings of a data set that follow from a pretrained model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from fedgen import Experiment
+from fedgen.data import hub
+from fedgen.federation import implied_settings
+
+
+def test_planning_compares_vocabularies_without_large_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    asks_for_weights = []
+
+    def fetch(name: str, revision: str | None, weights: bool) -> hub.HubSnapshot:
+        asks_for_weights.append(weights)
+        return hub.HubSnapshot(name, "0" * 40, tmp_path)
+
+    monkeypatch.setattr(hub, "_of_hub", fetch)
+    monkeypatch.setattr(implied_settings, "from_folder", Mock())  # all tokenizers have the same vocabulary
+    dataset = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "tokenizer": "owner/large"}
+    experiment = Experiment(data={"dataset": dataset}, model={"name": "owner/small"})
+    snapshot = hub.HubSnapshot("owner/small", "1" * 40, tmp_path)
+    with hub.without_loading_large_models():
+        assert implied_settings.tokenizer_settings(experiment, snapshot) == {}
+    assert asks_for_weights == [False]
