@@ -65,6 +65,7 @@ def measure_run(experiment: Experiment) -> RunSize | None:
     connection = connect(runtime.address, workers=1)
     try:
         experiment = resolve_device(experiment, int(connection.ray.cluster_resources().get("GPU", 0)))
+        # An autoscaling cluster may have no worker node yet. Any other node then stands for them.
         nodes = _worker_nodes(connection.ray) or [Node.of(connection.ray.nodes()[0], workers=1)]
     finally:
         disconnect(connection)
@@ -105,6 +106,7 @@ def follow_cluster(size: RunSize, unfinished: int) -> Capacity:
     connection = connect(size.address, workers=1)
     try:
         ray = connection.ray
+        # `workers` is only the answer for workers that need no CPU.
         fitting_workers = WorkerPlaces(ray, size.cpus, size.workers_per_gpu).places(workers=0)
         limit_by_workers = max(1, fitting_workers // size.workers)
         cluster_bytes = sum(node.memory_bytes + node.store_bytes for node in _worker_nodes(ray))
@@ -138,17 +140,23 @@ def _worker_nodes(ray: ModuleType) -> list[Node]:
 def _bytes_of_run(experiment: Experiment, node: Node) -> tuple[int, int]:
     """Estimate the memory of a run's coordinator, and of its share of the cluster if it has one worker."""
     # Only sizes are needed, so skip the trial forward pass of a custom model, which may need a GPU.
-    probe = ProbeResult.without_trial("") if custom_model_keys(experiment) else None
+    probe = ProbeResult.without_trial(note="") if custom_model_keys(experiment) else None
     federation = Federation(experiment, probe=probe, on_host=True)
     if federation.method_traits.own_server:  # a Flower app, whose data and model are unknown
         return PROCESS_BYTES, PROCESS_BYTES
-    state = loop_of(experiment).initial_handles(federation)
-    layout = federation.method.layout
-    models_per_client = kept_rows(federation)  # the size of the state that a client keeps between rounds
-    client_bytes = ceil(models_per_client * experiment.data.clients * layout.size * layout.dtype.itemsize)
-    state_bytes = sum(value.nbytes for value in state.values())
+    state = loop_of(experiment).initial_handles(federation)  # the coordinator's tensors by name
+    state_bytes = sum(tensor.nbytes for tensor in state.values())
+    client_bytes = _client_bytes(federation, experiment.data.clients)
     on_head = PROCESS_BYTES + federation.data.dataset_bytes + STATE_COPIES * state_bytes + client_bytes
+
     first_round = -federation.method.setup_rounds  # setup rounds have negative numbers
     needs = needs_of(federation, state, first_round, [node])
-    in_object_store = needs.per_node + needs.spread
+    in_object_store = needs.per_node + needs.spread  # what every node holds, and what is divided among them
     return on_head, max(1, needs.per_worker + in_object_store)
+
+
+def _client_bytes(federation: Federation, clients: int) -> int:
+    """Return the size of the state that all clients keep between rounds."""
+    layout = federation.method.layout
+    models_per_client = kept_rows(federation)
+    return ceil(models_per_client * clients * layout.size * layout.dtype.itemsize)

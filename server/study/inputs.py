@@ -46,8 +46,9 @@ def _explicit_tables(experiment: Experiment) -> Table:
     if "device" in experiment.training.model_fields_set:
         explicit["training"]["device"] = experiment.training.device
     # The default optimiser depends on the method, so compare it with the one that this method suggests.
-    suggested = with_default_optimizer({"method": experiment.training.method}, experiment.model)
-    if experiment.training.optimizer != TrainingSection.model_validate(suggested).optimizer:
+    default_training = with_default_optimizer({"method": experiment.training.method}, experiment.model)
+    default_optimizer = TrainingSection.model_validate(default_training).optimizer
+    if experiment.training.optimizer != default_optimizer:
         explicit["training"]["optimizer"] = tables["training"]["optimizer"]
     return experiment.old.restored(explicit, changed={})  # under the deprecated keys, if the user wrote those
 
@@ -66,24 +67,27 @@ def with_study_defaults(tables: Table) -> Table:
     }
 
 
-def replace_objects_in_value_lists(table: object, held: list[HeldObject], key: str = "") -> object:
+def replace_objects_in_value_lists(argument: object, held: list[HeldObject]) -> object:
     """Replace the Python objects in {dotted key: list of values}, or in a list of such tables, by their names.
 
-    Objects without an import path are added to `held`. `key` is the dotted key of `table` in recursive calls.
+    Objects without an import path are added to `held`.
     """
-    if isinstance(table, Mapping):
-        return {
-            name: replace_objects_in_value_lists(each, held, f"{key}.{name}" if key else name)
-            for name, each in table.items()
-        }
-    if not isinstance(table, list | tuple):
-        return table
-    if not key:  # a list of tables, as `zip` takes
-        return [replace_objects_in_value_lists(each, held) for each in table]
-    names = [replace_objects_by_names(value, held, key) for value in table]
+    if isinstance(argument, list | tuple):  # several tables, as `zip` takes
+        return [replace_objects_in_value_lists(table, held) for table in argument]
+    if isinstance(argument, Mapping):
+        return {key: _replace_objects_under(key, values, held) for key, values in argument.items()}
+    return argument
+
+
+def _replace_objects_under(key: str, values: object, held: list[HeldObject]) -> object:
+    if isinstance(values, Mapping):  # the key continues in a nested table
+        return {name: _replace_objects_under(f"{key}.{name}", nested, held) for name, nested in values.items()}
+    if not isinstance(values, list | tuple):  # such as the count of a random search
+        return values
+    names = [replace_objects_by_names(value, held, key) for value in values]
     if key.startswith("data"):
-        _check_data_sets_differ(key, table, names)
-    return names if isinstance(table, list) else tuple(names)
+        _check_data_sets_differ(key, values, names)
+    return names if isinstance(values, list) else tuple(names)
 
 
 def _check_data_sets_differ(key: str, data_sets: Sequence[object], names: Sequence[object]) -> None:

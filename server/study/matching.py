@@ -54,6 +54,7 @@ class StoredRuns:
         if not self._settings_by_name:
             return list(planned)
         runs = [self._run_with_earlier_defaults(run) for run in planned]
+        # Each planned run takes its best match that is still free.
         names: dict[int, str] = {}
         for position, name in self._find_matches(runs):
             if position not in names and name not in names.values():  # a stored run serves only one planned run
@@ -72,10 +73,10 @@ class StoredRuns:
             return experiment
         tables = experiment.model_dump()
         swept_keys = list(result_affecting_settings(swept))
-        earlier = completion.with_earlier_defaults(tables, self._earlier_defaults, chosen=swept_keys)
-        changed = {name: table for name, table in earlier.items() if table != tables[name]}
-        result = experiment.replace(**changed)
-        if "model" in changed:
+        earlier_tables = completion.with_earlier_defaults(tables, self._earlier_defaults, chosen=swept_keys)
+        changed_tables = {name: table for name, table in earlier_tables.items() if table != tables[name]}
+        result = experiment.replace(**changed_tables)
+        if "model" in changed_tables:
             return result
         # `replace` also fills in defaults inside an unchanged model, which would change the id.
         return result.model_copy(update={"model": experiment.model})

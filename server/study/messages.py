@@ -74,9 +74,9 @@ class MessageSender(Observer):
     its workers' output do not reach observers, so `run_job` passes these to the methods `on_...`.
     """
 
-    def __init__(self, name: str, connection: Connection, hides_test: bool = False) -> None:
+    def __init__(self, name: str, connection: Connection, hides_test_metrics: bool = False) -> None:
         self.name = name
-        self.hides_test = hides_test
+        self.hides_test_metrics = hides_test_metrics
         self.connection = connection
         self.rounds = 0
         self._sent_at = 0.0
@@ -115,13 +115,13 @@ class MessageSender(Observer):
     def round(self, record: RoundRecord) -> None:
         if time.monotonic() - self._sent_at >= PROGRESS_INTERVAL_S:
             self._sent_at = time.monotonic()
-            metric = format_leading_metric(record.metrics, self.hides_test, self._leading_metric)
+            metric = format_leading_metric(record.metrics, self.hides_test_metrics, self._leading_metric)
             self.connection.send(Progress(self.name, record.round + 1, self.rounds, metric))
 
 
-def format_leading_metric(metrics: object, hides_test: bool = False, preferred: str = "") -> str:
+def format_leading_metric(metrics: object, hides_test_metrics: bool = False, preferred: str = "") -> str:
     """Format the leading metric, such as "accuracy 97.50 %"."""
     values_by_name = measures(metrics)
-    shown = [name for name in values_by_name if not (hides_test and MetricName.of(name).split == "test")]
+    shown = [name for name in values_by_name if not (hides_test_metrics and MetricName.of(name).split == "test")]
     name = leading_metric(shown, preferred)
     return "" if name is None else format_metric(name, values_by_name[name])

@@ -94,14 +94,16 @@ def _stop_varying(sweep: Table, keys: Collection[str]) -> None:
         tables = [_without_keys(table, keys) for table in _as_tables(sweep.get(name))]
         if not tables:
             continue
-        if isinstance(sweep[name], list):
-            with_settings = [table for table in tables if _has_settings(table)]
-            is_each_table_a_run = name == "list"
-            sweep[name] = tables if is_each_table_a_run and with_settings else with_settings
-        elif _has_settings(tables[0]):  # the file has a single table
-            sweep[name] = tables[0]
-        else:
+        remaining = [table for table in tables if _has_settings(table)]
+        is_single_table = not isinstance(sweep[name], list)
+        if is_single_table and remaining:
+            sweep[name] = remaining[0]
+        elif is_single_table:
             del sweep[name]
+        elif name == "list" and remaining:
+            sweep[name] = tables  # including the empty ones
+        else:
+            sweep[name] = remaining
 
 
 def _without_keys(table: Mapping[str, object], keys: Collection[str]) -> Table:

@@ -9,10 +9,9 @@ from __future__ import annotations
 import hashlib
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import MOST_SHOWN, SettingError
@@ -24,8 +23,6 @@ from fedgen.server.study.table import Sweep, parse_sweep
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
 MAX_NAME_LENGTH = 120
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -53,18 +50,29 @@ def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[P
     """Validate and return the distinct runs of a sweep, seed by seed. `tables` must not include [sweep]."""
     common = _with_defaults(tables, source)
     runs: dict[str, PlannedRun] = {}
-    all_points = list(enumerate_points(sweep, common))
-    for name, point, experiment in _apply_to_points(tables, all_points, sweep, source, make=experiment_of):
+    named_points = _name_points(list(enumerate_points(sweep, common)), sweep)
+    errors = _PointErrors(source)
+    for name, point in named_points:
+        try:
+            experiment = _build_experiment(tables, source, point)
+        except SettingError as error:
+            errors.add(name, error)
+            continue
         run_id = compute_run_id(experiment, experiment.federation.rounds)
         if run_id in runs:
             runs[run_id] = _with_other_label(runs[run_id], experiment.experiment.label)
         else:
             runs[run_id] = PlannedRun(run_id, _folder_prefix(name) + run_id, point, experiment)
+    errors.raise_if_any(len(named_points))
     check_conditions(sweep, common, (run.experiment for run in runs.values()), source)
     check_labels(sweep, common, (run.experiment for run in runs.values()), source)
     if not runs:
         raise _nothing_left(source)
     return list(runs.values())
+
+
+def _build_experiment(tables: Tables, source: str, point: Point) -> Experiment:
+    return experiment_of(deepcopy(dict(tables)), source, deepcopy(dict(point)))  # it changes its arguments
 
 
 def _with_other_label(run: PlannedRun, label: str) -> PlannedRun:
@@ -79,48 +87,52 @@ def precheck_sweep(tables: Tables, source: str) -> None:
         return
     base = {name: table for name, table in tables.items() if name != "sweep"}
     sweep = parse_sweep(tables.get("sweep", {}), source)
-    # With conditions, a misspelt name may be in a run that is skipped, and deciding that needs torch. One in `base`
-    # concerns the runs whatever the conditions are, so the check continues to report it.
+    # Deciding which runs the conditions leave needs torch. With conditions, only an error in `base` is thus certain.
     has_conditions = sweep.when or sweep.skip
     if has_conditions and _has_valid_names(base, source):
         return
     without_seeds = sweep.model_copy(update={"seeds": None})
-    _apply_to_points(base, list(enumerate_points(without_seeds, base)), without_seeds, source, make=_check_names)
+    named_points = _name_points(list(enumerate_points(without_seeds, base)), without_seeds)
+    errors = _PointErrors(source)
+    for name, point in named_points:
+        try:
+            _check_names(base, source, point)
+        except SettingError as error:
+            errors.add(name, error)
+    errors.raise_if_any(len(named_points))
 
 
 def _check_names(tables: Table, source: str, point: Point) -> None:
-    with_overrides(tables, source, point)  # before torch is imported, this raises SettingError for unknown names
+    """Raise SettingError for unknown names, as `with_overrides` does until torch is imported."""
+    with_overrides(deepcopy(tables), source, deepcopy(point))
 
 
 def _has_valid_names(tables: Table, source: str) -> bool:
     try:
-        _check_names(deepcopy(tables), source, point={})
+        _check_names(tables, source, point={})
     except SettingError:
         return False
     return True
 
 
-def _apply_to_points(
-    tables: Tables, all_points: Sequence[Point], sweep: Sweep, source: str, make: Callable[[Table, str, Point], T]
-) -> list[tuple[str, Point, T]]:
-    """Call make(tables, source, point) for each point, and return (name, point, result) of each.
+class _PointErrors:
+    """Collects the errors of all points, so that one message can list each error once."""
 
-    Raises one SettingError with the errors of all points.
-    """
-    names = _name_points(all_points, short_names(sweep.varying_keys))
-    results = []
-    runs_by_error: dict[str, list[str]] = {}
-    for point, name in zip(all_points, names, strict=True):
-        try:
-            result = make(deepcopy(dict(tables)), source, deepcopy(point))  # it changes its arguments
-            results.append((name, point, result))
-        except SettingError as error:
-            for line in dict.fromkeys(str(error).removeprefix(f"{source}: ").splitlines()):
-                runs_by_error.setdefault(line, []).append(name)
-    if runs_by_error:
-        errors = _describe_errors(runs_by_error, run_count=len(all_points), has_valid_runs=bool(results))
-        raise SettingError(f"{source}: {errors}")
-    return results
+    def __init__(self, source: str) -> None:
+        self._source = source
+        self._names_by_error: dict[str, list[str]] = {}
+        self._invalid_count = 0
+
+    def add(self, point_name: str, error: SettingError) -> None:
+        self._invalid_count += 1
+        lines = str(error).removeprefix(f"{self._source}: ").splitlines()
+        for line in dict.fromkeys(lines):
+            self._names_by_error.setdefault(line, []).append(point_name)
+
+    def raise_if_any(self, point_count: int) -> None:
+        if self._names_by_error:
+            has_valid_runs = self._invalid_count < point_count
+            raise SettingError(f"{self._source}: {_describe_errors(self._names_by_error, point_count, has_valid_runs)}")
 
 
 def plan_first_run(tables: Tables, sweep: Sweep, source: str) -> tuple[str, Experiment]:
@@ -128,8 +140,8 @@ def plan_first_run(tables: Tables, sweep: Sweep, source: str) -> tuple[str, Expe
     point = next(enumerate_points(sweep, _with_defaults(tables, source)), None)
     if point is None:
         raise _nothing_left(source)
-    [name] = _name_points([point], short_names(sweep.varying_keys))
-    return name, experiment_of(deepcopy(dict(tables)), source, deepcopy(dict(point)))
+    name, _ = _name_points([point], sweep)[0]
+    return name, _build_experiment(tables, source, point)
 
 
 def _nothing_left(source: str) -> SettingError:
@@ -171,14 +183,19 @@ def short_id(identity: str, rounds: int) -> str:
     return hashlib.sha256(f"{identity} {rounds}".encode()).hexdigest()[:10]
 
 
-def _name_points(all_points: Sequence[Point], short_keys: Mapping[str, str]) -> list[str]:
-    """Name every point, such as "lr=0.1, seed=2", with labels that distinguish its values from those of the others."""
+def _name_points(all_points: Sequence[Point], sweep: Sweep) -> list[tuple[str, Point]]:
+    """Pair each point with a name, such as "lr=0.1, seed=2", that distinguishes its values from those of the others."""
+    short_keys = short_names(sweep.varying_keys)
     labels = {}
     for key in {key for point in all_points for key in point}:
         values = [point[key] for point in all_points if key in point]
         for value, label in zip(values, format_distinctly(values), strict=True):
             labels[key, as_hashable(value)] = f"{short_keys.get(key, key)}={label}"
-    return [", ".join(labels[key, as_hashable(value)] for key, value in point.items()) for point in all_points]
+    named_points = []
+    for point in all_points:
+        name = ", ".join(labels[key, as_hashable(value)] for key, value in point.items())
+        named_points.append((name, point))
+    return named_points
 
 
 def _folder_prefix(name: str) -> str:

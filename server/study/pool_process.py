@@ -47,16 +47,19 @@ class PoolProcess:
     def __init__(self, log: Path, threads: int, gpu: int | None, may_fork: bool = True) -> None:
         """Start the process with `start_process`. `may_fork=False` rules out only a direct fork."""
         self.gpu = gpu
-        ours, theirs = socket.socketpair()
-        self.connection = Connection(ours.detach())
         self.job: RunJob | None = None
         self.share = Share()
         self.has_loaded_data = False
+
+        # Record in which of the three ways `start_process` is going to start it.
         await_preloading()  # a fork would inherit the lock of an import in the background
         self.is_direct_fork = may_fork and can_fork(threads)
         inherits_current_code = self.is_direct_fork or has_fresh_server(threads)
         self.needs_verification = not inherits_current_code
         self.is_fork = self.is_direct_fork or fork_server(threads) is not None
+
+        ours, theirs = socket.socketpair()
+        self.connection = Connection(ours.detach())
         environment = None if gpu is None else environment_for_gpu(gpu)
         with theirs:
             self.process = start_process(theirs, log, threads, environment, may_fork)
@@ -121,7 +124,7 @@ def _serve(connection: int, log: Path, environment: Mapping[str, str]) -> None:
     os.environ.update(environment)
     output = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
     detach_descriptors(keep=lambda descriptor, _: descriptor in (connection, output))
-    for descriptor in (1, 2):
+    for descriptor in (1, 2):  # stdout and stderr
         os.dup2(output, descriptor)
     sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, closefd=False)

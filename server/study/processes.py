@@ -51,7 +51,7 @@ class RunJob:
         cluster: The Ray cluster that the study's program has joined, if any.
         accept_code: Whether a stored run may continue although the user's code has changed.
         writes_report: Whether the run gets a report when it ends.
-        hides_test: Whether test metrics are kept out of the progress messages.
+        hides_test_metrics: Whether test metrics are kept out of the progress messages.
         sources, variables: The hashes of the user's files and variables, for the run to record.
         gpus: The number of this machine's GPUs, of which the run may get one.
         study_project: Makes the `snapshot`. It is removed when the job is sent.
@@ -65,7 +65,7 @@ class RunJob:
     cluster: JoinedCluster | None = None
     accept_code: bool = False
     writes_report: bool = False
-    hides_test: bool = False
+    hides_test_metrics: bool = False
     sources: Mapping[Path, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
     gpus: int = 0
@@ -103,7 +103,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     from fedgen.server.run.changes import compared_by_study
     from fedgen.server.run.result import RunFailed, RunStopped
 
-    sender = MessageSender(job.name, connection, job.hides_test)
+    sender = MessageSender(job.name, connection, job.hides_test_metrics)
     try:
         _prepare(job)
         with (
@@ -127,7 +127,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
     if job.writes_report:
         with suppress_unless_bug():  # `fedgen report` draws it again, and says what is wrong
             write_report(job.folder)
-    metric = format_leading_metric(result.metrics, job.hides_test, preferred=result.leading)
+    metric = format_leading_metric(result.metrics, job.hides_test_metrics, preferred=result.leading)
     return Ended(job.name, result.state, result.message, metric)
 
 

@@ -34,7 +34,7 @@ class StudyProject:
         self._experiments = experiments
         self._search_path = search_path
         self._pickled_objects: dict[str, bytes] = {}  # by the references with which settings name them
-        self._verified_code = {""}  # "" stands for an experiment without custom code
+        self._verified_code: set[str] = set()
         for_cluster = any(map(uses_cluster, experiments))
         self.initial_snapshot = take_snapshot(experiments, search_path, for_cluster, for_forks=not for_cluster)
         self.sources = hash_modules(experiments)
@@ -62,15 +62,14 @@ class StudyProject:
         script_definitions = by_value(named_in_main(experiment))
         return replace(run_snapshot, main=script_definitions, objects=objects)
 
-    def verify(self, experiment: Experiment, try_there: Trial, interrupt: Interrupt) -> str:
+    def verify(self, experiment: Experiment, run_trial_in_process: Trial, interrupt: Interrupt) -> str:
         """Check that custom code gives the same results in a spawned process as here. Return a note, or "".
 
-        `try_there` runs a short trial in that process. Runs with the same custom code are checked only once. Raises
-        WorkerDiffers if the results differ.
+        Runs with the same custom code are checked only once. Raises WorkerDiffers if the results differ.
         """
         code = code_to_verify(experiment)
-        if code in self._verified_code:
+        if not code or code in self._verified_code:
             return ""
         self._verified_code.add(code)
         await_preloading()  # lets the imports in the background finish first
-        return Verification(experiment, interrupt).compare(try_there, self._snapshot_with_variables)
+        return Verification(experiment, interrupt).compare(run_trial_in_process, self._snapshot_with_variables)

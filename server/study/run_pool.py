@@ -53,7 +53,7 @@ class RunPool:
         self._is_stopping = False
         self._deaths_by_run: Counter[str] = Counter()
         self._fork_examiner = ForkExaminer()
-        self._has_noted_forks = False
+        self._has_reported_broken_fork = False
 
         # How members are started. A fork cannot use Ray if its parent has ever connected to it.
         self._may_fork = not (was_ever_connected() and any(map(may_use_ray, jobs)))
@@ -84,15 +84,19 @@ class RunPool:
         while busy := self._busy_members():
             if interrupt.requested and not self._is_stopping:
                 self._stop_runs()
-            ready = wait([member.connection for member in busy], POLL_INTERVAL_S)
-            for member in busy:
-                job = member.job
-                assert job is not None
-                if member.connection in ready:
-                    self._receive_from(member, job)
-                elif self._fork_examiner.is_stuck(member, job.experiment, self._interrupt):
-                    self._on_broken_fork(member, job)
+            self._attend_to(busy)
             self._follow_cluster()
+
+    def _attend_to(self, busy: Sequence[PoolProcess]) -> None:
+        """Wait briefly, then handle one message of each member that has any, and check whether the others hang."""
+        ready = wait([member.connection for member in busy], POLL_INTERVAL_S)
+        for member in busy:
+            job = member.job
+            assert job is not None
+            if member.connection in ready:
+                self._receive_from(member, job)
+            elif self._fork_examiner.is_stuck(member, job.experiment, self._interrupt):
+                self._on_broken_fork(member, job)
 
     def _start_member(self, gpu: int | None) -> PoolProcess:
         return PoolProcess(self.log, self.threads, gpu, self._may_fork)
@@ -194,8 +198,8 @@ class RunPool:
         """Kill it, and say why. The examiner has set `BROKEN_FORKS.symptom`, so all later processes are spawned."""
         member.kill()
         member.end()
-        if not self._has_noted_forks:
-            self._has_noted_forks = True
+        if not self._has_reported_broken_fork:
+            self._has_reported_broken_fork = True
             note = f"{BROKEN_FORKS.symptom}; the study continues without forks, with the same results"
             self.listener(TerminalMessage(job.name, note, is_note=True))
 

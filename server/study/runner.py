@@ -44,8 +44,8 @@ class StudyOptions:
         runs_at_once, accept_code: As in `fedgen.sweep`.
         search_path: The folders of the user's modules.
         part: (k, n) executes only the k-th of n shares of the runs.
-        by_label: Name runs by label and seed alone.
-        hides_test: Show no test metric, and write no comparison.
+        names_runs_by_label: Name runs by label and seed alone.
+        hides_test_metrics: Show no test metric, and write no comparison.
         is_expected: Selects the warnings that are not shown.
     """
 
@@ -53,13 +53,18 @@ class StudyOptions:
     search_path: Sequence[str] = ()
     accept_code: bool = False
     part: tuple[int, int] = (1, 1)
-    by_label: bool = False
-    hides_test: bool = False
+    names_runs_by_label: bool = False
+    hides_test_metrics: bool = False
     is_expected: IsExpected = lambda config, warning: False
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether this command executes only one of several parts."""
+        return self.part != (1, 1)
 
 
 class StudyRunner:
-    """Executes the planned `runs` of a study. With `writes_reports`, each gets an HTML report when it ends.
+    """Executes the planned `runs` of a study. With `writes_report_at_end`, each gets an HTML report.
 
     Attributes:
         refused: The name of a run that could not begin -> the reason.
@@ -72,14 +77,14 @@ class StudyRunner:
         options: StudyOptions,
         view: StudyView,
         interrupt: Interrupt,
-        writes_reports: bool,
+        writes_report_at_end: bool,
     ) -> None:
         self.index = index
         self.runs = runs
         self.options = options
         self.view = view
         self.interrupt = interrupt
-        self.writes_reports = writes_reports
+        self.writes_report_at_end = writes_report_at_end
         self.refused: dict[str, str] = {}
         self.experiments = {run.name: run.experiment for run in runs}
         self._warnings = LiveWarnings(len(runs))
@@ -116,14 +121,14 @@ class StudyRunner:
         """Execute `pending`, the subset of `runs` that is not done yet, and show the progress."""
         if not runs:
             return
-        on_gpus = (run.experiment for run in runs if device_name(run.experiment.training.device) != "cpu")
-        limiting_experiment = next(on_gpus, runs[0].experiment)  # if any run needs a GPU, the GPUs set the limit
-        at_once = count_concurrent_runs(self.options.runs_at_once, limiting_experiment, len(pending))
+        gpu_runs = [run for run in runs if device_name(run.experiment.training.device) != "cpu"]
+        limiting_run = gpu_runs[0] if gpu_runs else runs[0]  # if any run needs a GPU, the GPUs set the limit
+        at_once = count_concurrent_runs(self.options.runs_at_once, limiting_run.experiment, len(pending))
         self.project.pickle_objects([run.experiment for run in pending])
         jobs = [self._build_job(run) for run in pending]
         log_file = self.index.folder / file_names.PRINTED
         with RunPool(jobs, at_once, log_file, self._receive) as pool:
-            if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(limiting_experiment):
+            if self.options.runs_at_once == "auto" and len(jobs) > 1 and uses_cluster(limiting_run.experiment):
                 pool.fill_cluster(max(jobs, key=size_of_job), self.interrupt)
                 at_once = pool.at_once
             # The view may start a thread, so it begins after the processes.
@@ -152,7 +157,8 @@ class StudyRunner:
         """Fix what must not depend on when and where a run starts: its Hugging Face revisions, GPU and date."""
         experiment = self._hub_revisions.pin(run.experiment)
         gpu = chosen_gpu(device_name(experiment.training.device))
-        if gpu is not None and not names_cluster(experiment):  # other processes do not inherit the current GPU
+        uses_local_gpu = gpu is not None and not names_cluster(experiment)
+        if uses_local_gpu:  # other processes do not inherit the current GPU
             experiment = experiment.replace(training={"device": f"cuda:{gpu}"})
         return RunJob(
             run.name,
@@ -162,8 +168,8 @@ class StudyRunner:
             study_project=self.project,
             cluster=JoinedCluster.of_this_process() if uses_cluster(experiment) else None,
             accept_code=self.options.accept_code,
-            writes_report=self.writes_reports,
-            hides_test=self.options.hides_test,
+            writes_report=self.writes_report_at_end,
+            hides_test_metrics=self.options.hides_test_metrics,
             sources=self.project.sources,
             variables=self.index.variables.get(run.name, {}),
             gpus=gpus_to_divide(experiment),

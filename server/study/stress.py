@@ -34,7 +34,7 @@ from fedgen.server.study.stress_app import CohortSchedule
 from fedgen.server.study.stress_attacks import split_attacks
 from fedgen.server.study.stress_cases import plan_cases
 from fedgen.server.study.stress_conditions import describe_conditions
-from fedgen.server.study.stress_runs import CaseRunner, is_provoked
+from fedgen.server.study.stress_runs import CaseRunner
 from fedgen.server.study.stress_scoring import build_result
 from fedgen.server.study.stress_start import read_tables_of_finished_run
 from fedgen.server.study.stress_suite import NO_RULE, QUICK_ROUNDS, Case, Split, StressRequest
@@ -115,6 +115,8 @@ def run_stress(
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
     keep_fork_server()  # it must start before a custom model uses a GPU, after which this process cannot fork
+
+    # 1. Read the experiment, and apply the request to it.
     held: list[HeldObject] = []  # keeps the user's objects alive while settings refer to them by name
     rules, attacks, overrides = replace_objects_by_names((request.rules, request.attacks, request.overrides), held)
     request = replace(request, rules=rules, attacks=attacks, overrides=overrides)
@@ -126,18 +128,19 @@ def run_stress(
     seeds = _list_seeds(request, experiment, source)
     default_name = f"{experiment.experiment.name}-stress{'-quick' if request.quick else ''}"
     folder = local_path(request.out or Path("runs") / default_name)
-    options = StudyOptions(runs_at_once, search_path, accept_code, by_label=True)
+    options = StudyOptions(runs_at_once, search_path, accept_code, names_runs_by_label=True)
     runner = CaseRunner(tables, source, seeds, folder, options, view)
 
+    # 2. Plan the cases.
     schedule = None
     if _is_flower_app(experiment):
         split_attacks(request.attacks)  # refuses an unknown name before the first run
         schedule = CohortSchedule.of(runner.run_attack_free_app(), experiment)
-    # A test that an earlier version began keeps f = 0 as its default, so that its runs are reused.
-    as_begun = StoredRuns(folder).with_earlier_defaults(experiment, swept={})
-    keeps_zero_f = not as_begun.aggregation.has_default_f
+    keeps_zero_f = _keeps_zero_f(folder, experiment)
     plan = plan_cases(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f)
-    study, runs = runner.run(plan.settings, hides_test=request.split == "validation", is_expected=is_provoked)
+
+    # 3. Execute and score them.
+    study, runs = runner.run(plan.settings, hides_test_metrics=request.split == "validation")
     result = build_result(study, runs, plan, request, describe_conditions(experiment, plan, request, seeds))
     result.write()
     write_for_paper(result, _runs_by_cell(runs))
@@ -151,6 +154,12 @@ def _read_experiment(given: Experiment | str | Path) -> tuple[Table, str, list[s
     return read_tables(given)
 
 
+def _keeps_zero_f(folder: Path, experiment: Experiment) -> bool:
+    """Return whether an unset f means 0, as it did if an earlier version began this test. Its runs are then reused."""
+    with_stored_defaults = StoredRuns(folder).with_earlier_defaults(experiment, swept={})
+    return not with_stored_defaults.aggregation.has_default_f  # such a test gets an explicit f = 0
+
+
 def _is_flower_app(experiment: Experiment) -> bool:
     """Return whether the method chooses its own cohorts and rounds, as a Flower app does."""
     return bool(registry.declared_class("method", experiment.training.method.name).traits.own_server)
@@ -158,19 +167,21 @@ def _is_flower_app(experiment: Experiment) -> bool:
 
 def _apply_request(tables: Table, source: str, request: StressRequest) -> Experiment:
     """Write the overrides, and the rounds of a quick test, into `tables`. Return their experiment."""
-    experiment = experiment_of(deepcopy(with_overrides(tables, source, request.overrides)), source)
+    with_overrides(tables, source, request.overrides)  # in place
+    experiment = experiment_of(deepcopy(tables), source)
     _check_request(experiment, request)
     if _is_flower_app(experiment):
         return experiment
     if request.quick and experiment.federation.rounds > QUICK_ROUNDS:
-        shortened = with_overrides(tables, source, {"federation.rounds": QUICK_ROUNDS})
-        experiment = experiment_of(deepcopy(shortened), source)
+        with_overrides(tables, source, {"federation.rounds": QUICK_ROUNDS})
+        experiment = experiment_of(deepcopy(tables), source)
     if experiment.byzantine.start >= experiment.federation.rounds:
         raise SettingError(f"byzantine.start leaves no round of {experiment.federation.rounds} to attack; lower it")
     return experiment
 
 
 def _list_seeds(request: StressRequest, experiment: Experiment, source: str) -> list[int]:
+    """Return the distinct seeds of the test, which are validated like those of a sweep."""
     written = list(request.seeds) if isinstance(request.seeds, Sequence) else request.seeds
     seeds = parse_sweep({"seeds": written}, source).seeds or [experiment.experiment.seed]
     if isinstance(seeds, int):

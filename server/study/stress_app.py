@@ -41,11 +41,14 @@ def find_failure_reason(run: Run, kind: str) -> str:
 
 
 def _is_training_round(event: Mapping[str, Any]) -> bool:
-    """Return whether an event reports a round in which clients have replied with trained models.
+    """Return whether an event reports a round in which clients have replied with trained models."""
+    return event["event"] == "admitted" and bool(event["clients"]) and bool(_replies_per_model(event))
 
-    An app may send different models to different clients. "models", if present, has the number of replies to each.
-    """
-    return event["event"] == "admitted" and bool(event["clients"]) and event.get("models") != []
+
+def _replies_per_model(event: Mapping[str, Any]) -> list[int]:
+    """Return the number of replies to each model of a round. An app may send different ones to different clients."""
+    all_to_one_model = [len(event["clients"])]
+    return list(event.get("models", all_to_one_model))
 
 
 @dataclass(frozen=True)
@@ -77,7 +80,7 @@ class CohortSchedule:
             check_situation(experiment.replace(byzantine={"attack": "sign_flip"}), replies_without_model=True)
         reply_counts = []
         for event in training_events:
-            reply_counts += event.get("models", [len(event["clients"])])
+            reply_counts += _replies_per_model(event)
         return cls(
             cohorts,
             rounds=max(len(run.skipped) for run in runs),  # `skipped` has a flag for every round
@@ -115,11 +118,11 @@ class CohortSchedule:
         rule = build_on_host(experiment).rule
         section = experiment.aggregation
         is_unset = section.has_default_f or (section.rule.name == "auto" and not section.f)
-        candidates = range(attackers, 0, -1) if is_unset else [section.f]
-        for f in candidates:
-            if rule.minimum(f) <= self.min_replies:
-                return f
-        f = candidates[-1]  # the smallest
+        f = attackers if is_unset else section.f
+        while is_unset and f > 1 and rule.minimum(f) > self.min_replies:
+            f -= 1
+        if rule.minimum(f) <= self.min_replies:
+            return f
         raise SettingError(
             f"{label} needs {rule.minimum(f)} updates for f = {f}, but the app has a cohort of only "
             f"{self.min_replies} for a model in a round; let it sample more clients, lower aggregation.f "

@@ -64,7 +64,8 @@ def plan_cases(
     refused = [name for name in (*names, *extra_attacks) if name in inapplicable]
     if refused:
         raise SettingError("\n".join(f"attacks: {name} does not apply: {inapplicable[name]}" for name in refused))
-    wanted = [*_select_from_suite(names if attacks else [WHOLE_SUITE], quick), *extra_attacks]
+    from_suite = _select_from_suite(names if attacks else [WHOLE_SUITE], quick)
+    wanted = [*from_suite, *extra_attacks]
     skipped = {name: inapplicable[name] for name in wanted if name in inapplicable}
     applicable = {name: tables[name] for name in wanted if name not in inapplicable}
 
@@ -91,6 +92,7 @@ def _settings_by_case(
     no_attack: Table,
     threat: Threat,
 ) -> dict[Case, Table]:
+    """Return the dotted settings of all cases that the top of this file lists."""
     defaults = AggregationSection()
     mean = dict(MEAN_SETTINGS)
     if experiment.aggregation.unlearning_samples:  # the baselines have no defence
@@ -108,11 +110,13 @@ def _settings_by_case(
     # In gossip, attackers tailor their model to each neighbour. SPSA floods messages instead, which must be equal.
     if experiment.merges_models:
         attackers["byzantine.per_neighbour"] = True
-    for rule, defence in {**defences, NO_RULE: undefended}.items():
-        if rule != NO_RULE:
-            settings[rule, NO_ATTACK] = defence | no_attack
-        for name, attack in attacks.items():
-            settings[rule, name] = {**defence, "byzantine.attack": attack, **attackers}
+    attack_settings = {name: {"byzantine.attack": attack, **attackers} for name, attack in attacks.items()}
+    for rule, defence in defences.items():
+        settings[rule, NO_ATTACK] = defence | no_attack
+        for name in attacks:
+            settings[rule, name] = defence | attack_settings[name]
+    for name in attacks:
+        settings[NO_RULE, name] = undefended | attack_settings[name]
 
     for name, attack in attacks.items():
         if needs_own_baseline(attack, experiment):

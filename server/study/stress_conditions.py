@@ -59,10 +59,8 @@ def _describe_f_of_app(f_by_rule: Mapping[str, int]) -> str:
 
 def describe_coverage(runs: Mapping[Case, Sequence[Run]]) -> str:
     """Return the note in which a run of an app says which parts of the replies its rule and its attack cover."""
-
-    def lacks_rule_or_attack(case: Case) -> tuple[bool, bool]:
-        rule, attack = case
-        return rule == NO_RULE, attack == NO_ATTACK
-
-    most_informative_first = sorted(runs, key=lacks_rule_or_attack)
-    return find_note_about("coverage", [runs[case][0] for case in most_informative_first])
+    # A run's note names only what acts in that run, so prefer the cases of the tested rules under an attack.
+    tested = [(rule, attack) for rule, attack in runs if rule != NO_RULE]
+    attacked = [(rule, attack) for rule, attack in tested if attack != NO_ATTACK]
+    by_preference = dict.fromkeys([*attacked, *tested, *runs])
+    return find_note_about("coverage", [runs[case][0] for case in by_preference])

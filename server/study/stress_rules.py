@@ -38,12 +38,11 @@ def settings_by_rule(
     if schedule is not None:
         attackers_in_app_round = schedule.max_attackers(experiment.replace(byzantine={"clients": threat.clients}))
     defences: dict[str, Table] = {}
-    for labelled in labelled_rules:
-        label = str(labelled.pop("label"))
+    for label, given_settings in labelled_rules:
         if label in (*defences, UNDEFENDED, UNATTACKED, NO_RULE):
             raise SettingError(f'rules: {label!r} is given twice, reserved or empty; name the rule with label = "..."')
         # A table of settings that names no rule applies to the experiment's rule, without its wrappers.
-        settings = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": [], **labelled}
+        settings = {"aggregation.rule": section.rule.model_dump(), "aggregation.wrappers": [], **given_settings}
         if schedule is not None and not _is_plain_mean(settings):
             f: int | str = _choose_f_for_app(experiment, label, settings, attackers_in_app_round, schedule)
         else:
@@ -56,34 +55,38 @@ def settings_by_rule(
 # Reading the rules.
 
 
-def _settings_of_experiments_rule(section: AggregationSection) -> Table:
-    return {
-        "label": "+".join(component.name for component in (*reversed(section.wrappers), section.rule)),
-        "aggregation.wrappers": [wrapper.model_dump() for wrapper in section.wrappers],
-    }
+def _settings_of_experiments_rule(section: AggregationSection) -> tuple[str, Table]:
+    label = "+".join(component.name for component in (*reversed(section.wrappers), section.rule))
+    return label, {"aggregation.wrappers": [wrapper.model_dump() for wrapper in section.wrappers]}
 
 
-def _parse_rule(rule: Any) -> Table:
-    """Convert a rule as `stress` accepts it to dotted settings with a "label".
+def _parse_rule(rule: Any) -> tuple[str, Table]:
+    """Convert a rule as `stress` accepts it to its label and its dotted settings.
 
     >>> _parse_rule("nnm+median")
-    {'label': 'nnm+median', 'aggregation.rule': 'median', 'aggregation.wrappers': ['nnm']}
-    >>> _parse_rule({"name": "flag", "iterations": 1})["label"]
+    ('nnm+median', {'aggregation.rule': 'median', 'aggregation.wrappers': ['nnm']})
+    >>> _parse_rule({"name": "flag", "iterations": 1})[0]
     'flag(iterations=1)'
     """
     if isinstance(rule, str):
-        *wrappers, name = (part.strip() for part in rule.split("+"))  # outermost first, unlike the setting
-        return {"label": _name(rule), "aggregation.rule": name, "aggregation.wrappers": wrappers[::-1]}
+        name, wrappers = _split_off_wrappers(rule)
+        return _name(rule), {"aggregation.rule": name, "aggregation.wrappers": wrappers}
     if not isinstance(rule, Mapping):
         raise SettingError(f"rules: expected a name, a class, a function or a table, got {rule!r}")
     table = {key: value for key, value in rule.items() if key != "label"}
-    if "name" not in table:
-        if "label" not in rule:
-            raise SettingError(f"rules: {dict(rule)!r} needs a rule's name, or a label if it is a table of settings")
-        return {"label": rule["label"], **dict(dotted_items(table))}
-    label = rule.get("label", default_label(table))
-    named = _parse_rule(str(table["name"]))  # this name may include wrappers too
-    return {**named, "label": label, "aggregation.rule": {**table, "name": named["aggregation.rule"]}}
+    if "name" in table:  # a rule with its parameters
+        name, wrappers = _split_off_wrappers(str(table["name"]))
+        label = str(rule.get("label", default_label(table)))
+        return label, {"aggregation.rule": {**table, "name": name}, "aggregation.wrappers": wrappers}
+    if "label" not in rule:
+        raise SettingError(f"rules: {dict(rule)!r} needs a rule's name, or a label if it is a table of settings")
+    return str(rule["label"]), dict(dotted_items(table))
+
+
+def _split_off_wrappers(text: str) -> tuple[str, list[str]]:
+    """Split "outer+inner+rule" into "rule" and ["inner", "outer"], which is the order of `aggregation.wrappers`."""
+    *wrappers, name = [part.strip() for part in text.split("+")]
+    return name, wrappers[::-1]
 
 
 def default_label(table: Mapping[str, object]) -> str:

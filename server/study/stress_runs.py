@@ -20,7 +20,7 @@ from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY
 from fedgen.server.compare.stress_result import UNDEFENDED
 from fedgen.server.screen.study_view import StudyView
-from fedgen.server.study.live_warnings import IsExpected, without_expected
+from fedgen.server.study.live_warnings import without_expected
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import compute_run_id
 from fedgen.server.study.runner import StudyOptions
@@ -43,21 +43,20 @@ class CaseRunner:
     view: StudyView
 
     def run(
-        self, cases: Mapping[Case, Table], hides_test: bool, is_expected: IsExpected
+        self, cases: Mapping[Case, Table], hides_test_metrics: bool, hides_all_warnings: bool = False
     ) -> tuple[Study, dict[Case, list[Run]]]:
-        """Return the study and the runs of each case, given its dotted settings. Equal cases share their runs.
-
-        The study shows no test metrics if `hides_test`, and no warnings for which `is_expected` is true.
-        """
+        """Return the study and the runs of each case, given its dotted settings. Equal cases share their runs."""
         stored = StoredRuns(self.folder)
         ids = {case: self._run_ids(case, settings, stored) for case, settings in cases.items()}
         points = [{"label": _label(*case), **settings} for case, settings in cases.items()]
         tables = {**self.tables, "sweep": {"list": points, "seeds": self.seeds}}
-        options = replace(self.options, hides_test=hides_test, is_expected=is_expected)
+        is_expected = _is_any_warning if hides_all_warnings else is_provoked  # expected warnings are not shown
+        options = replace(self.options, hides_test_metrics=hides_test_metrics, is_expected=is_expected)
         study = run_sweep(tables, self.source, self.folder, options, self.view)
         runs_by_id = _runs_by_id(study)
         runs = {}
         for case, run_ids in ids.items():
+            # The runs lose only the warnings about the trigger, as scoring needs the other provoked ones.
             runs[case] = [without_expected(runs_by_id[run_id], _is_about_trigger) for run_id in run_ids]
         return study, runs
 
@@ -65,7 +64,7 @@ class CaseRunner:
         """Run the baseline that reveals a Flower app's cohorts. Its warnings are shown later, with all others."""
         case = (NO_RULE, ATTACK_FREE)
         settings = MEAN_SETTINGS | {"byzantine.attack": "none", "byzantine.clients": 0}
-        _, runs = self.run({case: settings}, hides_test=True, is_expected=lambda config, warning: True)
+        _, runs = self.run({case: settings}, hides_test_metrics=True, hides_all_warnings=True)
         for run in runs[case]:
             if not run.is_usable:
                 raise FedgenError(f"the app does not run without an attack: {run.message}")
@@ -101,12 +100,19 @@ def _runs_by_id(study: Study) -> dict[str, Run]:
     return by_id
 
 
+def _is_any_warning(config: Mapping[str, object], warning: WarningNote) -> bool:
+    return True
+
+
 def is_provoked(config: Mapping[str, object], warning: WarningNote) -> bool:
     """Return whether a warning is about what the test does on purpose, or about the harm that its table shows."""
-    if get(config, "byzantine.clients"):
-        is_attacked = get(config, LABEL) != HONEST_ONLY  # in that baseline, all updates of attackers are discarded
-        return warning.topic == Topic.UNDEFENDED or (is_attacked and warning.topic in BAD_OUTCOME_TOPICS)
-    return _is_about_trigger(config, warning)
+    has_attackers = get(config, "byzantine.clients")
+    if not has_attackers:
+        return _is_about_trigger(config, warning)
+    if warning.topic == Topic.UNDEFENDED:
+        return True
+    is_attacked = get(config, LABEL) != HONEST_ONLY  # in that baseline, all updates of attackers are discarded
+    return is_attacked and warning.topic in BAD_OUTCOME_TOPICS
 
 
 def _is_about_trigger(config: Mapping[str, object], warning: WarningNote) -> bool:

@@ -1,7 +1,14 @@
 """Turns the runs of a stress test into its result.
 
-A *case* is a pair (rule, attack), and has one run per seed. `NO_RULE` is the plain mean, which runs under each attack
-and in two baselines: `ATTACK_FREE` with all clients honest, and `HONEST_ONLY` without the attackers' updates.
+A *case* is a pair (rule, attack), and has one run per seed. Constants stand in for the rule or the attack of the cases
+with which the tested rules are compared:
+
+    case                      what runs                                      where its score goes
+    ("krum", "alie")          a tested rule under an attack                  `scores`
+    (NO_RULE, "alie")         the plain mean under that attack               `undefended`
+    (NO_RULE, ATTACK_FREE)    the mean, with all clients honest              `baselines`
+    (NO_RULE, HONEST_ONLY)    the mean, without the attackers' updates       `baselines`
+    (UNATTACKED, "backdoor")  the mean, with the trigger but no attackers    the `clean_rates` of that attack's scores
 
 A case's `Score` collects the final metric of its runs, and anything that went wrong (`stress_problems.py`). The result
 leaves out the warnings that the test provokes on purpose, such as that the mean withstands no attack.
@@ -12,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from fedgen.basics.notes import Topic
 from fedgen.evaluation.metric_names import MetricName
@@ -47,10 +55,8 @@ def build_result(
     """Collect the scores of a finished study, given the runs of each case."""
     attack_free = runs[NO_RULE, ATTACK_FREE][0]
     metric = choose_metric(attack_free, request)
-    scores = _score_cases(runs, metric, request.split, study.folder)
-    # The result has three tables. Two are taken out of `scores`, which then has only the tested rules.
-    undefended = scores.pop(NO_RULE)
-    baselines = {name: undefended.pop(name) for name in (ATTACK_FREE, HONEST_ONLY)}
+    score_by_case = {case: _score(case_runs, metric, request.split, study.folder) for case, case_runs in runs.items()}
+    tables = _arrange_scores(score_by_case)
     is_flower_app = plan.schedule is not None
     has_whole_suite = not request.attacks or WHOLE_SUITE in request.attacks
     weaknesses = [weakness for case_runs in runs.values() for weakness in weaknesses_of(case_runs)]
@@ -61,17 +67,17 @@ def build_result(
         metric=metric,
         lower_is_better=is_lower_better(metric, attack_free, request),
         conditions=" ".join([conditions, *_explain_metrics(attack_free, metric, request.split, is_flower_app)]),
-        baselines=baselines,
-        scores=scores,
+        baselines=tables.baselines,
+        scores=tables.scores,
         skipped=plan.skipped,
         partial=request.quick or not has_whole_suite,
         state="completed" if _are_required_runs_usable(runs) else "failed",
         inconclusive=why_inconclusive(runs[NO_RULE, HONEST_ONLY], metric),
-        undefended=undefended,
+        undefended=tables.undefended,
         coverage=describe_coverage(runs) if is_flower_app else "",
         weaknesses=tuple(dict.fromkeys(weaknesses)),
         warnings=describe_warnings([without_expected(run, is_provoked) for run in study.asked]),
-        auto_rules=_describe_auto_rules(runs, tested_rules=scores),
+        auto_rules=_describe_auto_rules(runs, tested_rules=tables.scores),
     )
 
 
@@ -104,38 +110,50 @@ def _describe_auto_rules(runs: Mapping[Case, Sequence[Run]], tested_rules: Conta
     return descriptions
 
 
-def _score_cases(
-    runs: Mapping[Case, Sequence[Run]], metric: str, split: Split, folder: Path
-) -> dict[str, dict[str, Score]]:
-    """Return rule -> attack -> score.
+class _ScoreTables(NamedTuple):
+    scores: dict[str, dict[str, Score]]  # by rule, then by attack
+    undefended: dict[str, Score]  # by attack
+    baselines: dict[str, Score]
 
-    A case (UNATTACKED, attack) tests no rule. It measures how often a clean model meets the attack's goal, which all
-    scores of that attack get as their `clean_rates`.
-    """
-    by_case = {case: _score(case_runs, metric, split, folder) for case, case_runs in runs.items()}
-    scores: dict[str, dict[str, Score]] = {}
-    for (rule, attack), score in by_case.items():
-        if rule != UNATTACKED:
-            unattacked = by_case.get((UNATTACKED, attack))
-            clean_rates = unattacked.backdoor_rates if unattacked else ()
-            scores.setdefault(rule, {})[attack] = replace(score, clean_rates=clean_rates)
-    return scores
+
+def _arrange_scores(score_by_case: Mapping[Case, Score]) -> _ScoreTables:
+    """Put each score where the table at the top of this file says."""
+    tables = _ScoreTables(scores={}, undefended={}, baselines={})
+    for (rule, attack), measured in score_by_case.items():
+        if rule == UNATTACKED:
+            continue
+        without_attackers = score_by_case.get((UNATTACKED, attack))
+        score = replace(measured, clean_rates=without_attackers.backdoor_rates if without_attackers else ())
+        if rule != NO_RULE:
+            tables.scores.setdefault(rule, {})[attack] = score
+        elif attack in (ATTACK_FREE, HONEST_ONLY):
+            tables.baselines[attack] = score
+        else:
+            tables.undefended[attack] = score
+    return tables
 
 
 def _score(runs: Sequence[Run], metric: str, split: Split, folder: Path) -> Score:
     """Collect the score of one case from its runs, one per seed."""
-    success = success_metric(runs, split)  # the name of the success rate of a backdoor or label flip
+    success_rate_name = success_metric(runs, split)  # of a backdoor or a label flip
     uninformative_runs = [run for run in runs if why_rule_is_untested([run])]
     has_diverged = bool(uninformative_runs) and all(run.mostly_rejected for run in uninformative_runs)
+    has_norm_limit_rejected_attackers = any(run.warnings_on(Topic.LIMITED) for run in runs)
     return Score(
-        values=tuple(run.metrics[metric] for run in runs if run.is_usable and metric in run.metrics),
-        backdoor_rates=tuple(run.metrics[success] for run in runs if run.is_usable and success in run.metrics),
+        values=_final_values(runs, metric),
+        backdoor_rates=_final_values(runs, success_rate_name),
+        is_flip="label_flip_" in success_rate_name,
         folders=tuple(run.folder.relative_to(folder).as_posix() for run in runs),
+        # These fields say why the case has no usable score.
         problem=why_value_is_missing(runs, metric),
-        outnumbered=any(run.outnumbered for run in runs),  # a rule got more Byzantine updates than its f
         obstacle=why_rule_is_untested(runs),
         diverged=has_diverged,  # the rule is untested only because admission has rejected most updates
-        limited=any(run.warnings_on(Topic.LIMITED) for run in runs),
-        is_flip="label_flip_" in success,
+        # These qualify a score: `caveats` has missing seeds, early stops and unexpected warnings.
+        outnumbered=any(run.outnumbered for run in runs),  # a rule got more Byzantine updates than its f
+        limited=has_norm_limit_rejected_attackers,
         caveats=caveats_of([without_expected(run, is_provoked) for run in runs], [metric]),
     )
+
+
+def _final_values(runs: Sequence[Run], metric: str) -> tuple[float, ...]:
+    return tuple(run.metrics[metric] for run in runs if run.is_usable and metric in run.metrics)

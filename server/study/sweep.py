@@ -7,7 +7,6 @@ for stress tests. `tables` is the experiment as nested dictionaries, and `source
 
 from __future__ import annotations
 
-import builtins
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -112,21 +111,47 @@ def sweep(
             run in that case.
         StudyStopped: Ctrl-C or SIGTERM stopped the study. It is a `KeyboardInterrupt`.
     """
-    arguments = dict(locals())  # note that `list` and `zip` are arguments here
-    sweep_keys = {key: arguments[key] for key in Sweep.model_fields if arguments[key] is not FROM_FILE}
+    arguments = {
+        "seeds": seeds,
+        "grid": grid,
+        "zip": zip,
+        "list": list,
+        "random": random,
+        "when": when,
+        "skip": skip,
+        "select": select,
+        "labels": labels,
+        "metrics": metrics,
+        "against": against,
+        "target": target,
+        "rows": rows,
+        "columns": columns,
+        **unknown,  # `parse_sweep` refuses these, like the misspelt keys of a file
+    }
     with study_view(progress) as view:
         tables, source, search_path = read_tables(experiment)
-        held: builtins.list[HeldObject] = []  # keeps the user's objects alive while settings refer to them by name
-        for key, value in {**sweep_keys, **unknown}.items():
-            if key in ("grid", "zip", "random"):  # these have a list of values for each setting
-                named = replace_objects_in_value_lists(value, held)
-            else:
-                named = replace_objects_by_names(value, held)
-            tables["sweep"] = {**tables.get("sweep", {}), key: named}
+        # `_held` keeps the user's objects alive while settings refer to them by name.
+        sweep_keys, _held = _convert_arguments(arguments)
+        if sweep_keys:
+            tables["sweep"] = {**tables.get("sweep", {}), **sweep_keys}
         options = StudyOptions(runs_at_once, search_path, accept_code)
-        study = run_sweep({"sweep": {}, **tables}, source, out, options, view)
+        study = run_sweep(tables, source, out, options, view)
         view.end(f"{study.state}, see {study.page}")
     return study
+
+
+def _convert_arguments(arguments: Mapping[str, object]) -> tuple[dict[str, object], list[HeldObject]]:
+    """Return the keys of [sweep] that the caller has set, with names in place of Python objects, and those objects."""
+    sweep_keys: dict[str, object] = {}
+    held: list[HeldObject] = []
+    for key, value in arguments.items():
+        if value is FROM_FILE:
+            continue
+        if key in ("grid", "zip", "random"):  # these have a list of values for each setting
+            sweep_keys[key] = replace_objects_in_value_lists(value, held)
+        else:
+            sweep_keys[key] = replace_objects_by_names(value, held)
+    return sweep_keys, held
 
 
 @passing_on_task_resources()  # in case the caller is itself a Ray task
@@ -142,35 +167,30 @@ def run_sweep(
         raise SettingError(f'runs_at_once: expected "auto" or a number from 1, got {options.runs_at_once!r}')
 
     # 1. Plan the runs, and check that those which the folder already has can be kept.
-    first_experiment, runs, index, version_warnings = _plan_part(tables, sweep_table, source, out, options)
+    plan = _plan_part(tables, sweep_table, source, out, options)
+    index, notes_on_unhashable_inputs = check_unchanged(plan.study_index, plan.runs, options.accept_code)
     folder = index.folder
-    index, notes_on_unhashable_inputs = check_unchanged(index, runs, options.accept_code)
 
     # 2. Show and store the warnings about the study as a whole.
-    reuse_warnings = [*notes_on_unhashable_inputs, *legacy_notes(folder, runs)]
+    reuse_warnings = [*notes_on_unhashable_inputs, *legacy_notes(folder, plan.runs)]
     for warning in reuse_warnings:
         view.alert(WarningNote(warning))
-    setting_warnings = [*version_warnings, *_old_key_warnings(tables, first_experiment)]
-    selection = sweep_table.select
-    is_one_of_several_parts = options.part != (1, 1)
-    if selection and selection.rounds and is_one_of_several_parts:
-        setting_warnings.append(UNUSED_SELECT_ROUNDS)
-        selection = None
-    print_notes(setting_warnings)
-    index = replace(index, warnings=(*reuse_warnings, *setting_warnings))
+    print_notes(plan.setting_warnings)
+    index = replace(index, warnings=(*reuse_warnings, *plan.setting_warnings))
 
     # 3. Execute the missing runs, and write the comparison.
     interrupt = Interrupt()
-    # By default, a run's HTML report is written once, at its end. If tracking.report is set, the run follows that.
-    writes_reports = "report" not in tables.get("tracking", {})
-    runner = StudyRunner(index, runs, options, view, interrupt, writes_reports)
+    selection = None if options.is_divided else sweep_table.select  # no part sees all candidates
+    writes_report_at_end = "report" not in tables.get("tracking", {})  # otherwise each run follows tracking.report
+    runner = StudyRunner(index, plan.runs, options, view, interrupt, writes_report_at_end)
     folder.mkdir(parents=True, exist_ok=True)
     with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, view.note):
-        runner.run_study(first_experiment.experiment.name, selection)
+        runner.run_study(plan.name, selection)
         if not interrupt.requested:
             add_measurements(folder, sweep_table.metrics, view)
         warn_of_changed_files(folder, runner.project)
-        study = write_results(folder, has_refused_runs=bool(runner.refused), writes_comparison=not options.hides_test)
+        writes_comparison = not options.hides_test_metrics  # the comparison would show them
+        study = write_results(folder, has_refused_runs=bool(runner.refused), writes_comparison=writes_comparison)
         runner.log_warnings(study)
     if interrupt.requested:
         raise StudyStopped(study)
@@ -181,16 +201,16 @@ class _PartPlan(NamedTuple):
     """What one command has to do: the whole study, or with `--part` its share of the runs.
 
     Attributes:
-        first_experiment: The settings of the study's first run, which give the study its name.
+        name: The name of the study, which is that of its first experiment.
         runs: The runs of this command, including those that are done.
         study_index: The new contents of study.json, which also lists the runs of earlier commands.
-        version_warnings: Warnings about the defaults that the runs keep from an earlier version of fedgen.
+        setting_warnings: Warnings about defaults kept from an earlier version, and about deprecated or unused keys.
     """
 
-    first_experiment: Experiment
+    name: str
     runs: list[PlannedRun]
     study_index: Index
-    version_warnings: Sequence[str]
+    setting_warnings: Sequence[str]
 
 
 def _plan_part(
@@ -200,20 +220,26 @@ def _plan_part(
     base = {name: dict(table) if isinstance(table, Mapping) else table for name, table in tables.items()}
     base.pop("sweep", None)
     planned = plan_runs(with_study_defaults(base), sweep_table, source)
-    if options.by_label:
+    if options.names_runs_by_label:
         planned = [run.named_by_label() for run in planned]
     first_experiment = planned[0].experiment
     _check_selection_rounds(sweep_table, first_experiment)
-    folder = local_path(out) if out is not None else Path("runs") / first_experiment.experiment.name
+    study_name = first_experiment.experiment.name
+    folder = local_path(out) if out is not None else Path("runs") / study_name
 
     stored_runs = StoredRuns(folder)
     matched = stored_runs.match(planned)  # the same runs, with the names and defaults of those that are stored
     part_number, part_count = options.part
     runs_of_part, part_by_run = select_part(folder, matched, part_number, part_count)
     index = build_index(folder, runs_of_part, sweep_table)
+    # The index also records the runs that only `earlier` commands have planned, and the `division` into parts.
     no_longer_planned = index.runs.keys() - {run.name for run in matched}
     index = replace(index, earlier=tuple(sorted(no_longer_planned)), division=part_by_run)
-    return _PartPlan(first_experiment, runs_of_part, index, kept_default_warnings(stored_runs, planned, matched))
+
+    warnings = [*kept_default_warnings(stored_runs, planned, matched), *_old_key_warnings(tables, first_experiment)]
+    if options.is_divided and sweep_table.select and sweep_table.select.rounds:
+        warnings.append(UNUSED_SELECT_ROUNDS)
+    return _PartPlan(study_name, runs_of_part, index, warnings)
 
 
 def _old_key_warnings(tables: Mapping[str, Any], experiment: Experiment) -> Iterator[str]:
@@ -226,7 +252,7 @@ def _old_key_warnings(tables: Mapping[str, Any], experiment: Experiment) -> Iter
 def _check_selection_rounds(table: Sweep, experiment: Experiment) -> None:
     """Raise SettingError unless the selected runs are continued to more rounds than all candidates get."""
     first = experiment.federation.rounds
-    final = table.select and table.select.rounds
+    final = table.select.rounds if table.select else None
     if final and final <= first:
         raise SettingError(
             f"sweep.select.rounds = {final}: expected more than federation.rounds = {first}, after which the runs are "

@@ -26,6 +26,8 @@ from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
 from fedgen.server.study.plan import PlannedRun
 from fedgen.server.study.unchanged_data import check_data
 
+REMEDY = f"{USE_ANOTHER_FOLDER}, or keep those runs with --accept-code (accept_code=True)"
+
 
 def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool) -> tuple[Index, list[str]]:
     """Return the index with the hashes for the runs that have not begun, and notes on what could not be compared.
@@ -38,10 +40,8 @@ def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool)
     variable_changes, hashes = _compare_variables(index, runs)
     changes |= variable_changes
     if changes.changed and not accept_code:
-        raise SettingError(
-            f"{changes.describe_changed(f'the runs in {index.folder} were made')}; {USE_ANOTHER_FOLDER}, or keep those "
-            "runs with --accept-code (accept_code=True)"
-        )
+        description = changes.describe_changed(f"the runs in {index.folder} were made")
+        raise SettingError(f"{description}; {REMEDY}")
     notes = []
     if changes.unknown and not accept_code:
         unknown = changes.describe_unknown()
@@ -78,16 +78,17 @@ def _check_source_files(index: Index, runs: Sequence[PlannedRun]) -> None:
         recorded_code = recorded_sources(read_object(folder / file_names.ENVIRONMENT), folder)
         changed = sorted(changed_sources(recorded_code, current_sources))
         if changed:
-            raise SettingError(
-                f"{' and '.join(changed)}: changed since the runs in {index.folder} were made; "
-                f"{USE_ANOTHER_FOLDER}, or keep those runs with --accept-code (accept_code=True)"
-            )
+            raise SettingError(f"{' and '.join(changed)}: changed since the runs in {index.folder} were made; {REMEDY}")
 
 
 def changed_sources(recorded: object, current: own_sources.Sources) -> Iterator[str]:
     """Yield the files, and the names from a notebook or script, whose source has changed.
 
-    Both arguments have the hash of each module, and of each input file under a key such as "model.weights".
+    Both arguments have an entry for each module and each input file, and one for the script:
+
+        "my_models":      {"file": "/project/my_models.py", "sha256": ...}
+        "model.weights":  {"file": "/project/start.pt", "sha256": ...}
+        "__main__":       {"names": "Net loss", "sha256": ...}
     """
     if not isinstance(recorded, Mapping):
         return
@@ -98,6 +99,6 @@ def changed_sources(recorded: object, current: own_sources.Sources) -> Iterator[
             if sha256(own_sources.main_code(names).encode()).hexdigest() != source["sha256"]:
                 yield from names
         elif is_input_file or key not in current:  # runs may use different files, so check the recorded path
-            yield from own_sources.changed_files({key: source}, {})
+            yield from own_sources.changed_files(before={key: source}, now={})
         else:  # a module that is still in use, and may now be imported from another path
-            yield from own_sources.changed_files({key: source}, {key: current[key]})
+            yield from own_sources.changed_files(before={key: source}, now={key: current[key]})

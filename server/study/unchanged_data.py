@@ -43,7 +43,8 @@ def check_data(index: Index, runs: Sequence[PlannedRun]) -> CodeChanges:
         if not changes.changed:
             continue
         recorded_hash = environment["data"]["sha256"]
-        if recorded_hash != dataset.sha256 and recorded_hash in _hashes_of_earlier_readers(experiment, folder):
+        has_other_hash = recorded_hash != dataset.sha256  # that of custom samples covers only some of them
+        if has_other_hash and recorded_hash in _hashes_of_earlier_readers(experiment, folder):
             raise SettingError(
                 f"data.dataset {dataset.name!r} is parsed differently than when the runs in {index.folder} "
                 f"were made: resume them one by one, which keeps their samples, or {USE_ANOTHER_FOLDER}"
@@ -89,10 +90,11 @@ def _hashes_of_earlier_readers(experiment: Experiment, folder: Path) -> Iterator
     """Yield the hashes of the samples under earlier versions of the reader, if the data set has any."""
     current = experiment.data.dataset
     earlier_versions = range(1, current.params.get("reading", 1))
-    variants = [{**current.model_dump(), "reading": version} for version in earlier_versions]
-    if experiment.data.standardise:  # the same reader may have standardised images in the earlier way, per pixel
-        variants.append(current.model_dump())
-    for dataset in variants:
-        with suppress(SettingError):
-            earlier_settings = {"dataset": dataset, "standardise_images": "pixel"}
-            yield _load_samples(experiment.replace(data=earlier_settings), folder).sha256
+    dataset_tables = [{**current.model_dump(), "reading": version} for version in earlier_versions]
+    # Images used to be standardised per pixel: by all earlier readers, and at first by the current one too.
+    if experiment.data.standardise:
+        dataset_tables.append(current.model_dump())
+    for table in dataset_tables:
+        with suppress(SettingError):  # that version cannot read these files
+            earlier = experiment.replace(data={"dataset": table, "standardise_images": "pixel"})
+            yield _load_samples(earlier, folder).sha256
