@@ -10,7 +10,8 @@ from typing import Literal
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
 from fedgen.federation.byzantine_bound import attackers_per_round
-from fedgen.server.study.stress_app import CohortSchedule
+from fedgen.federation.scheduling import resampled_by
+from fedgen.server.study.stress_app import CohortSchedule, build_on_host
 from fedgen.settings.experiment import Experiment
 
 VERSION = 3
@@ -116,8 +117,7 @@ class Threat:
         if cohort < 3:
             raise SettingError(f"a stress test needs at least 3 clients in a round, not {cohort}; raise the cohort")
         per_round = experiment.aggregation.f or max(1, cohort // 5)
-        has_own_sampling = experiment.privacy.epsilon is not None or schedule is not None  # Poisson sampling, or an app
-        can_fix_per_cohort = cohort < client_count and not has_own_sampling
+        can_fix_per_cohort = cohort < client_count and schedule is None and not _has_own_sampling(experiment)
         return cls(
             clients=per_round * client_count // cohort,
             per_round=per_round,
@@ -138,6 +138,16 @@ class Threat:
             about = "about " if self.per_cohort is None else ""
             words += f", {about}{self.per_round} in a cohort of {cohort}"
         return words
+
+
+def _has_own_sampling(experiment: Experiment) -> bool:
+    """Return whether privacy, a client selection, a buffer or the clients' availability decides who is sampled."""
+    if experiment.privacy.epsilon is not None:  # Poisson sampling
+        return True
+    sampling_key = experiment.resampled_by
+    if sampling_key.startswith("virtual_time."):  # only the simulated devices show whether any client goes offline
+        sampling_key = resampled_by(experiment, build_on_host(experiment).devices)
+    return bool(sampling_key)
 
 
 @dataclass(frozen=True)

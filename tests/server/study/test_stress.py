@@ -135,6 +135,17 @@ def test_the_attackers_follow_the_experiment(tables, expected, tiny):
     assert Threat.of(tiny(**tables)) == expected
 
 
+@pytest.mark.parametrize("sampling", [{"selection": "power_of_choice"}, {"buffer": 5}])
+def test_the_attackers_of_a_cohort_are_not_fixed_if_a_setting_samples_it(sampling, tiny):
+    experiment = tiny(federation={"cohort": 6, **sampling})
+    assert Threat.of(experiment).per_cohort is None
+
+
+def test_the_attackers_of_a_cohort_are_not_fixed_if_clients_go_offline(tiny):
+    experiment = tiny(federation={"cohort": 6}, virtual_time={"availability": 0.5})
+    assert Threat.of(experiment).per_cohort is None
+
+
 @pytest.mark.extra
 def test_the_f_that_is_derived_in_gossip_is_named(tiny, tmp_path):
     gossip = tiny(federation={"mode": "gossip", "rounds": 1}, gossip={"topology": "complete"})
