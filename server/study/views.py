@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from dataclasses import replace
 from html import escape
 from pathlib import Path
@@ -16,6 +17,9 @@ from fedgen.server.screen.view_base import Clock
 from fedgen.server.study.messages import Ended, Progress, RunEvent, TerminalMessage
 from fedgen.server.study.study import Study
 from fedgen.server.words import human_seconds
+
+KEPT_OUTPUT_LINES = 20
+"""The number of the latest lines from Ray workers that a notebook shows."""
 
 
 def study_view(progress: bool) -> StudyView:
@@ -59,6 +63,7 @@ class NotebookStudyView(StudyView):
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self.tally = StudyTally(clock)
         self.notes: list[str] = []
+        self.worker_lines: deque[str] = deque(maxlen=KEPT_OUTPUT_LINES)
         self.output = LiveOutput()
         self.limit_drawing = RateLimiter(clock)
         self.limit_showing = RateLimiter(clock)
@@ -66,7 +71,7 @@ class NotebookStudyView(StudyView):
     def __exit__(self, *exception: object) -> None:
         if self.tally.runs:  # it has begun
             seconds = human_seconds(self.tally.clock() - self.tally.began)
-            lines = [f"{self.tally.counts} in {seconds}", *self.notes]
+            lines = [f"{self.tally.counts} in {seconds}", *self.notes, *self.worker_lines]
             self.output.show("".join(f"<div>{escape(line)}</div>" for line in lines))
 
     def begin(self, title: str, folder: str, runs: int, done: int, at_once: int) -> None:
@@ -89,6 +94,10 @@ class NotebookStudyView(StudyView):
         self.notes.append(text)
         self._show()
 
+    def on_output(self, line: str) -> None:
+        self.worker_lines.append(line)
+        self.limit_showing(self._show)
+
     def _refresh(self) -> None:
         self.limit_drawing(self._draw)
         self.limit_showing(self._show)
@@ -97,5 +106,5 @@ class NotebookStudyView(StudyView):
         self.card = Study.open(self.folder).card(progress="running")
 
     def _show(self) -> None:
-        lines = [*self.notes[-3:], str(self.folder)]
+        lines = [*self.notes[-3:], *self.worker_lines, str(self.folder)]
         self.output.show(replace(self.card, title=self.tally.words, lines=lines).html())

@@ -92,6 +92,21 @@ def test_the_live_view_of_a_study_ends_as_one_line(result: Result, monkeypatch: 
     assert shown[-1].startswith("<div>1/4 runs, 1 failed in 2.0 s</div><div>&lt;run&gt;: failed, a reason")
 
 
+def test_the_live_view_of_a_study_limits_the_output_of_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shown: list[str] = []
+    Index(tmp_path, "study", {}, (), {}).write()
+    with NotebookStudyView(clock=lambda: 0.0) as view:
+        monkeypatch.setattr(view.output, "show", shown.append)
+        view.begin("study", str(tmp_path), 1, 0, 1)
+        view.note("an early note")
+        for number in range(100):
+            view.on_output(f"line {number}")
+    assert len(shown) == 4  # the start, the note, the first line and the end
+    assert "an early note" in shown[-1]
+    assert "line 99" in shown[-1]
+    assert "line 0" not in shown[-1]
+
+
 def test_a_study_that_is_stopped_raises(
     tiny: Callable[..., Experiment], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
