@@ -50,6 +50,23 @@ def build_index(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> Index
     return _merge(stored, new, runs)
 
 
+def read_index_bytes(folder: Path) -> bytes:
+    """Return the contents of study.json, or b"" if it is missing or unreadable. `Index.read` reports the latter."""
+    try:
+        return (folder / file_names.STUDY).read_bytes()
+    except OSError:
+        return b""
+
+
+def check_index_unchanged(folder: Path, bytes_before_planning: bytes) -> None:
+    """Raise SettingError if another command has written study.json, whose entries this one would overwrite.
+
+    A command plans before it locks the folder, so that an invalid one leaves no folder or lock file behind.
+    """
+    if read_index_bytes(folder) != bytes_before_planning:
+        raise SettingError(f"another command changed the study in {folder} while this one was starting; run it again")
+
+
 def _index_of_runs(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> Index:
     """Build the index of this command's runs alone."""
     settings = {run.name: result_affecting_settings(run.experiment.model_dump(mode="json")) for run in runs}

@@ -29,7 +29,7 @@ from fedgen.server.store.stored_run import Index
 from fedgen.server.study.concurrency import AtOnce
 from fedgen.server.study.earlier_runs import legacy_notes
 from fedgen.server.study.finish import add_measurements, warn_of_changed_files, write_results
-from fedgen.server.study.index import build_index
+from fedgen.server.study.index import build_index, check_index_unchanged, read_index_bytes
 from fedgen.server.study.inputs import read_tables, replace_objects_in_value_lists, with_study_defaults
 from fedgen.server.study.kept_defaults import kept_default_warnings
 from fedgen.server.study.matching import StoredRuns
@@ -111,7 +111,7 @@ def sweep(
             run in that case.
         StudyStopped: Ctrl-C or SIGTERM stopped the study. It is a `KeyboardInterrupt`.
     """
-    arguments = {
+    arguments: dict[str, object] = {
         "seeds": seeds,
         "grid": grid,
         "zip": zip,
@@ -185,6 +185,7 @@ def run_sweep(
     runner = StudyRunner(index, plan.runs, options, view, interrupt, writes_report_at_end)
     folder.mkdir(parents=True, exist_ok=True)
     with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, view.note):
+        check_index_unchanged(folder, plan.stored_index_bytes)
         runner.run_study(plan.name, selection)
         if not interrupt.requested:
             add_measurements(folder, sweep_table.metrics, view)
@@ -205,12 +206,14 @@ class _PartPlan(NamedTuple):
         runs: The runs of this command, including those that are done.
         study_index: The new contents of study.json, which also lists the runs of earlier commands.
         setting_warnings: Warnings about defaults kept from an earlier version, and about deprecated or unused keys.
+        stored_index_bytes: The contents of study.json on which this plan is based.
     """
 
     name: str
     runs: list[PlannedRun]
     study_index: Index
     setting_warnings: Sequence[str]
+    stored_index_bytes: bytes
 
 
 def _plan_part(
@@ -227,6 +230,7 @@ def _plan_part(
     study_name = first_experiment.experiment.name
     folder = local_path(out) if out is not None else Path("runs") / study_name
 
+    stored_index_bytes = read_index_bytes(folder)
     stored_runs = StoredRuns(folder)
     matched = stored_runs.match(planned)  # the same runs, with the names and defaults of those that are stored
     part_number, part_count = options.part
@@ -239,7 +243,7 @@ def _plan_part(
     warnings = [*kept_default_warnings(stored_runs, planned, matched), *_old_key_warnings(tables, first_experiment)]
     if options.is_divided and sweep_table.select and sweep_table.select.rounds:
         warnings.append(UNUSED_SELECT_ROUNDS)
-    return _PartPlan(study_name, runs_of_part, index, warnings)
+    return _PartPlan(study_name, runs_of_part, index, warnings, stored_index_bytes)
 
 
 def _old_key_warnings(tables: Mapping[str, Any], experiment: Experiment) -> Iterator[str]:

@@ -56,7 +56,7 @@ def test_a_historical_setting_has_a_note_and_is_listed_only_for_upgrades():
 
 def plan(tables, folder, **sweep):
     """Return the runs, the index and the warnings of a study, without executing it."""
-    return _plan_part(tables, parse_sweep(sweep, "test"), "test", folder, StudyOptions())[1:]
+    return _plan_part(tables, parse_sweep(sweep, "test"), "test", folder, StudyOptions())[1:4]
 
 
 def store_earlier_study(tables, folder, absent="", **sweep):

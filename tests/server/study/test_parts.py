@@ -14,7 +14,7 @@ from fedgen.server.study.table import parse_sweep
 def begin(folder, part, rates, seeds=2, rounds=1, earlier_version=False):
     """Plan one part and write its index, as a job does first. Return its (rate, seed) pairs."""
     sweep = parse_sweep({"grid": {"training.optimizer.lr": rates}, "seeds": seeds}, "test")
-    _, runs, index, _ = _plan_part({"federation": {"rounds": rounds}}, sweep, "test", folder, StudyOptions(part=part))
+    _, runs, index, *_ = _plan_part({"federation": {"rounds": rounds}}, sweep, "test", folder, StudyOptions(part=part))
     index.write()
     if earlier_version:
         stored = json.loads((folder / "study.json").read_text())

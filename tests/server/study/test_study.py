@@ -25,6 +25,7 @@ from fedgen.server.compare.scales import Sides
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run
 from fedgen.server.store.file_names import REPORT, RUNS
+from fedgen.server.store.stored_run import Index
 from fedgen.server.study.overrides import override_sweep
 from fedgen.server.study.plan import plan_runs
 from fedgen.server.study.points import enumerate_points
@@ -56,6 +57,19 @@ def test_a_grid_is_every_combination_the_first_seed_first() -> None:
         {"aggregation.rule": "mean", "experiment.seed": 1},
         {"aggregation.rule": "median", "experiment.seed": 1},
     ]
+
+
+def test_a_command_that_ends_during_the_planning_keeps_its_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def finish_other_command(index: Index, *arguments: object) -> tuple[Index, list[str]]:
+        Index(tmp_path, "study", {}, (), {"other-run": {}}).write()
+        return index, []
+
+    monkeypatch.setattr("fedgen.server.study.sweep.check_unchanged", finish_other_command)
+    with pytest.raises(SettingError, match="another command"):
+        sweep(Experiment(**SMALL, runtime={"backend": "serial"}), out=tmp_path, progress=False)
+    assert list(Index.read(tmp_path).runs) == ["other-run"]
 
 
 def test_settings_can_be_zipped_conditional_or_skipped() -> None:
