@@ -103,7 +103,8 @@ def merge_inboxes(
     # The new tables start as copies, unless every row will be overwritten.
     model_size = broadcast.start.shape[1]
     old_tables = {"model": select_columns(own_models, 0, model_size), **other_state}
-    if sum(len(block) for block in blocks) == peer_count:
+    do_all_peers_merge = sum(len(block) for block in blocks) == peer_count
+    if do_all_peers_merge:
         new_tables = {name: session.peer_storage.create_table(table) for name, table in old_tables.items()}
     else:
         new_tables = {name: copy_table(session.peer_storage, table) for name, table in old_tables.items()}
@@ -121,6 +122,7 @@ class _MergeCollector:
     def __init__(self, session: Session, peer_count: int, new_tables: Tensors) -> None:
         self._session = session
         self._new_tables = new_tables
+        # Peers that do not merge keep their rows of a batched rule's memory. Other rules have no such tables.
         earlier_memory = session.run_state.rule_memory if session.federation.merges_batched else None
         self._batched_memory = TableBuilder(peer_count, earlier_memory)
         self._memories: list[Memories] = []

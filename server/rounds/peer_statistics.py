@@ -59,8 +59,8 @@ def mean_of(models: Tensor, peers: Tensor) -> Tensor:
     # On a CPU, the addition makes a float64 copy of its operand; slices keep it small in the coordinator of a cluster.
     width = REMOTE_SLICE_WIDTH if isinstance(models, Remote) else max(1, len(total))
     for peer in peers.tolist():
-        for part, values in zip(total.split(width), models[peer].split(width), strict=True):
-            part += values
+        for total_slice, model_slice in zip(total.split(width), models[peer].split(width), strict=True):
+            total_slice += model_slice
     return total.div_(len(peers))
 
 
@@ -103,11 +103,9 @@ def average_diagnostics(storage: PeerStorage, peers: Tensor, diagnostics: Diagno
     for name, by_peer in diagnostics.by_weight.items():
         means = [_none_if_nan(mean) for mean in by_peer[peers].nanmean(0).tolist()]
         by_weight[name] = dict(zip(layout.weights, means, strict=True))
-    return MeanDiagnostics(
-        aggregation={name: _none_if_nan(float(value[peers].nanmean())) for name, value in diagnostics.scalars.items()},
-        factor=by_weight.pop(FACTOR, {}),
-        by_weight=by_weight,
-    )
+    correction_factors = by_weight.pop(FACTOR, {})
+    scalars = {name: _none_if_nan(float(value[peers].nanmean())) for name, value in diagnostics.scalars.items()}
+    return MeanDiagnostics(aggregation=scalars, factor=correction_factors, by_weight=by_weight)
 
 
 def _none_if_nan(mean: float) -> float | None:

@@ -3,7 +3,8 @@
 Peers are grouped in three ways:
 
 - A *block* is the unit of computation: its peers train together, and fail together.
-- A *plan* is the unit of scheduling: the blocks that a worker gets in one call.
+- A *plan* is the unit of scheduling: the blocks that a worker gets in one call. The plan [0, 2] has the first and
+  the third block.
 - A *page* is the unit of transfer on a cluster: a few rows of a block's result, which stay on the worker's node.
 
 The trained models take one of three ways into the table [N, d] of all peers:
@@ -16,7 +17,7 @@ The trained models take one of three ways into the table [N, d] of all peers:
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -45,15 +46,8 @@ def train_blocks(
 ) -> Iterator[BlockResult]:
     """Yield each block's result. Its models have no rows if a worker has written them into output_table[N, d]."""
     inputs = ExchangeInputs(session.run_state.round, broadcast)
-    row_bytes = output_table.nbytes // len(output_table)
-    if session.pool.remote:
-        # The shared broadcast has no models, as each task gets only those of its own peers.
-        without_models = replace(inputs, broadcast=replace(broadcast, start=torch.empty(0)))
-        training = PeerTraining(without_models, Paging.of(blocks, row_bytes), output_table=None)
-        return _train_in_plans(session, training, broadcast.start, blocks, row_bytes)
-    if is_in_shared_memory(output_table):
-        training = PeerTraining(inputs, Paging.of(blocks, row_bytes), output_table=output_table)
-        return _train_in_plans(session, training, broadcast.start, blocks, row_bytes)
+    if session.pool.remote or is_in_shared_memory(output_table):
+        return _train_in_plans(session, inputs, blocks, output_table)
     return _train_block_by_block(session, inputs, blocks)
 
 
@@ -67,31 +61,55 @@ def _train_block_by_block(session: Session, inputs: ExchangeInputs, blocks: list
 
 
 def _train_in_plans(
-    session: Session, training: PeerTraining, start_models: Tensor, blocks: list[Tensor], row_bytes: int
+    session: Session, inputs: ExchangeInputs, blocks: list[Tensor], output_table: Tensor
 ) -> Iterator[BlockResult]:
-    """Train from start_models[N, d]. Blocks that failed before the run was resumed count as failed again."""
-
-    def build_plan_input(peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
-        # On a cluster, a plan gets the models of its own peers. Otherwise this is None, as the broadcast has them all.
-        models_of_plan = session.select_peer_state({MODEL: start_models}, peers)
-        return replace(session.build_block_inputs(peers), state=models_of_plan), block_sizes
-
-    def send_plans(plans: list[Plan]) -> Iterator[list[PagedPeers] | BlockFailure]:
-        items = build_plan_items(session, plans, blocks, build_plan_input, _choose_prefetches(session, training.paging))
-        max_pages = _count_pages_per_block(session, training.paging) * max(len(plan) for plan in plans)
-        # The transport sends `training` to the workers, and runs `train_on_worker` there for each item.
-        return session.transport.broadcast(train_on_worker, items, shared=training, max_references=max_pages)
-
+    # 1. The blocks are grouped into plans. Those that failed before the run was resumed count as failed again.
     earlier_failures = find_earlier_failures(session, blocks)
     remaining_blocks = {number: peers for number, peers in enumerate(blocks) if number not in earlier_failures}
+    row_bytes = output_table.nbytes // len(output_table)
     bytes_per_peer = row_bytes + session.run_state.clients.row_bytes
     plans = session.peer_storage.make_plans(remaining_blocks, bytes_per_peer)
-    results = run_plans_by_block(plans, send_plans)
+
+    # 2. The workers run them. On a cluster, the shared broadcast has no models, as each plan gets those of its peers.
+    paging = Paging.of(blocks, row_bytes)
+    if session.pool.remote:
+        without_models = replace(inputs, broadcast=replace(inputs.broadcast, start=torch.empty(0)))
+        training = PeerTraining(without_models, paging, output_table=None)
+    else:
+        training = PeerTraining(inputs, paging, output_table=output_table)
+    sender = _PlanSender(session, training, start_models=inputs.broadcast.start, blocks=blocks)
+    results = run_plans_by_block(plans, sender.send)
+
+    # 3. The results follow in the order of the blocks.
     for _, result in sorted((earlier_failures | results).items()):
         if isinstance(result, BlockFailure):
             yield result
         else:
             yield result.join(session.pool.fetch)  # as tensors that refer to the pages, and fetch them only if read
+
+
+@dataclass(frozen=True)
+class _PlanSender:
+    """Sends plans to the workers, which all receive `training`. The peers train from start_models[N, d]."""
+
+    session: Session
+    training: PeerTraining
+    start_models: Tensor
+    blocks: list[Tensor]
+
+    def send(self, plans: list[Plan]) -> Iterator[list[PagedPeers] | BlockFailure]:
+        """Run `train_on_worker` for each plan, which gives a result for each of its blocks."""
+        session = self.session
+        paging = self.training.paging
+        items = build_plan_items(session, plans, self.blocks, self._build_input, _choose_prefetches(session, paging))
+        max_pages = _count_pages_per_block(session, paging) * max(len(plan) for plan in plans)
+        return session.transport.broadcast(train_on_worker, items, shared=self.training, max_references=max_pages)
+
+    def _build_input(self, peers: Tensor, block_sizes: list[int]) -> TrainingPlan:
+        # Without a cluster this is None, as the broadcast has all models.
+        models_of_plan = self.session.select_peer_state({MODEL: self.start_models}, peers)
+        peers_with_state = replace(self.session.build_block_inputs(peers), state=models_of_plan)
+        return peers_with_state, block_sizes
 
 
 def _count_pages_per_block(session: Session, paging: Paging) -> int:
@@ -118,13 +136,16 @@ def _choose_prefetches(session: Session, paging: Paging) -> FindPrefetches | Non
     edges_by_sender = federation.network.graph(session.run_state.round).in_weights.tocsc()
     home_nodes = storage.home_nodes
 
+    def find_receiving_nodes(sender: int) -> set[str]:
+        column = slice(edges_by_sender.indptr[sender], edges_by_sender.indptr[sender + 1])  # of the sparse matrix
+        receivers = edges_by_sender.indices[column].tolist()
+        return {home_nodes[receiver] for receiver in receivers}
+
     def find_prefetches(block_results: list[PagedPeers]) -> Iterator[tuple[RemoteRef[Tensors], str]]:
         for result in block_results:
             message_pages = result.sent or result.own  # `sent` is empty if the messages are the models
             for peer, page in zip(result.report.clients.tolist(), message_pages, strict=True):
-                entries = slice(edges_by_sender.indptr[peer], edges_by_sender.indptr[peer + 1])
-                receivers = edges_by_sender.indices[entries].tolist()
-                for node in {home_nodes[receiver] for receiver in receivers}:
+                for node in find_receiving_nodes(peer):
                     yield page.ref, node
 
     return find_prefetches

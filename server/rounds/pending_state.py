@@ -42,32 +42,40 @@ class PendingState:
         rows = torch.isin(report.clients, admitted).nonzero().flatten()
         return cls(report.clients[rows], rows, report.client_state)
 
+    def locate(self, clients: Tensor) -> tuple[Tensor, Tensor]:
+        """Find those of `clients` that this block has admitted. Return their positions in `clients` and in `state`."""
+        _, among_clients, among_admitted = np.intersect1d(clients.numpy(), self.clients.numpy(), return_indices=True)
+        return torch.from_numpy(among_clients), self.rows[among_admitted]
+
 
 def commit_clients(run_state: RunState, reports: list[BlockReport], admitted: Tensor | None = None) -> None:
-    """Move the client state from these reports into the run state: that of the `admitted` clients, or else of all."""
+    """Move the client state from these reports into the run state: that of the `admitted` clients, or else of all.
+
+    Each report in the list is replaced by one without state, which frees a block's copy before the next one is made.
+    """
     for number, report in enumerate(reports):
         state = report.client_state
         if not state:
             continue
-        is_admitted = torch.isin(report.clients, report.clients if admitted is None else admitted)
+        if admitted is None:
+            is_admitted = torch.ones_like(report.clients, dtype=torch.bool)
+        else:
+            is_admitted = torch.isin(report.clients, admitted)
         if not is_admitted.all():
             admitted_rows = is_admitted.nonzero().flatten()
             state = {name: select_rows(value, admitted_rows) for name, value in state.items()}
         run_state.clients.commit(report.clients[is_admitted], state)
-        reports[number] = replace(report, client_state={})  # frees the block's copy before the next one is made
+        reports[number] = replace(report, client_state={})
 
 
 def client_state_after_commit(
     session: Session, clients: Tensor, pending_states: Sequence[PendingState], names: Collection[str] | None = None
 ) -> Tensors:
     """Return the state {name: [k, ...]} that clients[k] will have after the commit; zeros if they have none."""
-    stored = session.run_state.clients.handles(clients, names)
+    stored = session.run_state.clients.handles(clients, names)  # rows on the nodes are not fetched
     state = {name: _copy_rows(value) for name, value in stored.items()}
     for pending in pending_states:
-        # The clients that are in both lists, by their positions in each.
-        _, target_rows, positions_in_block = np.intersect1d(
-            clients.numpy(), pending.clients.numpy(), return_indices=True
-        )
+        target_rows, source_rows = pending.locate(clients)
         for name, value in pending.state.items():
             if names is not None and name not in names:
                 continue
@@ -75,8 +83,7 @@ def client_state_after_commit(
                 state[name] = _zero_rows(len(clients), like=value)
             elif isinstance(value, Sharded):  # only a sharded tensor can take these rows without fetching them
                 state[name] = as_sharded(state[name])
-            new_rows = on_host(select_rows(value, pending.rows[positions_in_block]))
-            write_rows(state[name], torch.from_numpy(target_rows), new_rows)
+            write_rows(state[name], target_rows, on_host(select_rows(value, source_rows)))
     return state
 
 

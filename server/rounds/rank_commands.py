@@ -3,6 +3,9 @@
 With this transport, every worker, or *rank*, runs each round on its own copy of the run's state, which it has received
 in `rank_loading.py`. Each command is called on all ranks, and the coordinator receives the result of rank 0.
 
+Between commands, a rank keeps a `RankState` as `rank.state`. It has the loop and the session, whose `run_state` is the
+rank's copy.
+
 `run_round` reports the new *state tree*: all tensors that a round replaces, in nested dictionaries. In that report, a
 large tensor is only a placeholder with its number in the tree. The `read_` commands fetch the values when the
 coordinator needs them, as for a checkpoint.
@@ -28,7 +31,6 @@ from fedgen.server.early_stopping import Stopping
 from fedgen.server.pools.pool import WorkLost
 from fedgen.server.pools.rank import Rank
 from fedgen.server.pools.rank_messages import INLINE_BYTES
-from fedgen.server.pools.rank_pool import RankPool
 from fedgen.server.rounds.checksums import compute_checksums
 from fedgen.server.rounds.rank_records import (
     JournalCalls,
@@ -66,7 +68,19 @@ def run_round(
     record = rank_state.loop.run_round(session, evaluate)
     rank_state.journal.commit()
     rank.checksums = compute_checksums(run_state)  # the ranks compare these at the end of the command
-    return _report_round(rank_state, record, previous_ledger) if rank.link.rank == 0 else None
+    if not _is_first(rank):
+        return None
+    return _report_round(rank_state, record, previous_ledger)
+
+
+def _is_first(rank: Rank) -> bool:
+    rank_number = rank.link.rank
+    return rank_number == 0
+
+
+def _run_state_of(rank: Rank) -> RunState:
+    rank_state: RankState = rank.state
+    return rank_state.session.run_state
 
 
 def _report_round(rank_state: RankState, record: RoundRecord, previous_ledger: Ledger) -> RoundReport:
@@ -74,16 +88,16 @@ def _report_round(rank_state: RankState, record: RoundRecord, previous_ledger: L
     run_state = session.run_state
     structure, tensors = extract_leaves(run_state.state_tree, Tensor)
     reported_tensors = [_prepare_for_report(tensor_number, tensor) for tensor_number, tensor in enumerate(tensors)]
-    tallies = session.tallies if record.evaluated else {}
+    metric_tallies = session.tallies if record.evaluated else {}  # such as a confusion matrix
     is_on_gpu = session.federation.learner.device != HOST
     report = RoundReport(
         record=record,
-        calls=rank_state.journal.calls,
+        journal_calls=rank_state.journal.calls,
         state_tree=restore_leaves(structure, reported_tensors),
         changed_clients=rank_state.clients.changed,
         ledger=None if run_state.ledger is previous_ledger else run_state.ledger,
-        tallies={name: on_host(tally) for name, tally in tallies.items()},
-        host_names=run_state.host_names() if is_on_gpu else (),
+        metric_tallies={name: on_host(tally) for name, tally in metric_tallies.items()},
+        tensors_on_host=run_state.host_names() if is_on_gpu else (),
         reading=session.reading,
     )
     session.reading = ReadingReport()  # the time spent waiting for samples is reported only once
@@ -107,31 +121,35 @@ def read_tensor(rank: Rank, round: int, tensor_number: int, rows: Tensor | None)
     """Return a tensor of the state tree before `round`, or some of its rows."""
     _, tensors = extract_leaves(_state_before(rank, round).state_tree, Tensor)
     tensor = tensors[tensor_number] if rows is None else select_rows(tensors[tensor_number], rows)
-    return _gather_on_first_rank(rank.pool, tensor)
+    return _gather_on_first_rank(rank, tensor)
 
 
 def read_clients(rank: Rank, round: int, name: str, clients: Tensor) -> Tensor | None:
     """Return one tensor of the state that these clients have before `round`."""
-    client_state = _state_before(rank, round).clients.handles(clients, {name})
-    return _gather_on_first_rank(rank.pool, client_state[name])
+    client_store = _state_before(rank, round).clients
+    unfetched_rows = client_store.handles(clients, {name})[name]
+    return _gather_on_first_rank(rank, unfetched_rows)
 
 
 def _state_before(rank: Rank, round: int) -> RunState:
-    run_state: RunState = rank.state.session.run_state
+    run_state = _run_state_of(rank)
     if run_state.round != round:
         raise WorkLost("the workers no longer have the state of this round")
     return run_state
 
 
-def _gather_on_first_rank(pool: RankPool, tensor: Tensor) -> Tensor | None:
-    """Return the tensor's values on rank 0, and None on the others, which only contribute their parts."""
-    # 1. `portable` lists the parts of the tensor. That may renew the snapshot of SPSA's model, so all ranks call it.
-    parts = portable(tensor)
-    # 2. In `localise`, each rank receives the parts that it asks for, and sends those that others ask for.
-    local_parts = pool.localise(parts if pool.link.rank == 0 else None)
-    # 3. Rank 0 joins them.
-    values = resolve_remote(local_parts, pool.federation)
-    return None if values is None else on_host(values)
+def _gather_on_first_rank(rank: Rank, tensor: Tensor) -> Tensor | None:
+    """Return the tensor's values on rank 0, and None on the others, which only contribute their parts.
+
+    A *recipe* says how to build a remote tensor from its parts. In `localise`, each rank receives the parts that it
+    asks for, and sends those that others ask for.
+    """
+    recipe = portable(tensor)  # all ranks make it, because that may renew the snapshot of SPSA's model
+    if not _is_first(rank):
+        rank.pool.localise(None)  # asks for nothing
+        return None
+    recipe_with_parts = rank.pool.localise(recipe)
+    return on_host(resolve_remote(recipe_with_parts, rank.pool.federation))
 
 
 def read_model(rank: Rank) -> Tensor:
@@ -144,7 +162,7 @@ def read_whole_state(rank: Rank, round: int) -> Any:
     """Rescue the state tree before `round` after another rank has died. Return None if parts of it were on others."""
     if rank.state is None:
         return None
-    run_state: RunState = rank.state.session.run_state
+    run_state = _run_state_of(rank)
     has_client_state = run_state.clients.is_remote or run_state.clients.row_bytes > 0
     _, spread_tensors = extract_leaves(run_state.state_tree, (Sharded, NodeTensor))
     if run_state.round != round or has_client_state or spread_tensors:

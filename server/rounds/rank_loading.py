@@ -50,7 +50,7 @@ def begin(
         failed_blocks: (round, block) -> the reason why an earlier process of this run could not compute the block.
         log: The update log so far, for a method that writes one.
     """
-    journal: Any = RankJournal(bytearray(log))
+    journal: Any = RankJournal(bytearray(log))  # it stands in for a `Journal`, but is no subclass
     clients = RankClients()
     run_state = RunState(round=round, state={}, clients=clients, ledger=ledger)
     pool = loop.wrap_pool(rank.pool)
@@ -84,7 +84,8 @@ def _distribute_rows(rank: Rank, rows: Tensor) -> Tensor:
     """
     pool = rank.pool
     rank_state: RankState = rank.state
-    rows_per_page = max(1, OWN_PAGE_BYTES * len(rows) // max(1, rows.nbytes))
+    total_bytes = max(1, rows.nbytes)
+    rows_per_page = max(1, OWN_PAGE_BYTES * len(rows) // total_bytes)  # as many as fit into OWN_PAGE_BYTES
     only_key = ""  # a rank holds dictionaries of tensors, and each of these pages has just one
     remote_pages: list[Tensor] = []
     for page in rows.split(rows_per_page):
@@ -95,10 +96,10 @@ def _distribute_rows(rank: Rank, rows: Tensor) -> Tensor:
     return concat_rows(remote_pages)
 
 
-def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) -> None:
+def load_state(rank: Rank, state_tree: Any, tensors_on_host: tuple[str, ...] = ()) -> None:
     """Receive the state tree, with placeholders for the tensors that came in pieces. None means the initial state.
 
-    `host_names` are the names of the state's tensors that stay on the host in a GPU run.
+    `tensors_on_host` are the names of the state's tensors that stay on the host in a GPU run.
     """
     rank_state: RankState = rank.state
     session = rank_state.session
@@ -109,7 +110,7 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
 
     # 1. The run state is filled with tensors, some of which may not have their values yet.
     if state_tree is None:
-        run_state.state = rank_state.loop.initial_handles(session.federation)
+        run_state.state = rank_state.loop.initial_handles(session.federation)  # rows are created when first needed
     else:
         copied_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
         run_state.state_tree = with_leaves(copied_tree, TensorPlaceholder, join_pieces)
@@ -118,6 +119,6 @@ def load_state(rank: Rank, state_tree: Any, host_names: tuple[str, ...] = ()) ->
     run_state.state = rank_state.loop.resident_state(session)
 
     # 3. The tensors move to the rank's device.
-    run_state.on_host = host_names
+    run_state.on_host = tensors_on_host
     session.run_state = run_state.on(session.federation.learner.device)
     rank.checksums = compute_checksums(session.run_state)

@@ -54,8 +54,11 @@ class RankJournal:
     @property
     def pending(self) -> list[Event]:
         """The events of the current round."""
-        events = [(arguments, details) for name, arguments, details in self.calls if name == "event"]
-        return [Event(*arguments, details=details) for arguments, details in events]  # type: ignore[misc]
+        events = []
+        for name, arguments, details in self.calls:
+            if name == "event":
+                events.append(Event(*arguments, details=details))  # type: ignore[misc]
+        return events
 
     def exhibit(self, record: Mapping[str, object]) -> None:
         self.calls.append(("exhibit", (record,), {}))
@@ -128,22 +131,22 @@ class RoundReport:
 
     Attributes:
         record: The round's record.
-        calls: Its calls to the journal.
+        journal_calls: Its calls to the journal.
         state_tree: The new state tree, with placeholders for large tensors.
         changed_clients: Name in the client state -> the shape and dtype, and the clients whose value has changed.
         ledger: The privacy ledger, or None if it is unchanged.
-        tallies: The tallies of the evaluation, such as a confusion matrix.
-        host_names: In a GPU run, the names of the state's tensors that are on the host.
+        metric_tallies: The sums behind the metrics, such as a confusion matrix.
+        tensors_on_host: In a GPU run, the names of the state's tensors that are on the host.
         reading: How long the rank has waited for samples.
         used: The settings that have taken effect.
     """
 
     record: RoundRecord
-    calls: JournalCalls
+    journal_calls: JournalCalls
     state_tree: Any
     changed_clients: dict[str, tuple[Form, list[int]]]
     ledger: Ledger | None
-    tallies: Tensors
-    host_names: tuple[str, ...] = ()
+    metric_tallies: Tensors
+    tensors_on_host: tuple[str, ...] = ()
     reading: ReadingReport = field(default_factory=ReadingReport)
     used: frozenset[str] = field(default_factory=used_settings, compare=False)

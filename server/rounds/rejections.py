@@ -23,17 +23,20 @@ from fedgen.tracking.record import Event, RoundRecord
 def with_rejections(federation: Federation, record: RoundRecord, events: Iterable[Event]) -> RoundRecord:
     """Fill in `honest_rejected` and `all_rejected` from the events of the record's round."""
     rejections: list[Table] = [event.to_json() for event in events if event.event == "rejected"]
-    honest = {event["client"] for event in rejections if _is_honest(federation, event)}
-    if not honest:
+    honest_clients = {event["client"] for event in rejections if _is_honest(federation, event)}
+    if not honest_clients:
         return record
-    rejected_messages = sum(event.get("receivers", 0) for event in rejections)  # only gossip names receivers
-    if rejected_messages:
+    all_rejected = True if _are_all_rejected(record, rejections) else None  # the field is never False
+    return replace(record, honest_rejected=len(honest_clients), all_rejected=all_rejected)
+
+
+def _are_all_rejected(record: RoundRecord, rejections: list[Table]) -> bool:
+    message_count: int = sum(event.get("receivers", 0) for event in rejections)  # only gossip counts receivers
+    if message_count:
         # Count messages instead of senders, as asynchronous peers merge what was sent in earlier rounds.
-        are_all_rejected = rejected_messages >= (record.messages or 0)
-    else:
-        rejected_clients = {event["client"] for event in rejections}
-        are_all_rejected = len(rejected_clients) >= record.clients.admitted + record.clients.rejected
-    return replace(record, honest_rejected=len(honest), all_rejected=are_all_rejected or None)
+        return message_count >= (record.messages or 0)
+    rejected_clients = {event["client"] for event in rejections}
+    return len(rejected_clients) >= record.clients.admitted + record.clients.rejected
 
 
 def describe_rejections(federation: Federation, folder: Path, records: Sequence[RoundRecord]) -> str:
@@ -44,34 +47,41 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
     members = members_of(federation.experiment.federation.mode)
     whose = "" if federation.run_info.cross_silo else f" of honest {members}"  # nobody knows which sites are honest
     updates_were = format_count(count, f"update{whose} was", f"updates{whose} were")
-    summary = f"{updates_were} rejected"
+    first_case = _describe_first_case(federation, folder, member=members.removesuffix("s"))
     remedy = "if they are too large or not finite, lower the learning rate and check the data"
-    for event in read_lines(folder / EVENTS):
-        if event.get("event") == "rejected" and _is_honest(federation, event):
+    return WarningNote(f"{updates_were} rejected{first_case}; {remedy}", Topic.REJECTED)
+
+
+def _describe_first_case(federation: Federation, folder: Path, member: str) -> str:
+    """Return a suffix such as " (first client 3 in round 2: <reason>)", or "" if no honest one is in the log."""
+    for event in _read_rejections(folder):
+        if _is_honest(federation, event):
             name = str(event.get("name") or event["client"])
-            sender = f"{members.removesuffix('s')} {name}" if name.isdigit() else name
-            return WarningNote(
-                f"{summary} (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])}); {remedy}",
-                Topic.REJECTED,
-            )
-    return WarningNote(f"{summary}; {remedy}", Topic.REJECTED)
+            sender = f"{member} {name}" if name.isdigit() else name
+            return f" (first {sender} in {round_name(event['round'])}: {clip_text(event['reason'])})"
+    return ""
 
 
 def describe_limited_attackers(federation: Federation, folder: Path, records: Sequence[RoundRecord]) -> str:
     """Say how many updates of attackers `aggregation.norm_limit` rejected, or return "" if there is none."""
     if not federation.experiment.byzantine.clients or not any(record.clients.rejected for record in records):
         return ""
-    events = (event for event in read_lines(folder / EVENTS) if event.get("event") == "rejected")
-    over_limit = [event for event in events if "aggregation.norm_limit" in event["reason"]]
-    limited = {(event["round"], event["client"]) for event in over_limit if not _is_honest(federation, event)}
-    if not limited:
+    rejected_updates = set()
+    for event in _read_rejections(folder):
+        if "aggregation.norm_limit" in event["reason"] and not _is_honest(federation, event):
+            rejected_updates.add((event["round"], event["client"]))
+    if not rejected_updates:
         return ""
-    updates = format_count(len(limited), "update")
+    updates = format_count(len(rejected_updates), "update")
     return WarningNote(
         f"aggregation.norm_limit acted as a defence, and rejected {updates} of attackers; raise it to test the "
         "rule alone",
         Topic.LIMITED,
     )
+
+
+def _read_rejections(folder: Path) -> Iterable[Table]:
+    return (event for event in read_lines(folder / EVENTS) if event.get("event") == "rejected")
 
 
 def _is_honest(federation: Federation, event: Table) -> bool:

@@ -46,8 +46,9 @@ class _RefreshGroup:
 
     Attributes:
         peers: int64[n].
-        neighbours: int64[n, m], whom each peer asks. A shorter list is padded by repeating it.
-        is_asked: bool[n, m], False for that padding.
+        neighbours: int64[n, m], whom each peer asks. A shorter list is repeated, so that every entry is a valid peer:
+            with m = 3, the neighbours [4, 7] become [4, 7, 4].
+        is_asked: bool[n, m], False for that padding, which counts as a missing answer.
     """
 
     peers: Tensor
@@ -78,7 +79,8 @@ def refresh_models(
     for group in groups:
         medians = _refresh_group(storage, state[MODEL], group, can_answer, round)
         new_models = replace_rows(new_models, group.peers, medians)
-        receivers += group.peers.repeat_interleave(group.is_asked.sum(1)).tolist()
+        asking_peers = group.peers[:, None].expand_as(group.neighbours)
+        receivers += asking_peers[group.is_asked].tolist()
         senders += group.neighbours[group.is_asked].tolist()
     sizes = np.full(len(senders), new_models.shape[1] * new_models.itemsize)
     return {**state, MODEL: new_models}, Refreshes(np.array(receivers), np.array(senders), sizes)
@@ -96,7 +98,9 @@ def _choose_neighbours(
         if len(candidates) <= f:
             continue  # its old model would be the majority, and thus the median
         random_integer = components.streams.words("pull", round, torch.tensor([peer]), size=1).item()
-        requests_by_f[f][peer] = np.roll(candidates, -random_integer)[: 2 * f + 1]
+        first = int(random_integer) % len(candidates)
+        candidates_from_first = np.roll(candidates, -first)
+        requests_by_f[f][peer] = candidates_from_first[: 2 * f + 1]
     return [_RefreshGroup.of(requests, answer_count=2 * f + 1) for f, requests in requests_by_f.items()]
 
 
@@ -134,7 +138,8 @@ def _collect_answers(storage: PeerStorage, models: Tensor, can_answer: Array, as
     senders = torch.from_numpy(np.flatnonzero(can_answer))
     layout = components.method.layout
     equal_weights = torch.ones(len(senders), dtype=torch.float64)
-    rule_context = components.context(models.new_zeros(layout.size), layout, senders, round)
+    zero_reference = models.new_zeros(layout.size)  # attacks see differences from a reference, and thus whole models
+    rule_context = components.context(zero_reference, layout, senders, round)
     attack_context = build_attack_context(components, rule_context, equal_weights, start=select_rows(models, senders))
     attacked_rows, _, _ = apply_attack(components, storage.to_rows(models, senders), attack_context)
     positions_of_asked = torch.searchsorted(senders, asked)
@@ -151,10 +156,9 @@ def _median_of_answers(
     *answers: Tensor,
 ) -> Tensors:
     """Return the median of an odd number m of answers, each [n, d], from those neighbours[n, m] that were asked."""
-    admitted = [
-        _admit_answers(round, components, own_models, table, senders, mask)
-        for table, senders, mask in zip(answers, neighbours.T, is_asked.T, strict=True)
-    ]
+    admitted = []
+    for j in range(len(answers)):
+        admitted.append(_admit_answers(round, components, own_models, answers[j], neighbours[:, j], is_asked[:, j]))
     ordered = torch.stack(admitted).sort(0).values
     return {MODEL: ordered[len(answers) // 2].clone()}
 

@@ -24,11 +24,13 @@ def log_if_cohort_exceeds_f(session: Session, blocks: list[Tensor]) -> None:
     federation = session.federation
     if not is_f_relevant(federation):
         return
-    byzantine = int(federation.byzantine_among(torch.cat(blocks), session.run_state.round).sum())
+    round = session.run_state.round
+    cohort = torch.cat(blocks)
+    byzantine_count = int(federation.byzantine_among(cohort, round).sum())
     f_setting, f = federation.f_setting_and_value
-    if byzantine > f:
-        reason = f"{byzantine} of {sum(map(len, blocks))} clients are Byzantine, {f_setting} = {f}"
-        session.journal.event("bound_broken", session.run_state.round, reason=reason, byzantine=byzantine, f=f)
+    if byzantine_count > f:
+        reason = f"{byzantine_count} of {len(cohort)} clients are Byzantine, {f_setting} = {f}"
+        session.journal.event("bound_broken", round, reason=reason, byzantine=byzantine_count, f=f)
 
 
 def log_if_inboxes_exceed_f(session: Session, inbox_weights: Matrix, senders: Array) -> None:
@@ -44,10 +46,10 @@ def log_if_inboxes_exceed_f(session: Session, inbox_weights: Matrix, senders: Ar
     byzantine_per_inbox = byzantine_exposure(federation.participants, inbox_weights, torch.from_numpy(senders), round)
     f_setting, f = federation.f_setting_and_value
     if len(byzantine_per_inbox) and byzantine_per_inbox.max() > f:
-        most = int(byzantine_per_inbox.max())
-        exposed = int((byzantine_per_inbox > f).sum())
-        reason = f"{exposed} honest peers receive more than {f_setting} = {f} Byzantine messages, up to {most}"
-        session.journal.event("bound_broken", round, reason=reason, byzantine=most, f=f)
+        max_count = int(byzantine_per_inbox.max())
+        peer_count = int((byzantine_per_inbox > f).sum())
+        reason = f"{peer_count} honest peers receive more than {f_setting} = {f} Byzantine messages, up to {max_count}"
+        session.journal.event("bound_broken", round, reason=reason, byzantine=max_count, f=f)
 
 
 def log_rule_decision(session: Session, clients: Tensor, aggregation: Aggregation | None) -> dict[str, float]:
@@ -62,8 +64,13 @@ def log_rule_decision(session: Session, clients: Tensor, aggregation: Aggregatio
         return {}
     details: dict[str, Json] = {name: value.tolist() for name, value in aggregation.diagnostics.all.items()}
     if aggregation.trust is not None:
+        # The log has six significant digits.
         details["coefficients"] = [float(f"{share:.6g}") for share in aggregation.trust.tolist()]
     session.journal.event("aggregated", session.run_state.round, clients=clients.tolist(), **details)
+    return _summarise_decision(session, clients, aggregation)
+
+
+def _summarise_decision(session: Session, clients: Tensor, aggregation: Aggregation) -> dict[str, float]:
     is_byzantine = session.federation.byzantine_among(clients, session.run_state.round)
     summary = aggregation.diagnostics.scalars | measure_trust(is_byzantine, aggregation.trust)
     has_attackers = bool(session.federation.experiment.byzantine.clients)

@@ -36,14 +36,15 @@ def build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> I
     rows = decision.updates
     weights = decision.weights
     context = decision.context
-    derivation = None
+    # With the collective transport, every worker runs a copy of the server. `Inbox.once` gives work to only one.
     if broadcast.reduce == "derive":
         # Derived rows are admitted separately, so they start from `aggregation.f` even if rejections have lowered f.
         context_with_configured_f = replace(context, f=decision.quorum.configured_f)
         derivation = _build_derivation(session, broadcast, context_with_configured_f, weights, decision.quorum.rejected)
-
-    # With the collective transport, every worker runs a copy of the server. `Inbox.once` gives work to only one.
-    once = partial(run_once if derivation is None else derivation.run_on_one_server, collect=rows.collect)
+        once = partial(derivation.run_on_one_server, collect=rows.collect)
+    else:
+        derivation = None
+        once = partial(run_once, collect=rows.collect)
 
     def aggregate() -> Aggregation:
         if broadcast.reduce == "sum":
@@ -57,8 +58,8 @@ def build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> I
         combine=with_privacy_mechanism(session, broadcast, context.clients, weights, aggregate),
         f=context.f,
         derive=derivation,
-        root=context.root,
-        expected=federation.privacy_mechanism.fixed_divisor,
+        root=context.root,  # the server's own update, for a rule that compares with one
+        expected=federation.privacy_mechanism.fixed_divisor,  # replaces the number of clients, if that is private
         once=once,
     )
 
@@ -92,7 +93,9 @@ def with_privacy_mechanism(
     """Wrap `combine` so that the privacy mechanism is applied to its aggregate."""
 
     def combine_with_noise() -> Aggregation:
-        mark_used(*CENTRAL_NOISE_KEYS, *(RULE_KEYS if broadcast.uses_aggregator else ()))
+        mark_used(*CENTRAL_NOISE_KEYS)  # the user is told of settings that never take effect
+        if broadcast.uses_aggregator:
+            mark_used(*RULE_KEYS)
         aggregation = combine()
         mechanism_context = _build_mechanism_context(session, broadcast, clients, weights)
         noisy = session.federation.privacy_mechanism.combined(aggregation.aggregate, mechanism_context)

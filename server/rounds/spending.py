@@ -76,7 +76,7 @@ def _check_noise_was_added(session: Session, inbox: Inbox, reports: Sequence[Blo
     federation = session.federation
     experiment = federation.experiment
     privacy = experiment.privacy
-    if privacy.epsilon is None or session.run_state.round < 0:
+    if privacy.epsilon is None or _is_setup(session.run_state.round):
         return
     if privacy.per_sample:
         trained_without_noise = any(len(report.clients) and not report.noisy_steps for report in reports)
@@ -106,7 +106,8 @@ def _has_asked_for_aggregate(inbox: Inbox) -> bool:
 def _expected_ledger(federation: Federation, ledger: Ledger, round: int, attempts: int) -> Ledger:
     """Return the ledger after so many attempts of an exchange, assuming that no client fails."""
     method = federation.method
-    may_ask_anyone = round < 0 or bool(federation.experiment.resampled_by)  # as a selection strategy may
+    has_own_sampling = bool(federation.experiment.resampled_by)  # such as a selection strategy
+    may_ask_anyone = _is_setup(round) or has_own_sampling
     blocks = federation.cohort(round, everyone=may_ask_anyone)
     releases = _Releases(
         clients=torch.cat([NO_CLIENTS, *blocks]),
@@ -123,8 +124,10 @@ def explain_overspending(federation: Federation, ledger: Ledger, round: int, att
     if privacy.budget == inf:
         return ""
     expected = _expected_ledger(federation, ledger, round, attempts)
-    has_only_sample_costs = privacy.epsilon is None and all(cost.unit == "sample" for cost in expected.paid)
-    unit = "sample" if has_only_sample_costs else privacy.unit  # sample-level noise gives no client-level guarantee
+    unit = privacy.unit
+    has_target_epsilon = privacy.epsilon is not None
+    if not has_target_epsilon and all(cost.unit == "sample" for cost in expected.paid):
+        unit = "sample"  # sample-level noise gives no client-level guarantee
     after = expected.epsilon(privacy.delta, unit)
     if after <= privacy.budget * (1 + EPSILON_TOLERANCE):
         return ""
@@ -145,6 +148,10 @@ def draws_noise(federation: Federation, round: int) -> bool:
     return _has_mechanism(federation) or bool(federation.method.planned(round))
 
 
+def _is_setup(round: int) -> bool:
+    return round < 0
+
+
 def _has_mechanism(federation: Federation) -> bool:
     return type(federation.privacy_mechanism) is not PrivacyMechanism  # the base class adds no noise
 
@@ -158,7 +165,7 @@ def _add_costs(federation: Federation, ledger: Ledger, releases: _Releases, roun
     context: MechanismContext = replace(
         federation.mechanism_context(releases.clients, equal_weights, federation.method.layout, round),
         aggregates=releases.aggregate_count,
-        steps=releases.dp_sgd_steps if round >= 0 else 0,
+        steps=0 if _is_setup(round) else releases.dp_sgd_steps,
     )
     mechanism_costs = check_return_type(mechanism.spent(context), tuple, mechanism, "spent")
     costs = [replace(cost, times=cost.times * attempts) for cost in (*releases.method_costs, *mechanism_costs)]

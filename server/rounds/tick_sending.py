@@ -45,15 +45,15 @@ def send_messages(
     protocol = federation.experiment.gossip.protocol
 
     # 1. The new messages will be appended to `state.messages`. Each peer has two indices into that list: a pull gets
-    # its `previous_message`, from before this tick, and a push carries its `newest_message`.
+    # the message at `previous_index`, from before this tick, and a push carries that at `newest_index`.
     successful_peers = np.setdiff1d(due_peers, trained.non_senders)
     new_messages = trained.sent.select(successful_peers)
-    previous_message = np.where(is_absent, NO_MESSAGE, state.latest_messages)  # an absent peer answers no pull
-    newest_message = previous_message.copy()
-    newest_message[successful_peers] = len(state.messages.senders) + np.arange(len(successful_peers))
+    previous_index = np.where(is_absent, NO_MESSAGE, state.latest_messages)  # an absent peer answers no pull
+    newest_index = previous_index.copy()
+    newest_index[successful_peers] = len(state.messages.senders) + np.arange(len(successful_peers))
 
     # 2. The pushes and pulls queue on the links. Those that are not lost become deliveries.
-    edges = _choose_edges(federation, tick, successful_peers, has_message=previous_message != NO_MESSAGE)
+    edges = _choose_edges(federation, tick, successful_peers, has_message=previous_index != NO_MESSAGE)
     receivers = edges.receivers
     senders = edges.senders
     transfers = Transfers.of(session, trained, receivers, senders, arrives=~network.draw_lost(tick, receivers, senders))
@@ -61,7 +61,7 @@ def send_messages(
     delays = draw_message_delays(federation, tick, transfers, edges.is_pull)
     arrival_ticks = tick + seconds_to_ticks(federation, arrival_s) + delays
     sent_ticks = np.full_like(arrival_ticks, tick)
-    message_indices = np.where(edges.is_pull, previous_message[senders], newest_message[senders])
+    message_indices = np.where(edges.is_pull, previous_index[senders], newest_index[senders])
     deliveries = np.column_stack([arrival_ticks, receivers, senders, sent_ticks, message_indices, transfers.sizes])
 
     # 3. The next training of a peer ends no earlier than the transfers that it has just started.
@@ -76,7 +76,7 @@ def send_messages(
     new_state = TickState(
         due_ticks=due_ticks,
         training_counts=training_counts,
-        latest_messages=np.full_like(newest_message, NO_MESSAGE) if is_never_pulled else newest_message,
+        latest_messages=np.full_like(newest_index, NO_MESSAGE) if is_never_pulled else newest_index,
         is_silent=state.is_silent,
         deliveries=np.concatenate([state.deliveries, deliveries[transfers.arrives]]),
         mixing_weights=np.concatenate([state.mixing_weights, edges.mixing_weights[transfers.arrives]]),
@@ -102,16 +102,18 @@ def _choose_edges(federation: Federation, tick: int, peers: Array, has_message: 
     graph = federation.network.weights(tick).tocoo()
     receivers = graph.row
     senders = graph.col
-    uses_push = protocol in ("push", "push_pull")
-    uses_pull = protocol in ("pull", "push_pull")
-    pushes = np.flatnonzero(np.isin(senders, peers) & uses_push)
-    pulls = np.flatnonzero(np.isin(receivers, peers) & has_message[senders] & uses_pull)
+    pushes: Array = np.empty(0, np.int64)
+    if protocol in ("push", "push_pull"):
+        pushes = np.flatnonzero(np.isin(senders, peers))
+    pulls: Array = np.empty(0, np.int64)
+    if protocol in ("pull", "push_pull"):
+        pulls = np.flatnonzero(np.isin(receivers, peers) & has_message[senders])
     used = np.concatenate([pushes, pulls])
     return _UsedEdges(
         receivers=receivers[used].astype(np.int64),
         senders=senders[used].astype(np.int64),
         mixing_weights=graph.data[used],
-        is_pull=np.arange(len(used)) >= len(pushes),
+        is_pull=np.concatenate([np.full(len(pushes), False), np.full(len(pulls), True)]),
     )
 
 

@@ -97,15 +97,20 @@ class TickState:
         """Empty the inboxes of absent peers, and drop the deliveries that a newer one from their sender replaces."""
         has_arrived = self.deliveries[:, ARRIVAL_TICK] <= tick
         waiting = np.flatnonzero(has_arrived & ~is_absent[self.deliveries[:, RECEIVER]])
-        # After sorting, the newest delivery of each edge is its last one. Of two from one tick, a pushed and a pulled
-        # message, the newer has the higher index.
-        sort_columns = (RECEIVER, SENDER, SENT_TICK, MESSAGE_INDEX)
-        waiting = waiting[np.lexsort([self.deliveries[waiting, column] for column in reversed(sort_columns)])]
-        edges = self.deliveries[waiting][:, [RECEIVER, SENDER]]
-        is_newest = np.ones(len(waiting), dtype=bool)
-        is_newest[:-1] = (edges[1:] != edges[:-1]).any(axis=1)
-        remaining = np.concatenate([waiting[is_newest], np.flatnonzero(~has_arrived)])
+        in_flight = np.flatnonzero(~has_arrived)
+        remaining = np.concatenate([self._select_newest_per_edge(waiting), in_flight])
         return replace(self, deliveries=self.deliveries[remaining], mixing_weights=self.mixing_weights[remaining])
+
+    def _select_newest_per_edge(self, indices: Array) -> Array:
+        """Of the deliveries with these indices, select the newest for each pair of receiver and sender."""
+        # Of two from one tick, a pushed and a pulled message, the newer has the higher message index.
+        keys = [self.deliveries[indices, column] for column in (MESSAGE_INDEX, SENT_TICK, SENDER, RECEIVER)]
+        ordered = indices[np.lexsort(keys)]  # the last key is the primary one
+        edges = self.deliveries[ordered][:, [RECEIVER, SENDER]]
+        is_last_of_edge = np.ones(len(ordered), dtype=bool)
+        is_last_of_edge[:-1] = (edges[:-1] != edges[1:]).any(axis=1)  # the next delivery has another edge
+        newest: Array = ordered[is_last_of_edge]
+        return newest
 
     def find_full_inboxes(self, tick: int, needed: Array) -> tuple[Array, Array]:
         """Return the receivers for which needed[N] deliveries are waiting, and the indices of these deliveries."""

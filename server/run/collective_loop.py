@@ -132,9 +132,9 @@ class ResidentLoop(Loop):
             raise
         finally:
             self._backlog.blocks = 0
-        _repeat(session, report.calls)
+        _repeat(session, report.journal_calls)
         self._mirror(run_state, report, session.federation.run_info.clients)
-        session.tallies = report.tallies
+        session.tallies = report.metric_tallies
         session.reading += report.reading
         mark_used(*report.used)
         return report.record
@@ -163,7 +163,7 @@ class ResidentLoop(Loop):
         """Let the run state stand for that of the workers after a round."""
         self._round = run_state.round = run_state.round + 1
         run_state.state_tree = with_leaves(report.state_tree, TensorPlaceholder, self._remote)
-        run_state.on_host = report.host_names
+        run_state.on_host = report.tensors_on_host
         run_state.ledger = run_state.ledger if report.ledger is None else report.ledger
         for name, ((shape, dtype), changed) in report.changed_clients.items():
             if name not in self._client_tables:  # the server's own state follows that of the clients
