@@ -66,7 +66,8 @@ def average_training_metrics(
         else:
             mean = float(values.mean())
         means[name] = mean
-        if not allows_nan and not isfinite(mean):
+        # Untrusted values count only through their mean or median, so that one liar cannot degrade a robust run.
+        if not allows_nan and (trusted or not isfinite(mean)):
             _log_diverged_clients(session, name, clients[~torch.isfinite(values)])
     return means
 
@@ -89,6 +90,7 @@ def _select_honest_values(
 
 
 def _log_diverged_clients(session: Session, metric: str, clients: Tensor) -> None:
+    """Log the clients whose value of this metric is not finite, if there are any."""
     diverged = clients.sort().values.tolist()
     if not diverged:
         return
