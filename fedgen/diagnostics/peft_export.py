@@ -23,7 +23,7 @@ from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.hub import package, quiet
 from fedgen.errors import SettingError
-from fedgen.federation.probing import TOKENS
+from fedgen.federation.probing import TRIAL_TOKENS
 from fedgen.federation.unprobed_model import is_pretrained
 from fedgen.machine.generator import evaluating, isolated_rng
 from fedgen.models.low_rank import LowRankUpdate
@@ -108,7 +108,7 @@ def _bypassed_names(model: Model, x: Tensor) -> set[str]:
     with model.trial_module() as module, ExitStack() as hooks, torch.no_grad(), isolated_rng(), evaluating(module):
         for path, layer in module.named_modules():
             hooks.enter_context(layer.register_forward_hook(partial(record_call, path)))
-        module((x[..., :TOKENS] if isinstance(module, LanguageModel) else x).to(model.device))
+        module((x[..., :TRIAL_TOKENS] if isinstance(module, LanguageModel) else x).to(model.device))
     return {f"{name.removeprefix('model.')}.weight" for name in read - called}
 
 

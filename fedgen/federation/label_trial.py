@@ -53,7 +53,8 @@ class LabelTrial:
         self._has_custom_loop = experiment.training.fit is not None
         # The measures are the loss and then the metrics. Each supports "classes", "numbers" (a regression), or both.
         types_by_measure = target_types_of_measures(experiment)
-        self._loss_supports_regression = "numbers" in types_by_measure[0] and not self._loss.takes_indices
+        types_of_loss = types_by_measure[0]
+        self._loss_supports_regression = "numbers" in types_of_loss and not self._loss.takes_indices
         self._all_measures_take_numbers = all("numbers" in types for types in types_by_measure)
         self._all_measures_take_classes = all("classes" in types for types in types_by_measure)
 
@@ -75,7 +76,8 @@ class LabelTrial:
     def decide_by_outputs(self, labels: tuple[int, ...], outputs: object) -> Numbering:
         """Decide from the module's outputs for two samples, which are None if it has failed."""
         ignored = self._loss.ignore_index if self._loss.ignore_index in labels else None
-        if not isinstance(outputs, Tensor) or not outputs.dim():  # it may need a GPU; assume that the labels fit
+        if not isinstance(outputs, Tensor) or outputs.dim() == 0:
+            # The module gave no usable outputs, perhaps for lack of a GPU. Assume that it fits the labels.
             outputs = torch.zeros(2, self._guess_width(labels, ignored))
         width = outputs[0].numel()
 
@@ -167,11 +169,11 @@ class LabelTrial:
         )
         has_too_few_outputs = len(labels) > _count_classes(width)
         would_ignore_a_class = self._loss.ignore_index in range(len(labels))
-        marker = next((label for label in NO_CLASS_LABELS if label in labels), None)
-        if marker is not None and (has_too_few_outputs or would_ignore_a_class):
+        no_class_labels = [label for label in NO_CLASS_LABELS if label in labels]
+        if no_class_labels and (has_too_few_outputs or would_ignore_a_class):
             raise SettingError(
-                f"{misfit}; if {marker} marks samples without a class, set model.loss to "
-                f"torch.nn.CrossEntropyLoss(ignore_index={marker})"
+                f"{misfit}; if {no_class_labels[0]} marks samples without a class, set model.loss to "
+                f"torch.nn.CrossEntropyLoss(ignore_index={no_class_labels[0]})"
             )
         if would_ignore_a_class and not has_too_few_outputs:  # the trial of the model reports too few outputs
             raise SettingError(f"{misfit}; number the labels from 0, or change the last layer")
@@ -195,4 +197,8 @@ def needs_classes(experiment: Experiment) -> bool:
     training = experiment.training
     chosen = [("attack", experiment.byzantine.attack), ("method", training.method)]
     chosen += [("wrapper", wrapper) for wrapper in training.wrappers]
-    return any("numbers" not in target_types(kind, each.name, registry.find(kind, each.name)) for kind, each in chosen)
+    for kind, choice in chosen:
+        component_class = registry.find(kind, choice.name)
+        if "numbers" not in target_types(kind, choice.name, component_class):
+            return True
+    return False

@@ -53,10 +53,12 @@ def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool 
     if not contains_hugging_face(built):
         return partial(made_anywhere, build)
     # Such a model is slow to load. The first call that starts from the same random state gets the one built here.
-    prepare = partial(prepare_module, section, dataset_kind(experiment, dataset))
-    return MadeAhead(
-        make=lambda: prepare(made_anywhere(build)), module=prepare(built), before=rng_before, after=rng_after
-    )
+    kind = dataset_kind(experiment, dataset)
+
+    def load_again() -> nn.Module:
+        return prepare_module(section, kind, made_anywhere(build))
+
+    return MadeAhead(make=load_again, module=prepare_module(section, kind, built), before=rng_before, after=rng_after)
 
 
 def _network_factory(section: ModelSection, network: object, dataset: Dataset, mapped: bool) -> Callable[[], nn.Module]:
@@ -80,7 +82,8 @@ def _network_factory(section: ModelSection, network: object, dataset: Dataset, m
     input_shape = dataset.input_shape
     outputs = dataset.targets.outputs
     make = network.map_weights if mapped and isinstance(network, SavedNetwork) else network.module
-    return partial(made_anywhere, partial(make, input_shape, outputs))
+    make_for_data = partial(make, input_shape, outputs)
+    return partial(made_anywhere, make_for_data)
 
 
 def with_start_weights(

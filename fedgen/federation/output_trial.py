@@ -7,7 +7,7 @@ Small logits can look like probabilities, so a trial tests whether the outputs s
 from __future__ import annotations
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.notes import Note, Topic
@@ -64,7 +64,8 @@ def _find_scale(model: Model, form: OutputForm, dataset: Dataset, outputs: Tenso
     scale = scale_by_values(form, outputs)
     if scale in ("logits", "log_probabilities"):
         return scale
-    # The outputs lie in [0, 1].
+    # The outputs lie in [0, 1], and `scale` is "probabilities" if they sum to 1, or else None. Logits can do both by
+    # accident, such as 0.5 and 0.5 from the initial biases, so the values alone do not decide.
     if is_debugging():  # debug mode makes no trials
         is_bounded = seems_bounded(outputs)
     else:
@@ -77,9 +78,11 @@ def _regresses_on_zero_and_one(model: Model, form: OutputForm, dataset: Dataset)
     if model.loss is not mean_squared_error and model.loss is not absolute_error:
         return False
     has_class_metric = any(declared_traits(metric).takes_logits for metric in model.metrics.values())
-    is_custom_multi_label = dataset.kind == "labels" and dataset.given_y is not None
+    is_multi_label = dataset.kind == "labels"
+    is_custom_dataset = dataset.given_y is not None  # only these record the form in which their targets were given
+    has_binary_targets = form.binary or (is_multi_label and is_custom_dataset)
     are_labels_signs = dataset.given_labels is not None and dataset.given_labels.values == (-1, 1)
-    return has_class_metric and (form.binary or is_custom_multi_label) and not are_labels_signs
+    return has_class_metric and has_binary_targets and not are_labels_signs
 
 
 def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
@@ -87,18 +90,26 @@ def _stays_in_unit_interval(model: Model, x: Tensor) -> bool:
     values = []
     for sign, training in ((1, False), (-1, False), (1, True), (-1, True)):
         with model.trial_module() as module, isolated_rng(), torch.no_grad():
-            last_layer = [parameter for name, parameter in module.named_parameters() if name in model.last_layer]
-            for parameter in last_layer or module.parameters():  # adapters may have renamed the last layer's
-                # The offset moves zeros too. This is not done in place, as other modules may share the memory.
-                parameter.data = sign * AMPLIFICATION * (parameter + 0.1)
+            _amplify_last_layer(model, module, sign * AMPLIFICATION)
             try:
                 values.append(module.train(training)(x.clone()).flatten())
             except Exception:  # a module may work in one mode only
                 raise_if_bug()
-                continue
-    zero = torch.zeros(1, device=x.device)  # so that there is a value even if all calls have failed
-    outputs = torch.cat([zero, *values]).nan_to_num(0)
-    return bool(outputs.min() >= 0 and 0 < outputs.max() <= 1 + 1e-6)
+    if not values:
+        return False
+    outputs = torch.cat(values).nan_to_num(0)
+    if not outputs.any():  # zeros show no upper bound, as they may come from a ReLU
+        return False
+    return bool(outputs.min() >= 0 and outputs.max() <= 1 + 1e-6)
+
+
+def _amplify_last_layer(model: Model, module: nn.Module, factor: float) -> None:
+    parameters = [parameter for name, parameter in module.named_parameters() if name in model.last_layer]
+    if not parameters:  # adapters have renamed them
+        parameters = list(module.parameters())
+    for parameter in parameters:
+        # The offset moves zeros too. This is not done in place, as other modules may share the memory.
+        parameter.data = factor * (parameter + 0.1)
 
 
 def resolve_output_kind(experiment: Experiment, form: OutputForm | None) -> Experiment:

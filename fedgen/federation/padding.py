@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.notes import WarningNote
+from fedgen.contracts.outputs import OutputForm
 from fedgen.contracts.targets import IGNORED, GivenLabels
 from fedgen.federation.watched_calls import WatchedCalls
 from fedgen.models.custom_task import TaskFindings
@@ -28,33 +29,38 @@ def with_padding(
     findings: TaskFindings, section: ModelSection, result: Mapping[str, Any], calls: WatchedCalls
 ) -> TaskFindings:
     """Add the padding to the findings of the trial. `result` is what the function has returned in training mode."""
-    outputs = result.get("outputs")
-    targets = result.get("targets")
     form = findings.form  # what the outputs predict; None if no built-in metric reads them
     setting = section.ignored_target
     if form is None or setting == "none":
         return findings
-    padding = setting if isinstance(setting, int) else _find_ignore_index(result["loss"], targets, calls)
-    notes = []
-    has_custom_padding = padding not in (None, IGNORED)
-    if setting == "auto" and has_custom_padding:
-        notes.append(
-            f"built-in metrics leave out the target {padding} as padding, because the loss ignores it; to weight the "
-            "reported loss by the other targets, set training.batch_weight"
-        )
-    predicts_tokens = form.targets.kind == "tokens"
-    if predicts_tokens and not has_custom_padding and _loss_skips_positions(result["loss"], outputs, targets):
-        notes.append(
-            WarningNote(
-                "metrics of tokens count positions that the loss leaves out; set model.ignored_target to the padding "
-                f'token, or return {IGNORED} for it in "targets"'
-            )
-        )
+    padding = setting if isinstance(setting, int) else _find_ignore_index(result["loss"], result.get("targets"), calls)
+    notes = _padding_notes(section, form, padding, result)
     if padding is not None and form.targets.kind == "classes":
         # In a classification, the padding marks whole samples as unlabelled.
         partly_labelled = replace(form.targets, given=GivenLabels(ignore_index=padding))
         form = replace(form, targets=partly_labelled)
     return replace(findings, form=form, padding=padding, notes=tuple(notes))
+
+
+def _padding_notes(
+    section: ModelSection, form: OutputForm, padding: int | None, result: Mapping[str, Any]
+) -> list[str]:
+    """Report a padding that the trial has found, or warn if the loss seems to have one that was not found."""
+    has_custom_padding = padding not in (None, IGNORED)
+    if has_custom_padding and section.ignored_target == "auto":
+        note = (
+            f"built-in metrics leave out the target {padding} as padding, because the loss ignores it; to weight the "
+            "reported loss by the other targets, set training.batch_weight"
+        )
+        return [note]
+    may_have_unknown_padding = form.targets.kind == "tokens" and not has_custom_padding
+    if may_have_unknown_padding and _loss_skips_positions(result["loss"], result.get("outputs"), result.get("targets")):
+        warning = WarningNote(
+            "metrics of tokens count positions that the loss leaves out; set model.ignored_target to the padding "
+            f'token, or return {IGNORED} for it in "targets"'
+        )
+        return [warning]
+    return []
 
 
 def _find_ignore_index(loss: Tensor, targets: object, calls: WatchedCalls) -> int | None:

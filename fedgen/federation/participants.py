@@ -70,7 +70,7 @@ class Participants:
         return np.extract(uniforms.numpy() < probability, self._all_clients.numpy())
 
     def _sample_with_attackers(self, round: int, size: int, attackers: int) -> Array:
-        """Sample a sorted cohort of `size` clients, of which exactly `attackers` are Byzantine."""
+        """Sample a sorted cohort of `size` clients, with `attackers` Byzantine ones; fewer if too many are away."""
         order = self._order_candidates(round)
         byzantine = self.is_compromised(order, round)
         chosen_attackers = order[byzantine][:attackers]

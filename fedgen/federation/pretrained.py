@@ -86,23 +86,36 @@ def _fetch_model(model: ModelSection, revisions: Mapping[str, str]) -> HubSnapsh
 
 
 def _implied_dataset_settings(
-    experiment: Experiment, model: HubSnapshot | None, revisions: Mapping[str, str], image_size_cache: dict[str, Table]
+    experiment: Experiment,
+    model_snapshot: HubSnapshot | None,
+    revisions: Mapping[str, str],
+    image_size_cache: dict[str, Table],
 ) -> Table:
     """Return the data set's settings for its tokenizer or encoder, and for the size of its images."""
     dataset = experiment.data.dataset
-    settings = tokenizer_settings(experiment, model)  # empty unless the data set takes the model's tokenizer
-    input_model = model  # the first model that gets the samples
-    preprocessors = [str(dataset.params.get(key, "")) for key in PREPROCESSOR_KEYS]
-    preprocessor = next(filter(registry.is_pretrained, preprocessors), None)
-    if preprocessor and not settings:  # the data set has a pretrained encoder or tokenizer of its own
-        input_model = HubSnapshot.of(preprocessor, dataset.params["revision"] or revisions.get(preprocessor))
-        settings = {"revision": input_model.revision}
-    if input_model is None:
+    settings = tokenizer_settings(experiment, model_snapshot)
+    takes_model_tokenizer = bool(settings)
+    input_snapshot = model_snapshot  # of the first model that gets the samples
+    preprocessor = _find_pretrained_preprocessor(dataset)
+    if preprocessor and not takes_model_tokenizer:
+        revision = dataset.params["revision"] or revisions.get(preprocessor)
+        input_snapshot = HubSnapshot.of(preprocessor, revision)
+        settings = {"revision": input_snapshot.revision}
+    if input_snapshot is None:
         return settings
-    cache_key = repr((dataset, input_model, experiment.runtime.data_dir))
+    cache_key = repr((dataset, input_snapshot, experiment.runtime.data_dir))
     if cache_key not in image_size_cache:
-        image_size_cache[cache_key] = resize_settings(dataset.model_dump(), input_model, experiment)
+        image_size_cache[cache_key] = resize_settings(dataset.model_dump(), input_snapshot, experiment)
     return settings | image_size_cache[cache_key]
+
+
+def _find_pretrained_preprocessor(dataset: Choice) -> str | None:
+    """Return the name of the data set's encoder or tokenizer, if that is pretrained."""
+    for key in PREPROCESSOR_KEYS:
+        name = str(dataset.params.get(key, ""))
+        if registry.is_pretrained(name):
+            return name
+    return None
 
 
 def _pin_encoder(encoder: Choice | None, revisions: Mapping[str, str]) -> Table | None:
@@ -116,8 +129,11 @@ def _pin_encoder(encoder: Choice | None, revisions: Mapping[str, str]) -> Table 
 def hub_dataset(experiment: Experiment) -> Choice | None:
     """Return the data set from the Hub that an experiment reads or encodes, if it has one."""
     dataset = experiment.data.dataset
-    named = dataset.params["dataset"] if dataset.name == "encoded" else dataset.model_dump()
-    return Choice.model_validate(named) if registry.is_hub_dataset(str(name_of(named))) else None
+    source = dataset.params["dataset"] if dataset.name == "encoded" else dataset.model_dump()
+    source_name = str(name_of(source))  # `source` is a name, or a table with one
+    if not registry.is_hub_dataset(source_name):
+        return None
+    return Choice.model_validate(source)
 
 
 def _pin_dataset(experiment: Experiment, revisions: Mapping[str, str]) -> Experiment:
@@ -129,9 +145,10 @@ def _pin_dataset(experiment: Experiment, revisions: Mapping[str, str]) -> Experi
     if revision == given:
         return experiment
     pinned = {**source.model_dump(), "revision": revision}
-    outer = experiment.data.dataset
-    is_encoded = outer.name == "encoded"
-    return experiment.replace(data={"dataset": {**outer.model_dump(), "dataset": pinned} if is_encoded else pinned})
+    dataset = experiment.data.dataset
+    if dataset.name == "encoded":
+        pinned = {**dataset.model_dump(), "dataset": pinned}
+    return experiment.replace(data={"dataset": pinned})
 
 
 def _evaluation_encoder(experiment: Experiment) -> Choice | None:

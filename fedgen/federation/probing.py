@@ -10,6 +10,7 @@ A large pretrained model may be *weightless*: its tensors have shapes, but no va
 from __future__ import annotations
 
 import gc
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
@@ -38,8 +39,17 @@ from fedgen.settings.sections import ModelSection
 MANY_PARAMETERS = 10_000_000
 """The parameter count above which the memory of probed modules is released at once."""
 
-TOKENS = 8
+TRIAL_TOKENS = 8
 """The number of tokens per sample with which a pretrained language model is probed."""
+
+
+@dataclass(frozen=True)
+class _ForwardTrace:
+    """The outputs of a forward pass, the layers that depend on no trained weight, and whether to cache these."""
+
+    outputs: object
+    cacheable_paths: tuple[str, ...] = ()
+    should_cache: bool = False
 
 
 def probe_model(
@@ -61,7 +71,8 @@ def probe_model(
         _release_trial_modules(model)
         return model, FrozenLayers()
     if is_debugging():  # debug mode does not run the model before the first round
-        return probe_training(adapt_measures_later(section, model, dataset), x, y), FrozenLayers()
+        model = adapt_measures_later(section, model, dataset)
+        return probe_training(model, x, y), FrozenLayers()
 
     outputs = try_forward(section, model, x[:2])
     form = find_form(section, model, dataset, outputs)
@@ -95,10 +106,10 @@ def _probe_pretrained(
     # 1. One forward pass gives the outputs, and shows which layers depend on no trained weight.
     few_x, few_y = x[:2], y[:2]
     if isinstance(model.skeleton, LanguageModel):
-        few_x = few_x[..., :TOKENS]
-        few_y = few_y[:, :TOKENS]
+        few_x = few_x[..., :TRIAL_TOKENS]
+        few_y = few_y[:, :TRIAL_TOKENS]
     try:
-        outputs, cacheable_paths, should_cache = _trace_forward(model, few_x)
+        trace = _trace_forward(model, few_x)
     except SettingError:
         raise
     except Exception as error:
@@ -108,13 +119,15 @@ def _probe_pretrained(
             return model, FrozenLayers()
         if model.weightless:  # try again with the real weights
             return _probe_pretrained(model.replace(weightless=False), section, x, y, without_dropout)
-        outputs = try_forward(section, model, few_x)  # tries both modes, and explains the failure
-        should_cache, cacheable_paths = False, ()
+        # The real weights have failed. `try_forward` tries both modes, and explains a failure in both.
+        trace = _ForwardTrace(outputs=try_forward(section, model, few_x))
 
     # 2. The loss and the metrics must accept these outputs.
-    outputs = check_outputs(section, outputs, few_x)
+    outputs = check_outputs(section, trace.outputs, few_x)
     with cuda_as_host():  # a custom loss may have its weights on a GPU
-        check_measures(section, model, torch.zeros(outputs.shape) if model.weightless else outputs.detach(), few_y)
+        if model.weightless:  # the measures need values
+            outputs = torch.zeros(outputs.shape)
+        check_measures(section, model, outputs.detach(), few_y)
 
     # 3. The findings.
     has_batch_norm = any(isinstance(part, nn.modules.batchnorm._NormBase) for part in model.skeleton.modules())
@@ -122,14 +135,13 @@ def _probe_pretrained(
         channels_last=takes_channels_last(model, x[:2], y[:2]),
         smallest_batch=smallest_batch(model, x, y) if has_batch_norm else 1,
     )
-    if not should_cache:
+    if not trace.should_cache:
         # Layers that are listed as `uncached` still lose their dropout, so that the result does not depend on caching.
-        return model, FrozenLayers(uncached=cacheable_paths if without_dropout else ())
+        return model, FrozenLayers(uncached=trace.cacheable_paths if without_dropout else ())
     return model, find_cacheable_layers(model.module, x, without_dropout, model.has_gradients)
 
 
-def _trace_forward(model: SavedModel, x: Tensor) -> tuple[object, tuple[str, ...], bool]:
-    """Return the outputs for x, the paths of the layers that depend on no trained weight, and whether to cache them."""
+def _trace_forward(model: SavedModel, x: Tensor) -> _ForwardTrace:
     with (
         model.trial_module() as module,
         isolated_rng(),
@@ -137,8 +149,8 @@ def _trace_forward(model: SavedModel, x: Tensor) -> tuple[object, tuple[str, ...
     ):
         outputs = module(x)
     if model.weightless:
-        return outputs, (), False
+        return _ForwardTrace(outputs)
     paths = tuple(path for path, layer in module.named_modules() if layer in cacheable)
     generates_answers = model.answers is not None
     should_cache = is_worth_caching(module, cacheable) and not generates_answers and not model.is_quantised
-    return outputs, paths, should_cache
+    return _ForwardTrace(outputs, paths, should_cache)

@@ -54,7 +54,7 @@ def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> D
     source = build_source(experiment)
     name = experiment.data.dataset.name
     folder = data_folder(experiment.runtime.data_dir)
-    label = load_function("data.label", experiment.data.label, "sample")
+    label = load_function("data.label", experiment.data.label, "sample")  # it is called as label(sample)
     try:
         with (
             encoding_for(experiment.training.device, experiment.training.precision),
@@ -74,7 +74,8 @@ def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> D
             f"{type(dataset).__name__}"
         )
     # Targets such as rows of 0 and 1 may be labels or numbers. The loss and the metrics decide.
-    dataset = resolve_kind(dataset, *target_types_of_measures(experiment))
+    types_of_loss, *types_of_metrics = target_types_of_measures(experiment)
+    dataset = resolve_kind(dataset, types_of_loss, *types_of_metrics)
     # The user's module must match the numbering of the labels. A trial that has run it has already reported that.
     has_untried_module = has_custom_module(experiment) and input_trial is not None and not input_trial.was_tried
     if has_untried_module or has_custom_networks(experiment):
@@ -108,7 +109,7 @@ def _apply_encoder(experiment: Experiment, dataset: Dataset, folder: Path) -> Da
     if is_random(dataset.x):
         remark = "data.encoder encodes each sample only once, so its random transforms are drawn once"
         dataset = replace(dataset, remarks=(*dataset.remarks, remark))
-    encoding = Encoding(encoder.name, encoder.params, "none", "data.encoder")
+    encoding = Encoding(encoder.name, encoder.params, norm="none", key="data.encoder")
     with encoding_for(experiment.training.device, experiment.training.precision):
         float32_dataset = dataset.single()
         return encode_dataset(float32_dataset, encoding, experiment.data.dataset.model_dump(), folder)
@@ -119,7 +120,8 @@ def _with_renumbering_note(dataset: Dataset) -> Dataset:
     names = dataset.classes
     if dataset.kind != "classes" or not all(name.removeprefix("-").isdecimal() for name in names):
         return dataset
-    if [*map(int, names)] == [*range(len(names))]:
+    original_labels = [int(name) for name in names]
+    if original_labels == list(range(len(names))):
         return dataset
     remark = f"data.dataset {dataset.name!r}: the labels are renumbered from 0, so {describe_outputs(names)}"
     return replace(dataset, remarks=(*dataset.remarks, remark))

@@ -65,11 +65,13 @@ def apply_suggestions(experiment: Experiment) -> Experiment:
     experiment = with_lora_settings(experiment)
     experiment = expand_auto_rule(experiment)
     experiment = with_diffusion_defaults(experiment)
-    training = unset(experiment.training.model_dump())  # the method's suggestions for the keys that are not set
+    suggested_training = unset(experiment.training.model_dump())  # the method's values for the keys that are not set
     data = {}
     if _should_mark_missing_values(experiment):
         data["dataset"] = {**experiment.data.dataset.model_dump(), "missing": "mark"}
-    return experiment.replace(training=training, data=data) if training or data else experiment
+    if not suggested_training and not data:
+        return experiment
+    return experiment.replace(training=suggested_training, data=data)
 
 
 def _should_mark_missing_values(experiment: Experiment) -> bool:
@@ -104,12 +106,16 @@ def resolve_for_model(
         training["keep_optimizer"] = experiment.keeps_optimizer
 
     width = experiment.aggregation.slice
+    if width == "auto":
+        width = slice_width(experiment)
     standardise = experiment.data.standardise
+    if standardise == "auto":
+        standardise = example_data.is_standardised
     return with_consensus_step(experiment).replace(
-        data={"standardise": example_data.is_standardised if standardise == "auto" else standardise},
+        data={"standardise": standardise},
         training=training,
         aggregation={
-            "slice": slice_width(experiment) if width == "auto" else width,
+            "slice": width,
             "weights": "samples" if experiment.weighs_samples else "equal",
         },
         federation={
@@ -159,12 +165,12 @@ def _evaluate_every(experiment: Experiment, samples_per_client: float, test_samp
     given = experiment.federation.evaluate_every
     if given != "auto":
         return given
-    samples_per_round = (
-        training.steps * training.batch_size if training.steps else samples_per_client * (training.epochs or 1)
-    )
+    trained_samples_per_client = samples_per_client * (training.epochs or 1)
+    if training.steps:
+        trained_samples_per_client = training.steps * training.batch_size
     evaluated_models = experiment.data.clients if experiment.federation.mode == "gossip" else 1
     evaluation_cost = test_samples * evaluated_models
-    round_cost = 3 * samples_per_round * experiment.cohort_size
+    round_cost = 3 * trained_samples_per_client * experiment.cohort_size
     min_interval = 10 * evaluation_cost / round_cost
     for interval in (1, 2, 5):
         if interval >= min_interval:

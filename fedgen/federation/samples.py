@@ -51,13 +51,13 @@ class Loaded:
 
     def __reduce__(self) -> tuple[Callable[..., Loaded], tuple[object, ...]]:
         """Send every sample once, with the padding, so that a receiver of shared memory makes no copy."""
-        rest = {name: value for name, value in vars(self.dataset).items() if name not in ("x", "y")}
-        return _unpickle_loaded, (type(self.dataset), rest, self.x, self.y)
+        other_fields = {name: value for name, value in vars(self.dataset).items() if name not in ("x", "y")}
+        return _unpickle_loaded, (type(self.dataset), other_fields, self.x, self.y)
 
 
-def _unpickle_loaded(kind: type[Dataset], rest: dict[str, object], x: Tensor, y: Tensor) -> Loaded:
-    dataset = object.__new__(kind)  # as pickle does: the sender has checked it
-    vars(dataset).update(rest, x=subset(x, slice(-1)), y=y[:-1])
+def _unpickle_loaded(dataset_class: type[Dataset], other_fields: dict[str, object], x: Tensor, y: Tensor) -> Loaded:
+    dataset = object.__new__(dataset_class)  # as pickle does: the sender has checked it
+    vars(dataset).update(other_fields, x=subset(x, slice(-1)), y=y[:-1])
     return Loaded(dataset, x, y)
 
 
@@ -82,7 +82,7 @@ def reusing_data() -> Iterator[None]:
 def keep_data_for(owner: str) -> None:
     """Keep a loaded data set for as long as the same run or study, the `owner`, uses this worker."""
     global _CACHE, _CACHE_OWNER
-    if owner != _CACHE_OWNER or not owner:
+    if owner != _CACHE_OWNER or not owner:  # two owners without a name may differ
         _CACHE = {}
     _CACHE_OWNER = owner
 
@@ -99,7 +99,9 @@ def load_dataset(experiment: Experiment) -> Loaded:
                 return _CACHE[key]
         _CACHE.clear()  # before the next one needs memory
     TAKEN.clear()  # forgets the measurements of the previous data set
-    loaded = Loaded.of(standardise_data(experiment, read_with_trial(experiment, input_trial)))
+    dataset = read_with_trial(experiment, input_trial)
+    dataset = standardise_data(experiment, dataset)
+    loaded = Loaded.of(dataset)
     if _CACHE is not None:
         depends_on_module = input_trial is not None and input_trial.was_tried
         _CACHE[key_with_module if depends_on_module else key_without_module] = loaded
@@ -147,5 +149,6 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
     key = json.dumps(settings)
     if input_trial is None:
         return key, key
-    key += input_trial.cache_key
-    return key, key + json.dumps([experiment.model.name, experiment.model.params])
+    key_without_module = key + input_trial.cache_key
+    key_with_module = key_without_module + json.dumps([experiment.model.name, experiment.model.params])
+    return key_without_module, key_with_module

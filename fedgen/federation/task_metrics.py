@@ -21,7 +21,7 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.notes import WarningNote
-from fedgen.contracts.outputs import OutputForm
+from fedgen.contracts.outputs import OutputForm, Scale
 from fedgen.contracts.targets import KINDS, Targets
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
@@ -48,17 +48,17 @@ def with_findings(model: Model, section: ModelSection, findings: TaskFindings) -
         name: _build_scalar(name, find_direction(task.compute_loss, name), task.batch_weight)
         for name in findings.evaluated
     }
-    output_metrics = {name: _metric_of_outputs(section.named_metrics[name], findings) for name in findings.metrics}
+    output_metrics: dict[str, PerSample] = {}
     row_metrics = {}
-    if findings.has_other_rows:
-        # A row of the outputs is no sample, but for example a node of a graph, so there is no value per sample. The
-        # model applies each `RowMetric` to all rows itself, and a `SetScalar` only passes the resulting number on.
-        row_metrics = {
-            name: RowMetric(metric, partial(finish_metric, metric)) for name, metric in output_metrics.items()
-        }
-        output_metrics = {
-            name: SetScalar(declared_traits(metric).lower_is_better) for name, metric in output_metrics.items()
-        }
+    for name in findings.metrics:
+        metric = _metric_of_outputs(section.named_metrics[name], findings)
+        if findings.has_other_rows:
+            # A row of the outputs is no sample, but for example a node of a graph, so there is no value per sample.
+            # The model applies the `RowMetric` to all rows itself, and the `SetScalar` only passes the result on.
+            row_metrics[name] = RowMetric(metric, partial(finish_metric, metric))
+            output_metrics[name] = SetScalar(declared_traits(metric).lower_is_better)
+        else:
+            output_metrics[name] = metric
     return model.replace(
         findings=findings,
         row_metrics=row_metrics,
@@ -94,7 +94,7 @@ def add_output_metrics(
     if not metrics:
         return findings
     try:
-        outputs, targets = predictions_of(evaluation_result, None)
+        outputs, targets = predictions_of(evaluation_result, samples=None)
         training_outputs = training_result.get("outputs")
         if isinstance(training_outputs, Tensor) and training_outputs.shape == outputs.shape:
             outputs = training_outputs  # whose autograd graph tells a sigmoid from small logits
@@ -129,12 +129,17 @@ def _find_form(
 ) -> OutputForm | None:
     """Infer what the outputs mean, such as logits of classes. Return None if the metrics accept any targets."""
     kinds_by_metric = [declared_traits(registry.find("metric", each.name)).target_types for each in metrics.values()]
-    if all(kinds == KINDS for kinds in kinds_by_metric):
+    accept_any_targets = all(kinds == KINDS for kinds in kinds_by_metric)
+    if accept_any_targets:
         return None
     common_kinds = [kind for kind in KINDS if all(kind in kinds for kinds in kinds_by_metric)]
-    output_kind = None if section.output_kind == "auto" or section.output_kind == "legacy" else section.output_kind
-    is_bounded = None if calls.is_unused else calls.is_sigmoid(outputs)  # None leaves it to the autograd graph
-    return find_outputs(outputs, targets, common_kinds, output_kind, is_bounded)
+    declared_scale: Scale | None = None
+    if section.output_kind != "auto" and section.output_kind != "legacy":
+        declared_scale = section.output_kind
+    ends_in_sigmoid = None  # without recorded calls, `find_outputs` reads that from the autograd graph
+    if not calls.is_unused:
+        ends_in_sigmoid = calls.is_sigmoid(outputs)
+    return find_outputs(outputs, targets, common_kinds, declared_scale, ends_in_sigmoid)
 
 
 def _try_metric(name: str, metric: PerSample, outputs: Tensor, targets: Tensor) -> None:
@@ -160,7 +165,9 @@ class _WeightedMean(Measure):
     """The weighted mean of a metric. A sample gives [weight * value, weight], and `finish` divides the two sums."""
 
     def __init__(self, metric: PerSample, weigh: Weigh) -> None:
-        self._metric, self._weigh = metric, weigh
+        self._metric = metric
+        self._weigh = weigh
+        # `Measure` declares a class variable, which a type checker does not let an instance assign.
         vars(self).update(lower_is_better=declared_traits(metric).lower_is_better)
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:

@@ -77,9 +77,24 @@ def first_batch_size(dataset: Dataset, batch_size: int) -> int:
 def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batch_size: int | None = None) -> Model:
     """Find the scalars that `compute_loss` returns and what training changes, from the first client's first batch."""
     assert isinstance(model, TaskModel)
-    size = first_batch_size(dataset, min(model.task.batch_size, micro_batch_size or model.task.batch_size))
-    x, y = first_samples(dataset, model, size)
-    task = _with_samples_read_once(model.task, x)
+    batch_size = model.task.batch_size
+    if micro_batch_size:
+        batch_size = min(batch_size, micro_batch_size)
+    x, y = first_samples(dataset, model, first_batch_size(dataset, batch_size))
+    trial_task = _with_samples_read_once(model.task, x)
+    findings = _inspect_results(model, trial_task, section, dataset, x, y)
+
+    trial_model = with_findings(model.replace(task=trial_task), section, findings)
+    model.drop_module()  # frees its memory for the next trial
+    probed = probe_training(trial_model, x[:TRIAL_SAMPLES], y[:TRIAL_SAMPLES])
+    # The run needs the task with all samples. Only the user's code knows the inputs, so their memory format stays.
+    return probed.replace(task=model.task, channels_last=False)
+
+
+def _inspect_results(
+    model: TaskModel, task: CustomTask, section: ModelSection, dataset: Dataset, x: Tensor, y: Tensor
+) -> TaskFindings:
+    """Find what the task returns for a batch in training, and in evaluation unless `training.evaluate` does that."""
     # The autograd graph shows how the loss was computed. Without gradients, the calls to torch are recorded instead.
     calls = WatchedCalls()
     with nullcontext() if model.has_gradients else calls:
@@ -90,19 +105,15 @@ def probe_task(model: Model, section: ModelSection, dataset: Dataset, micro_batc
         _check_held_out_batches(model, dataset)
     findings = TaskFindings(trained=scalar_names(training_result), evaluated=scalar_names(evaluation_result))
     _check_scalars(findings, task.batch_weight)
-    if not task.has_test_loop:
-        findings = add_output_metrics(findings, section, training_result, evaluation_result, len(y), calls)
-
-    trial_model = with_findings(model.replace(task=task), section, findings)
-    model.drop_module()  # frees its memory for the next trial
-    probed = probe_training(trial_model, x[:TRIAL_SAMPLES], y[:TRIAL_SAMPLES])
-    # The run needs the task with all samples. Only the user's code knows the inputs, so their memory format stays.
-    return probed.replace(task=model.task, channels_last=False)
+    if task.has_test_loop:
+        return findings
+    return add_output_metrics(findings, section, training_result, evaluation_result, len(y), calls)
 
 
 def _check_scalars(findings: TaskFindings, batch_weight: str | None) -> None:
     for name in (*findings.trained, *findings.evaluated):
-        if not name or MetricName.of(str(name)).measure != name:
+        is_string_without_prefix = bool(name) and MetricName.of(str(name)).measure == name
+        if not is_string_without_prefix:
             raise SettingError(
                 f"training.compute_loss returns the scalar {name!r}; name it by a string without a prefix such as "
                 "train_, validation_ or client_, which fedgen adds itself"
