@@ -99,7 +99,8 @@ def _implied_dataset_settings(
     preprocessor = _find_pretrained_preprocessor(dataset)
     if preprocessor and not takes_model_tokenizer:
         revision = dataset.params["revision"] or revisions.get(preprocessor)
-        input_snapshot = HubSnapshot.of(preprocessor, revision)
+        is_encoder = preprocessor == dataset.params.get("encoder")  # a tokenizer needs no weights
+        input_snapshot = HubSnapshot.of(preprocessor, revision, weights=is_encoder)
         settings = {"revision": input_snapshot.revision}
     if input_snapshot is None:
         return settings

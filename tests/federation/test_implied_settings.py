@@ -10,6 +10,7 @@ import pytest
 from fedgen import Experiment
 from fedgen.data import hub
 from fedgen.federation import implied_settings
+from fedgen.federation.pretrained import pin_revisions
 
 
 def test_planning_compares_vocabularies_without_large_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,3 +28,14 @@ def test_planning_compares_vocabularies_without_large_weights(tmp_path: Path, mo
     with hub.without_loading_large_models():
         assert implied_settings.tokenizer_settings(experiment, snapshot) == {}
     assert asks_for_weights == [False]
+
+
+def test_planning_pins_a_tokenizer_without_large_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fetch = Mock(return_value=hub.HubSnapshot("owner/large", "0" * 40, tmp_path))
+    monkeypatch.setattr(hub, "_of_hub", fetch)
+    dataset = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "tokenizer": "owner/large"}
+    with hub.without_loading_large_models():
+        pinned = pin_revisions(Experiment(data={"dataset": dataset}))
+    assert pinned.data.dataset.params["revision"] == "0" * 40
+    _, _, asks_for_weights = fetch.call_args.args
+    assert not asks_for_weights
