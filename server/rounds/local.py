@@ -7,7 +7,6 @@ is a sum behind a metric that the report shows, such as a confusion matrix.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -67,6 +66,7 @@ def evaluate_own_models(
     nobody = everyone[:0]
     results_by_set = []
     metrics: Tensors = {}
+    incomplete: tuple[str, ...] = ()
     for set_number in range(len(federation.evaluations)):
         request = PeersToEvaluate(
             set_number=set_number,
@@ -79,4 +79,5 @@ def evaluate_own_models(
         result = evaluate_peers(federation, models, request)
         results_by_set.append(result)
         metrics |= result.metrics
-    return replace(results_by_set[TEST_SET], metrics=metrics)
+        incomplete += result.incomplete
+    return PeersMetrics(metrics, results_by_set[TEST_SET].tallies, incomplete)

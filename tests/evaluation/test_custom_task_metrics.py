@@ -72,6 +72,16 @@ def test_undefined_batches_are_left_out_unless_of_a_loss(name, state, run_in):
 
 
 @pytest.mark.extra
+def test_clients_that_train_alone_warn_of_undefined_validation_batches(run_in):
+    def further(outputs, y):
+        return {"size": torch.nan if len(y) == 3 else len(y)}
+
+    result = run_in(graph_experiment(further, validation=[(X[:3], Y[:3]), (X[:5], Y[:5])], method="local"))
+    assert result.metrics["validation_size"] == 5
+    assert any("validation size is undefined for some batches" in warning for warning in result.warnings)
+
+
+@pytest.mark.extra
 def test_a_wholly_undefined_metric_is_left_out(run_in):
     result = run_in(graph_experiment(predictions, metrics=["auc"], validation=[(X, 0 * Y)]))
     assert (result.state, result.best.by) == ("completed", "validation_loss")
