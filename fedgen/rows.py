@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import ChunkFunction, Columns, Rows
-from fedgen.custom.seeding import seed_chunks
+from fedgen.custom.chunk_seeding import with_chunk_seeding
 from fedgen.machine.device import HOST, on_host
 from fedgen.old_names import old_functions, with_old_members, with_old_names
 from fedgen.parameters import canonical
@@ -127,7 +127,7 @@ class LocalRows:
         return self.data.shape[1]
 
     def map(self, function: ChunkFunction) -> LocalRows:
-        return LocalRows(self.data, self.slice, (*self.functions, seed_chunks(function)))
+        return LocalRows(self.data, self.slice, (*self.functions, with_chunk_seeding(function)))
 
     def chunks(self) -> Iterator[Tensor]:
         for each in columns_of(self.size, self.slice):
@@ -201,7 +201,7 @@ class ComputedRows:
         return cls(tuple(zip(rows.each(canonical), columns_of(rows.size, width), strict=True)), rows.size)
 
     def map(self, function: ChunkFunction) -> ComputedRows:
-        return ComputedRows(self.slices, self.size, (*self.functions, seed_chunks(function)))
+        return ComputedRows(self.slices, self.size, (*self.functions, with_chunk_seeding(function)))
 
     def each(self, function: Callable[[Tensor], Tensor]) -> Iterator[Tensor]:
         return (function(apply(self.functions, chunk, columns)) for chunk, columns in self.slices)

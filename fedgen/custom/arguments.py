@@ -39,7 +39,7 @@ POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parame
 NAME_LIKE_F = re.compile("^[fb]$|(?i:byz|mal|attack|advers|fault|corrupt|trim)")
 """Matches the names that stand for the number of Byzantine updates."""
 
-ALWAYS_OFFERED = ("own", "round", "shapes", "memory")
+LEGACY_OFFERED = ("own", "round", "shapes", "memory")
 """The arguments that every version has offered, besides a rule's f."""
 
 
@@ -64,12 +64,15 @@ class Convention:
     settable: tuple[str, ...] = ("f",)
 
     def as_legacy(self) -> Convention:
-        return replace(self, offered=self.always_offered, legacy=True)
+        return replace(self, offered=self.legacy_offered, legacy=True)
 
     @property
-    def always_offered(self) -> tuple[str, ...]:
+    def legacy_offered(self) -> tuple[str, ...]:
         """The offered arguments that the legacy convention has too."""
-        return tuple(name for name in self.offered if name in ALWAYS_OFFERED or (name == "f" and self.f_is_second))
+        legacy_names = set(LEGACY_OFFERED)
+        if self.f_is_second:
+            legacy_names.add("f")
+        return tuple(name for name in self.offered if name in legacy_names)
 
 
 CONVENTIONS = {
@@ -123,8 +126,10 @@ class Binding:
         keywords = {name: offered[name] for name in self.supplied} | dict(self.settings)
         if not self.f_parameter:
             return [], keywords
-        f = keywords.pop(self.f_parameter, offered["f"])
-        return [f], keywords
+        if self.f_parameter in keywords:  # a setting takes the place of the run's f
+            fixed_f = keywords.pop(self.f_parameter)
+            return [fixed_f], keywords
+        return [offered["f"]], keywords
 
 
 def bind(convention: Convention, name: str, function: Callable[..., Any], settings: Mapping[str, object]) -> Binding:
@@ -160,7 +165,7 @@ def _check_call(convention: Convention, signature: Signature, binding: Binding) 
     first = next(iter(signature.parameters), "")
     # `attack(own)` would silently get the honest updates. Names that were offered only later stay allowed here, as
     # existing functions such as `rule(weights)` use them for the leading argument.
-    if first in convention.always_offered:
+    if first in convention.legacy_offered:
         raise TypeError(f"its first argument is named {first!r}")
     placeholders = dict.fromkeys(convention.offered)
     positional, keywords = binding.arguments(placeholders)
@@ -196,7 +201,9 @@ def _check_type(key: str, value: object, annotation: object) -> None:
 def takes_keyword(convention: Convention, function: Callable[..., Any], name: str) -> bool:
     """Return whether a function has a further parameter of this name, or takes any keyword."""
     signature = _signature_of(convention, function)
-    further = {} if signature is None else _further_parameters(convention, signature)
+    if signature is None:
+        return False
+    further = _further_parameters(convention, signature)
     return name in further or any(each.kind == each.VAR_KEYWORD for each in further.values())
 
 

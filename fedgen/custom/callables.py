@@ -83,6 +83,7 @@ def _takes_gradients(function: Any) -> bool:
 
 
 def _has_attributes_to_save(given: object, binding: Binding) -> bool:
+    """Return whether the user has given a class, or an object that is not called as `rule(updates, f)`."""
     if isinstance(given, Constructor):
         return True
     if inspect.isroutine(given) or isinstance(given, partial):
@@ -126,27 +127,28 @@ class CustomCallable:
         self.own_f = self._find_own_f(function)
 
     def _find_own_f(self, function: Any) -> int | None:
-        """Return the f that the user has fixed, if any.
-
-        A setting overrides the keyword of a partial, which overrides a constructor's parameter or the attribute `f`.
-        """
-        constructor = self._given if isinstance(self._given, Constructor) else None
-        gets_f_from_run = self.binding.receiver_of_f or (constructor and constructor.needs_run_f)
-        if gets_f_from_run:
+        """Return the f that the user has fixed, if any."""
+        is_built_with_run_f = isinstance(self._given, Constructor) and self._given.needs_run_f
+        if is_built_with_run_f or self.binding.receiver_of_f:
             return None
-        fixed: dict[str, object] = {}
-        if constructor:
-            fixed.update(constructor.parameters)
-        else:
-            fixed["f"] = declared_by(function, attribute="f", default=None)
-        fixed.update(fixed_keywords(function))
-        fixed.update(self.binding.settings)
+        fixed = self._collect_fixed_values(function)
         names_like_f = [name for name in fixed if NAME_LIKE_F.search(name)]  # such as n_byz
         for name in ["f", self.binding.f_parameter, *names_like_f]:
             value = fixed.get(name)
             if type(value) is int:
                 return value
         return None
+
+    def _collect_fixed_values(self, function: Any) -> dict[str, object]:
+        """Return the values that the user has given to the callable, by name. Later sources override earlier ones."""
+        fixed: dict[str, object] = {}
+        if isinstance(self._given, Constructor):
+            fixed.update(self._given.parameters)
+        else:
+            fixed["f"] = declared_by(function, attribute="f", default=None)
+        fixed.update(fixed_keywords(function))  # those of a `functools.partial`
+        fixed.update(self.binding.settings)
+        return fixed
 
     def step_size(self, context: Context) -> float | None:
         """Return s with row = -s * gradient if the callable takes gradients; None if it gets the rows as they are."""
@@ -161,22 +163,25 @@ class CustomCallable:
             state: From the last call, {"memory": that argument, "attributes": those of an object}, encoded as tensors.
             seed: The seed of the global random generators during the call.
         """
-        memory, old_attributes = _decode_state(state)  # the function changes `memory` in place
+        memory, saved_attributes = _decode_state(state)  # the function changes `memory` in place
         positional, keywords = self.binding.arguments({**offered, "memory": memory})
         try:
             with own_global_generators():
                 seed_global_generators(seed)
-                function = self._instantiate(old_attributes, offered["f"])
-                before = _comparable_contents(self._attributes_of(function))
+                function = self._instantiate(saved_attributes, offered["f"])
+                contents_before = _comparable_contents(self._attributes_of(function))
                 result = function(matrix, *positional, **keywords)
         except Exception as error:
             raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
-        # Store only the attributes that this or an earlier call has changed. A new object has the others already.
+        # Save only the attributes that this or an earlier call has changed. A new object has the others already.
         attributes = self._attributes_of(function)
-        after = _comparable_contents(attributes)
-        changed = [name for name in after if name in old_attributes or after[name] != before.get(name)]
+        attributes_to_save = {}
+        for name, contents in _comparable_contents(attributes).items():
+            has_changed = contents != contents_before.get(name)
+            if has_changed or name in saved_attributes:
+                attributes_to_save[name] = attributes[name]
         try:
-            return result, _encode_state(memory, {name: attributes[name] for name in changed}, matrix.device)
+            return result, _encode_state(memory, attributes_to_save, matrix.device)
         except FedgenError as error:
             raise FedgenError(f"{self.name} cannot keep its state for the next round: {error}") from error
 
@@ -184,7 +189,8 @@ class CustomCallable:
         """Return the function, or a new object with the attributes that its earlier calls have changed."""
         if not self._saves_attributes:
             return self._given
-        instance = deepcopy(self._given.build(f) if isinstance(self._given, Constructor) else self._given)
+        original = self._given.build(f) if isinstance(self._given, Constructor) else self._given
+        instance = deepcopy(original)  # even a new object may share a list with the constructor's parameters
         for name, value in attributes.items():
             object.__setattr__(instance, name, value)  # which a frozen dataclass allows
         return instance

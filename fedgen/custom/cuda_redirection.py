@@ -21,15 +21,17 @@ class _CudaAsHost(TorchFunctionMode):
     """Runs on the host every operation that names a CUDA device, or that gets a CUDA tensor."""
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        destination: Any = args[1] if len(args) > 1 else None  # of `x.to` and `x.type`, for which args[0] is x
         if func is Tensor.cuda:
             return args[0].cpu()
-        if func is Tensor.type and len(args) > 1 and getattr(args[1], "is_cuda", False):  # as torch.cuda.FloatTensor
-            return args[0].to(HOST, args[1].dtype)
-        if func is Tensor.to and len(args) > 1 and type(args[1]) is int:  # the number of a GPU
+        if func is Tensor.type and getattr(destination, "is_cuda", False):  # x.type(torch.cuda.FloatTensor)
+            return args[0].to(HOST, destination.dtype)
+        if func is Tensor.to and type(destination) is int:  # x.to(0), with the number of a GPU
             args = args[0], HOST, *args[2:]
-        if kwargs and type(kwargs.get("device")) is int:
+        if kwargs and type(kwargs.get("device")) is int:  # torch.ones(3, device=0)
             kwargs = kwargs | {"device": HOST}
-        if getattr(func, "__name__", "") not in ("device", "__get__", "__set__"):  # which compute nothing
+        # torch.device("cuda") and attributes such as x.grad compute nothing, and keep their arguments.
+        if getattr(func, "__name__", "") not in ("device", "__get__", "__set__"):
             args, kwargs = tree_map(_without_cuda, (args, kwargs))
         return func(*args, **(kwargs or {}))
 
@@ -51,12 +53,13 @@ def cuda_as_host(is_needed: bool = True) -> AbstractContextManager[object]:
     return _CudaAsHost() if is_needed else nullcontext()
 
 
-def made_anywhere(make: Callable[[], Made]) -> Made:
+def make_anywhere(make: Callable[[], Made]) -> Made:
     """Call a function that creates a module, and again with `cuda_as_host` if it fails in a process without a GPU."""
     rng_state = torch.get_rng_state()
     try:
         return make()
-    except (RuntimeError, AssertionError, SettingError) as error:  # of a CUDA build, a CPU build, and the registry
+    except (RuntimeError, AssertionError, SettingError) as error:
+        # Torch raises the first if it was built with CUDA, and otherwise the second. The registry wraps both.
         is_about_cuda = "CUDA" in str(error) or "NVIDIA" in str(error)
         if not is_about_cuda or gpus():
             raise

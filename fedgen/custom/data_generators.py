@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import pickle
 import random
-from collections.abc import Iterable, Iterator
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import BuiltinMethodType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
@@ -100,7 +101,9 @@ def _restore(generator: Any, state: Any) -> None:
 
 def _generators_in(data: object) -> Iterator[Any]:
     """Yield the generators that an object's attributes and code refer to, except the global ones, in a fixed order."""
-    global_generators = torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"]
+    numpy_global = vars(np.random.mtrand)["_rand"]  # neither library has a public name for its global generator
+    python_global = vars(random)["_inst"]
+    global_generators = torch.default_generator, numpy_global, python_global
     for value in reachable_from(data):
         is_seedable = isinstance(value, GENERATOR_TYPES) and not isinstance(value, random.SystemRandom)
         if is_seedable and not any(value is each for each in global_generators):
@@ -124,8 +127,7 @@ def _referred_to_by(value: Any) -> list[object]:
         return []
     if isinstance(value, dict | list | tuple):
         items = value.values() if isinstance(value, dict) else value
-        holds_samples = len(items) > MAX_LENGTH and not isinstance(next(iter(items)), torch.utils.data.Dataset)
-        return [] if holds_samples else list(items)
+        return [] if _holds_samples(items) else list(items)
     if isinstance(value, FunctionType):
         return _referred_to_by_function(value)
     if isinstance(value, MethodType):
@@ -137,21 +139,33 @@ def _referred_to_by(value: Any) -> list[object]:
     return [*getattr(value, "__dict__", {}).values(), *_members_used_by(value)]
 
 
+def _holds_samples(items: Collection[object]) -> bool:
+    """Return whether a container is long, and is not one of data sets, such as those of many clients."""
+    if len(items) <= MAX_LENGTH:
+        return False
+    first = next(iter(items))
+    return not isinstance(first, torch.utils.data.Dataset)
+
+
 def _referred_to_by_function(function: FunctionType) -> list[object]:
     """Return a function's globals, closure and defaults, and the generators that it may read as in `module.rng`."""
     names = _names_in(function.__code__)
     used_globals = [function.__globals__.get(name) for name in names]
-    namespaces = [vars(value) for value in used_globals if isinstance(value, ModuleType | type)]
-    members = [namespace.get(name) for namespace in namespaces for name in names]
-    generators = [member for member in members if isinstance(member, GENERATOR_TYPES)]
+    generators: list[object] = []
+    for value in used_globals:
+        if isinstance(value, ModuleType | type):
+            members = [vars(value).get(name) for name in names]
+            generators += [member for member in members if isinstance(member, GENERATOR_TYPES)]
     return [*used_globals, *generators, *closure_values(function), function.__defaults__, function.__kwdefaults__]
 
 
 def _members_used_by(value: object) -> Iterator[object]:
     """Yield the entry methods of an object, and in turn the methods, class attributes and slots that they name."""
     classes = [base for base in type(value).__mro__ if base is not torch.nn.Module]
-    names = [*ENTRY_METHODS]
-    for name in names:  # which grows in the loop
+    pending = deque(ENTRY_METHODS)
+    known_names = set(ENTRY_METHODS)
+    while pending:
+        name = pending.popleft()
         definitions = [vars(base)[name] for base in classes if name in vars(base)]
         for member in definitions:
             if isinstance(member, MemberDescriptorType):  # a slot
@@ -159,7 +173,9 @@ def _members_used_by(value: object) -> Iterator[object]:
                 continue
             unwrapped = _unwrap_member(member)
             if isinstance(unwrapped, FunctionType):
-                names += [each for each in _names_in(unwrapped.__code__) if each not in names]
+                new_names = [each for each in _names_in(unwrapped.__code__) if each not in known_names]
+                known_names.update(new_names)
+                pending.extend(new_names)
             yield unwrapped
 
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import cached_property, partial
 from hashlib import sha256
 from inspect import isroutine
-from itertools import pairwise
+from itertools import chain, pairwise
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -63,7 +63,8 @@ class Hasher:
         self._in_data = in_data
         self._bytes_left = MAX_DATA_BYTES
         self._data_sets_left = MAX_SAMPLED_DATA_SETS
-        self._visited: dict[int, tuple[object, bytes]] = {}  # with the object, so that its id is not reused
+        # id -> (object, hash). Holding the object keeps its id from being reused.
+        self._visited: dict[int, tuple[object, bytes]] = {}
 
     def digest(self, value: object) -> bytes:
         """Return the hash of an object. One that is reached several times is hashed only once."""
@@ -74,7 +75,8 @@ class Hasher:
             return known_hash
         self._visited[id(value)] = value, b"cycle"  # the hash that its own parts get if they refer back to it
         was_in_data = self._in_data
-        self._in_data |= isinstance(value, Dataset)
+        if isinstance(value, Dataset):
+            self._in_data = True  # while its parts are hashed
         combined = sha256()
         for part in self._parts(value):
             if isinstance(part, bytes | memoryview):
@@ -96,7 +98,7 @@ class Hasher:
                 return [value.__name__]
             case type() | FunctionType():
                 return self._definition_parts(value)
-            case CodeType() if sys.version_info >= (3, 14) and "__firstlineno__" in value.co_names:
+            case CodeType() if _is_class_body_with_line_number(value):
                 return _class_body_parts(value)
             case CodeType():
                 counts = value.co_argcount, value.co_kwonlyargcount
@@ -116,7 +118,8 @@ class Hasher:
             case set() | frozenset():
                 return sorted(map(self.digest, value))
             case dict():
-                return "dict", *(part for pair in value.items() for part in pair)
+                keys_and_values = chain.from_iterable(value.items())
+                return "dict", *keys_and_values
             case list() | tuple():
                 return type(value), *value
         return self._instance_parts(value)
@@ -148,10 +151,12 @@ class Hasher:
     def _reduce(self, value: Any) -> Any:
         """Ask an object how to pickle it, with protocol 4."""
         reduced = value.__reduce_ex__(4)
-        if type(value) is partial:  # its empty `__dict__` is None until something has read it
-            constructor, arguments, (*state, attributes) = reduced
-            return constructor, arguments, (*state, attributes or None)
-        return reduced
+        if type(value) is not partial:
+            return reduced
+        # A partial without attributes gives None for them, or {} once something has read them. Both get one hash.
+        constructor, arguments, state = reduced
+        function, bound_arguments, bound_keywords, attributes = state
+        return constructor, arguments, (function, bound_arguments, bound_keywords, attributes or None)
 
     def _opaque_parts(self, value: object) -> Iterable[object]:
         """Describe an object whose contents are unknown, such as a lock or an open file."""
@@ -257,6 +262,10 @@ def _module_parts(module: nn.Module) -> Iterator[object]:
     yield dict(module.named_parameters())  # which shows tied weights, and those of TorchScript
 
 
+def _is_class_body_with_line_number(code: CodeType) -> bool:
+    return sys.version_info >= (3, 14) and "__firstlineno__" in code.co_names
+
+
 def _class_body_parts(code: CodeType) -> list[object]:
     """Return the instructions of a class body, except the one that loads its line number."""
     instructions = [(each.opname, each.argval) for each in dis.get_instructions(code)]
@@ -270,6 +279,7 @@ def _written_members(cls: type) -> dict[str, object]:
     for name, member in list(vars(cls).items()):
         if name in ANNOTATION_FUNCTIONS:
             continue
-        if isroutine(member) or not name.endswith(("__", "_impl")):
+        is_added_by_python = not isroutine(member) and name.endswith(("__", "_impl"))
+        if not is_added_by_python:
             members[name] = member
     return members

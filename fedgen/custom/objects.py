@@ -101,7 +101,7 @@ class HeldObject:
 
     def __reduce__(self) -> tuple[type[None], tuple[()]]:
         """Become None in a pickled experiment. The objects travel separately, and arrive through `receive`."""
-        return type(None), ()
+        return type(None), ()  # pickle calls this class, which gives None
 
 
 _HELD: WeakSet[HeldObject] = WeakSet()
@@ -119,12 +119,19 @@ def lookup(reference: str) -> HeldObject | None:
     return max(matches, key=lambda held: held.priority, default=None)
 
 
-def find_held_objects(tables: Callable[[], object]) -> tuple[HeldObject, ...]:
-    """Return the objects of this process to which `tables()` refers."""
-    if not _HELD:  # which saves building the tables
+def find_held_objects(dump_settings: Callable[[], object]) -> tuple[HeldObject, ...]:
+    """Return the objects of this process to which some settings refer, each once.
+
+    `dump_settings` returns these as nested tables. To save time, it is called only if the process holds any object.
+    """
+    if not _HELD:
         return ()
-    references = dict.fromkeys(reference for _, reference in references_in(tables()))
-    return tuple(filter(None, map(lookup, references)))
+    found = {}
+    for _, reference in references_in(dump_settings()):
+        held = lookup(reference)
+        if held is not None:
+            found[reference] = held
+    return tuple(found.values())
 
 
 def get(reference: str) -> Any:
@@ -146,10 +153,13 @@ def _raise_absent(reference: str) -> NoReturn:
 def absent(reference: str) -> type:
     """Return a class in place of a missing object, with which settings can be read. Calling it raises SettingError."""
 
-    def refuse(*arguments: object, **keywords: object) -> NoReturn:
-        _raise_absent(reference)
+    class Absent:
+        accepts_any_parameter = True
 
-    return type("Absent", (), {"accepts_any_parameter": True, "__init__": refuse})
+        def __init__(self, /, *arguments: object, **keywords: object) -> None:
+            _raise_absent(reference)
+
+    return Absent
 
 
 # Changing which object a reference means.
@@ -209,6 +219,7 @@ def _create_maker(reference: str, value: Any) -> Callable[..., Any]:
 
 
 def __getattr__(name: str) -> Callable[..., Any]:
+    """Return the maker for a reference, when pickle looks for it in this module."""
     held = lookup(name)
     if held is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

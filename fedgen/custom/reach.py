@@ -67,14 +67,14 @@ def find_reach(roots: Iterable[object], user_modules: Iterable[str] = (), string
 
 
 class _Walker:
-    """Visits the variables of a work list with all objects inside them, and records these in `reach`.
+    """Visits variables with all objects inside them, and records these in `reach`.
 
-    The list begins with the roots. Each function that is found adds the variables that it reads.
+    The first variables are the roots, which get numbers as names. Each function that is found adds those that it reads.
     """
 
     def __init__(self, roots: Iterable[object], user_modules: Iterable[str], strings: Iterable[str]) -> None:
         self.reach = Reach(strings=set(strings))
-        self._work_list = {str(index): root for index, root in enumerate(roots)}  # all variables so far, by name
+        self._found_variables = {str(index): root for index, root in enumerate(roots)}  # values by name
         self._visited_ids: set[int] = set()
         self._graph = ObjectGraph()
         self._scan = CodeScan(user_modules)  # finds in bytecode what is imported, or read as `module.name`
@@ -83,30 +83,35 @@ class _Walker:
 
     def walk(self) -> Reach:
         # 1. Follow the roots, but not the imports inside functions, which may never run.
-        self._visit_work_list()
+        self._visit_variables()
         self.reach.required = set(self.reach.modules)
 
         # 2. Follow these imports, and the modules that strings name, until nothing new is reached.
-        is_complete = False
-        while not is_complete:
-            variable_count = len(self._work_list)
+        while True:
+            variable_count = len(self._found_variables)
             while self._functions_with_unscanned_imports:
                 self._scan.scan_imports(self._functions_with_unscanned_imports.pop())
             self._follow_strings()
-            self._visit_work_list()
-            is_complete = len(self._work_list) == variable_count and not self._functions_with_unscanned_imports
+            self._visit_variables()
+            has_new_variables = len(self._found_variables) > variable_count
+            if not has_new_variables and not self._functions_with_unscanned_imports:
+                break
         self.reach.unimported = self._scan.imported_in_functions - sys.modules.keys()
         return self.reach
 
-    def _visit_work_list(self) -> None:
-        """Visit all variables found so far, and record those that the code may read as `module.name`."""
+    def _visit_variables(self) -> None:
+        """Visit the variables until no new ones appear."""
         done: set[str] = set()
-        while pending := sorted(self._work_list.keys() - done):
+        while pending := sorted(self._found_variables.keys() - done):
             for name in pending:
                 with suppress_unless_bug():  # the user's objects may fail when they are read, or be nested too deeply
-                    self._visit(self._work_list[name])
+                    self._visit(self._found_variables[name])
             done.update(pending)
-            self._work_list |= self._scan.variables()
+            self._found_variables |= self._scan.variables()
+        self._record_module_attributes()
+
+    def _record_module_attributes(self) -> None:
+        """Record the variables that the code may read as `module.name`."""
         for module_name, module in self._scan.accessible_modules.items():
             self.reach.modules.add(module_name)
             self.reach.variables.update((module_name, name) for name in self._scan.attributes_read_from(module))
@@ -140,14 +145,14 @@ class _Walker:
                 self.reach.variables.add((definition.__module__, name))
 
     def _follow_function(self, function: FunctionType) -> None:
-        """Add a function's globals to the work list. If it is the user's, also record it and scan its code."""
+        """Queue a function's globals for a visit. If it is the user's, also record it and scan its code."""
         module = function.__globals__.get("__name__", "")
         if is_user_module(sys.modules.get(module)):
             self._record_user_function(function, module)
             self._scan.scan_names(function)
             self._functions_with_unscanned_imports.append(function)
         for name, value in globals_read_by(function).items():
-            self._work_list[qualified_name(module, name)] = value
+            self._found_variables[qualified_name(module, name)] = value
 
     def _record_user_function(self, function: FunctionType, module: str) -> None:
         """Record a function of the user's, and the globals that it reads and writes."""
@@ -165,7 +170,8 @@ class _Walker:
         """Reach what a string names as in "lab.nets.Dense", and the modules whose names the code may compute."""
         imported = (self._scan.user_modules - {"__main__"}) & sys.modules.keys()
         for string in self.reach.strings:
-            module, _, name = string.replace(":", ".").rpartition(".")
+            dotted_path = string.replace(":", ".")  # it may be written as "lab.nets:Dense"
+            module, _, name = dotted_path.rpartition(".")
             if module in imported and name in vars(sys.modules[module]):
                 self._add_variables(module, [name])
         if self._has_dynamic_imports:
@@ -173,12 +179,12 @@ class _Walker:
                 self._add_variables(module, vars(sys.modules[module]))
 
     def _add_variables(self, module: str, names: Iterable[str]) -> None:
-        """Record these variables of a module, and add them to the work list."""
+        """Record these variables of a module, and queue them for a visit."""
         self.reach.modules.add(module)
         for name in names:
             if not name.startswith("__"):
                 self.reach.variables.add((module, name))
-                self._work_list[f"{module}.{name}"] = vars(sys.modules[module])[name]
+                self._found_variables[f"{module}.{name}"] = vars(sys.modules[module])[name]
 
 
 def _modules_with_computable_names(modules: Iterable[str], strings: set[str]) -> Iterator[str]:

@@ -1,14 +1,14 @@
 """Seeds the global generators of torch, NumPy and Python around the calls of custom components.
 
-A seed follows from the experiment's seed, the hook, and the round and clients in its arguments. It therefore depends
-neither on the process that makes the call nor on earlier calls.
-
 A *hook* is a method of a component that fedgen calls. `build_seeded` creates a component, and replaces each of its
-hooks by a `SeededHook`, which makes the call inside the context `seeded`. A *chunk function* is one that a rule or an
-attack passes to `Rows.map`, to be applied later to each range of columns of the updates.
+hooks by a `SeededHook`, which makes the call inside the context `seeded`.
 
-So a custom rule meets three wrappers: its method `aggregate` becomes a `SeededHook`, the function that its hook
-`gram_weights` returns becomes a `SeededFunction`, and each of its chunk functions becomes a `SeededChunks`.
+The seed of a call is the hash of a *key*. In an experiment with the seed 7, a schedule's `factor(3)` has this key:
+
+    ["schedule", 7, "factor", 3]    the kind of component, the experiment's seed, the hook, and each argument
+
+An argument such as a context is represented by its round and clients. A seed therefore depends neither on the process
+that makes the call nor on earlier calls.
 """
 
 from __future__ import annotations
@@ -28,16 +28,25 @@ from torch import Tensor
 
 from fedgen.contracts import AttackContext, RunInfo
 from fedgen.contracts.method import Evaluator
-from fedgen.custom.origin import is_custom
 from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.streams import Streams
 
 T = TypeVar("T")
 
-HOOKS = {
+HOOKS: dict[str, tuple[str, ...]] = {
     "method": (
-        *("initial_state", "broadcast", "prepare_samples", "client_update", "client_sum", "server_update"),
-        *("evaluate", "personalised_models", "state_evaluator", "local_steps", "update_steps", "exhibits"),
+        "initial_state",
+        "broadcast",
+        "prepare_samples",
+        "client_update",
+        "client_sum",
+        "server_update",
+        "evaluate",
+        "personalised_models",
+        "state_evaluator",
+        "local_steps",
+        "update_steps",
+        "exhibits",
     ),
     "rule": ("aggregate", "gram_weights", "exhibits"),
     "attack": ("poison", "corrupt", "forger", "triggered", "exhibits"),
@@ -53,7 +62,9 @@ HOOKS = {
     "metric": ("finish", "tally"),
     "loss": ("finish", "tally"),
     # These run inside the hooks of the method, and continue its random numbers.
-    **dict.fromkeys(("optimizer", "server_optimizer", "augmentation"), ()),
+    "optimizer": (),
+    "server_optimizer": (),
+    "augmentation": (),
 }
 """Kind of component -> the methods that are seeded. Its constructor is seeded too."""
 
@@ -71,15 +82,19 @@ MAY_ADD_NOISE = ("prepare_samples", "client_update", "client_sum", "sent", "comb
 
 
 @dataclass(frozen=True)
-class _Call:
-    """A running seeded call. It numbers its chunk functions, so that each gets another seed."""
+class SeededCall:
+    """A running block of `seeded`. `chunk_seeding.py` derives further seeds from its seed and its counter."""
 
     kind: str
     seed: int
     chunk_function_numbers: Iterator[int] = field(default_factory=count)
 
 
-_ACTIVE_CALL: ContextVar[_Call | None] = ContextVar("seeded_call", default=None)
+_ACTIVE_CALL: ContextVar[SeededCall | None] = ContextVar("seeded_call", default=None)
+
+
+def active_call() -> SeededCall | None:
+    return _ACTIVE_CALL.get()
 
 
 def is_seeded() -> bool:
@@ -99,7 +114,7 @@ def seeded(kind: str, *key: object) -> Iterator[None]:
         return
     description = repr([kind, *map(_seed_material, key)])
     seed = int.from_bytes(sha256(description.encode()).digest()[:8], "little")
-    token = _ACTIVE_CALL.set(_Call(kind, seed))
+    token = _ACTIVE_CALL.set(SeededCall(kind, seed))
     try:
         with own_global_generators():
             seed_global_generators(seed)
@@ -109,7 +124,11 @@ def seeded(kind: str, *key: object) -> Iterator[None]:
 
 
 def _seed_material(argument: Any) -> object:
-    """Return the numbers that distinguish one call of a hook from another, such as the round and the clients."""
+    """Return what represents an argument in a key.
+
+    Most objects give a list of their `IDENTIFYING_FIELDS`. It is empty for a float, a list or a tensor, whose values
+    therefore do not affect the seed.
+    """
     match argument:
         case int() | np.integer():
             return int(argument)
@@ -120,8 +139,12 @@ def _seed_material(argument: Any) -> object:
         case AttackContext():
             return argument.receiver, _seed_material(argument.context)
     fields = getattr(argument, "__dict__", {})
-    known = [fields[name] for name in IDENTIFYING_FIELDS if name in fields]
-    return [each.tolist() if isinstance(each, Tensor) else _seed_material(each) for each in known]
+    material: list[object] = []
+    for name in IDENTIFYING_FIELDS:
+        if name in fields:
+            value = fields[name]
+            material.append(value.tolist() if isinstance(value, Tensor) else _seed_material(value))
+    return material
 
 
 @dataclass(frozen=True)
@@ -155,20 +178,20 @@ class SeededHook:
         return member.__get__(self._component, type(self._component)) if hasattr(member, "__get__") else member
 
     def __call__(self, *arguments: object, **keywords: object) -> Any:
-        seeded_method = self._seed_function(self.__wrapped__)
+        seeded_method = self._wrap(self.__wrapped__)
         result = seeded_method(*arguments, **keywords)
         if self._name not in HOOKS_RETURNING_FUNCTIONS or result is None:
             return result
         if isinstance(result, Evaluator):  # a record with the function, from `state_evaluator`
-            return replace(result, evaluate=self._seed_function(result.evaluate))
-        return self._seed_function(result)
+            return replace(result, evaluate=self._wrap(result.evaluate))
+        return self._wrap(result)
 
-    def _seed_function(self, function: Callable[..., Any]) -> SeededFunction:
+    def _wrap(self, function: Callable[..., Any]) -> SeededFunction:
         return SeededFunction(function, self._kind, key=(self._seed, self._name))
 
 
-def seed_hooks(kind: str, component: T, run_info: RunInfo | None) -> T:
-    """Make the hooks of a component seed the generators, and return it."""
+def install_seeded_hooks(kind: str, component: T, run_info: RunInfo | None) -> T:
+    """Replace the hooks of a component by `SeededHook`s, in place, and return the component."""
     if not hasattr(component, "__dict__"):
         return component
     for name in HOOKS[kind]:
@@ -186,29 +209,6 @@ def build_seeded(kind: str, make: Callable[[], T], run_info: RunInfo | None) -> 
         return make()
     with seeded(kind, run_info.streams.seed if run_info else 0):
         component = make()
-    may_be_users_object = kind in ("metric", "loss")  # which must not be changed
-    return seed_hooks(kind, copy(component) if may_be_users_object else component, run_info)
-
-
-@dataclass(frozen=True)
-class SeededChunks:
-    """A chunk function that draws the same numbers for a slice of columns in every pass and on every worker."""
-
-    function: Callable[[Tensor, slice], Tensor]
-    key: tuple[int, int]
-
-    def __call__(self, chunk: Tensor, columns: slice) -> Tensor:
-        with seeded("chunk", *self.key, columns.start):
-            return self.function(chunk, columns)
-
-
-def seed_chunks(function: Callable[[Tensor, slice], Tensor]) -> Callable[[Tensor, slice], Tensor]:
-    """Seed a custom function that a hook passes to `Rows.map`, which calls it after the hook has returned."""
-    active = _ACTIVE_CALL.get()
-    if active is None:
-        return function
-    attributes = getattr(function, "__dict__", {}).values()  # a built-in object may wrap a custom function
-    has_custom_code = any(callable(each) and is_custom(each) for each in (function, *attributes))
-    if not has_custom_code:
-        return function
-    return SeededChunks(function, key=(active.seed, next(active.chunk_function_numbers)))
+    if kind in ("metric", "loss"):  # it may be the user's own object, which must not be changed
+        component = copy(component)
+    return install_seeded_hooks(kind, component, run_info)

@@ -28,6 +28,8 @@ from fedgen.machine.device import HOST, device_name, device_of
 from fedgen.parameters import Tensors
 
 PREFIX = "custom."
+"""The beginning of the names of a tree's tensors in the client state."""
+
 STRUCTURE = "custom_structure"
 """The name of the compressed JSON of a tree without its tensors: uint8[STRUCTURE_BYTES], all zeros for no state."""
 
@@ -55,25 +57,30 @@ def write_trees(trees: Sequence[Mapping[Any, Any]], before: Tensors, device: tor
         return {}
     state = {name: torch.zeros_like(value) for name, value in before.items() if name.startswith(PREFIX)}
     state[STRUCTURE] = torch.zeros(len(trees), STRUCTURE_BYTES, dtype=torch.uint8, device=device)
-
-    def store(row: int, tensor: Tensor, where: str) -> str:
-        name = PREFIX + sha256(where.encode()).hexdigest()[:16]  # keys may be long, and hold any character
-        rows = state.setdefault(name, tensor.new_zeros(len(trees), *tensor.shape, device=device))
-        if (rows.shape[1:], rows.dtype) != (tensor.shape, tensor.dtype):
-            raise FedgenError(
-                f"{where} is {tensor.dtype}{[*tensor.shape]}, and was {rows.dtype}{[*rows.shape[1:]]}; a stored "
-                "tensor must have one shape and dtype for all clients and rounds"
-            )
-        rows[row] = tensor.detach()
-        return name
-
     for row, tree in enumerate(trees):
-        structure = _to_structure(tree, "state", partial(store, row), device)
+        store = partial(_store_in_row, state=state, row=row, device=device)
+        structure = _to_structure(tree, "state", store, device)
         packed = zlib.compress(json.dumps(structure).encode())
         if len(packed) > STRUCTURE_BYTES:
             raise FedgenError(f"the state has over {STRUCTURE_BYTES:,} bytes beside its tensors; keep data in tensors")
         state[STRUCTURE][row, : len(packed)] = as_tensor(packed)
     return state
+
+
+def _store_in_row(tensor: Tensor, where: str, *, state: Tensors, row: int, device: torch.device) -> str:
+    """Write one client's tensor into its row of the client state, and return its name there."""
+    name = PREFIX + sha256(where.encode()).hexdigest()[:16]  # keys may be long, and hold any character
+    if name not in state:
+        client_count = len(state[STRUCTURE])
+        state[name] = tensor.new_zeros(client_count, *tensor.shape, device=device)
+    rows = state[name]
+    if (rows.shape[1:], rows.dtype) != (tensor.shape, tensor.dtype):
+        raise FedgenError(
+            f"{where} is {tensor.dtype}{[*tensor.shape]}, and was {rows.dtype}{[*rows.shape[1:]]}; a stored "
+            "tensor must have one shape and dtype for all clients and rounds"
+        )
+    rows[row] = tensor.detach()
+    return name
 
 
 def encode_tree(tree: object, where: str, device: torch.device = HOST) -> bytes:
@@ -144,8 +151,11 @@ def _to_structure(node: Any, where: str, store: Callable[[Tensor, str], object],
         case np.number() | np.bool_():
             return convert(node.item(), where)
         case Mapping():
-            items = ((_checked_key(key, where), value) for key, value in node.items())
-            return {"dict": [(key, convert(value, f"{where}[{key!r}]")) for key, value in items]}
+            items = []
+            for given_key, value in node.items():
+                key = _checked_key(given_key, where)
+                items.append((key, convert(value, f"{where}[{key!r}]")))
+            return {"dict": items}
         case list() | tuple():
             values = [convert(value, f"{where}[{index}]") for index, value in enumerate(node)]
             return {"list" if isinstance(node, list) else "tuple": values}

@@ -49,20 +49,29 @@ class Trace:
 
     @classmethod
     def of(cls, error: BaseException) -> Trace:
-        if isinstance(stored := getattr(error, TRACE_ATTRIBUTE, None), Trace):
+        stored = _stored_trace(error)
+        if stored is not None:
             return stored
         places = _user_places(error)
         summary = TracebackException.from_exception(error)
-        origin = f"{type(error).__name__} {places or summary.stack[-1:]}"
+        raising_lines = places or summary.stack[-1:]  # without user code, the innermost frame
+        origin = f"{type(error).__name__} {raising_lines}"
         full = "".join(summary.format())
         _remove_library_frames(summary)
         user = "".join(summary.format()) if places else ""
         return cls(places, origin, user, full)
 
 
+def _stored_trace(error: BaseException) -> Trace | None:
+    """Return the trace that `keep_trace` has attached to an exception, if any."""
+    stored = getattr(error, TRACE_ATTRIBUTE, None)
+    return stored if isinstance(stored, Trace) else None
+
+
 def _user_places(error: BaseException) -> tuple[tuple[str, int], ...]:
     """Return the file and line of each of an exception's frames in user code, the outermost first."""
-    if isinstance(stored := getattr(error, TRACE_ATTRIBUTE, None), Trace):
+    stored = _stored_trace(error)
+    if stored is not None:
         return stored.places
     places = [(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__)]
     if isinstance(error, SyntaxError) and error.filename:
@@ -142,8 +151,12 @@ def format_exception(error: BaseException) -> str:
 def place_of(error: BaseException) -> str:
     """Return the outermost and the innermost line in user code, as either may be wrong: ``fit.py:8 -> net.py:3``."""
     places = _user_places(error)
-    first_and_last = dict.fromkeys(places[:1] + places[-1:])
-    return " -> ".join(f"{cell_of(file) or Path(file).name}:{line}" for file, line in first_and_last)
+    if not places:
+        return ""
+    shown = [places[0]]
+    if places[-1] != places[0]:
+        shown.append(places[-1])
+    return " -> ".join(f"{cell_of(file) or Path(file).name}:{line}" for file, line in shown)
 
 
 # Finding the trace behind a message or an error.
@@ -184,12 +197,15 @@ def print_user_frames(error: BaseException) -> None:
 
 def keep_trace(error: BaseException) -> None:
     """Store the traceback on an exception that leaves its process, and as a note that Python prints."""
-    if not hasattr(error, TRACE_ATTRIBUTE):
-        trace = trace_of(error) or Trace.of(error)
-        vars(error)[TRACE_ATTRIBUTE] = trace
-        vars(error)[IS_BUG] = is_bug(error)
-        if trace.user or not isinstance(error, FedgenError):
-            error.add_note(trace.user or trace.full)
+    if hasattr(error, TRACE_ATTRIBUTE):
+        return
+    trace = trace_of(error) or Trace.of(error)
+    vars(error)[TRACE_ATTRIBUTE] = trace
+    vars(error)[IS_BUG] = is_bug(error)
+    if trace.user:
+        error.add_note(trace.user)
+    elif not isinstance(error, FedgenError):  # the message of a FedgenError is enough
+        error.add_note(trace.full)
 
 
 def sendable(error: Exception) -> Exception:

@@ -103,8 +103,9 @@ class VariableReader(Hasher):
         for name, value in globals_read_by(function).items():
             variable = qualified_name(module, name)
             fields = {} if variable in self._hashed_whole else fields_read(function.__code__, name, value)
-            if fields:  # such as {".lr": 0.1}
-                self._work_list |= {variable + suffix: field for suffix, field in fields.items()}
+            if fields:
+                for suffix, field_value in fields.items():
+                    self._work_list[variable + suffix] = field_value  # such as "args" + ".lr"
             else:
                 self._work_list[variable] = value
 
@@ -114,7 +115,8 @@ class VariableReader(Hasher):
         """Hash an object. A path within a project that was moved is hashed as it was before."""
         if self._moved_folder and isinstance(value, str | PurePath):
             new_folder, old_folder = self._moved_folder
-            if f"{value}/".startswith(f"{new_folder}/"):
+            is_in_project = str(value) == new_folder or str(value).startswith(f"{new_folder}/")
+            if is_in_project:
                 old_path = str(value).replace(new_folder, old_folder, 1)
                 return super().digest(type(value)(old_path))
         return super().digest(value)
@@ -123,9 +125,11 @@ class VariableReader(Hasher):
         """Return the values that determine an object. Modules and the environment are left to the scan."""
         if is_user_module(value):
             self._scan.accessible_modules[value.__name__] = value
-        elif value is os.environ:
+            return super()._parts(value)  # only its name
+        if value is os.environ:
             return ["environ"]
-        elif not isinstance(value, type | FunctionType) and "__wrapped__" in getattr(value, "__dict__", {}):
+        is_definition = isinstance(value, type | FunctionType)
+        if not is_definition and "__wrapped__" in getattr(value, "__dict__", {}):
             return type(value), value.__wrapped__  # such as a cached function, which is pickled by its name
         return super()._parts(value)
 

@@ -66,13 +66,15 @@ def converted_weights(module: nn.Module, weights: Iterable[nn.Parameter], conver
     """
     copies: dict[int, Any] = {}
     for weight in weights:
-        if is_from_package("bitsandbytes", weight):
-            copies[id(weight)] = Tensor._make_subclass(type(weight), convert(weight.data), weight.requires_grad)
-        elif type(weight) is nn.Parameter:  # other subclasses have constructors of their own
-            copies[id(weight)] = nn.Parameter(convert(weight.detach()), weight.requires_grad)
+        weight_copy: Tensor
+        if is_from_package("bitsandbytes", weight):  # keep its class, without calling the constructor
+            weight_copy = Tensor._make_subclass(type(weight), convert(weight.data), weight.requires_grad)
+        elif type(weight) is nn.Parameter:
+            weight_copy = nn.Parameter(convert(weight.detach()), weight.requires_grad)
         else:
-            continue
-        vars(copies[id(weight)]).update(vars(weight))
+            continue  # other subclasses have constructors of their own, and are left to `deepcopy`
+        vars(weight_copy).update(vars(weight))
+        copies[id(weight)] = weight_copy
     for layer in module.modules():
         if is_from_package("bitsandbytes", layer) and id(layer._parameters.get("weight")) in copies:
             _convert_scales(layer, copies, convert)
@@ -85,15 +87,15 @@ def _convert_scales(layer: Any, copies: dict[int, Any], convert: Convert) -> Non
     bitsandbytes keeps those of a 4-bit weight in `quant_state`. An 8-bit weight has its codes in `CB`, and its scales
     in `SCB`.
     """
-    weight = copies[id(layer.weight)]
-    if hasattr(weight, "quant_state"):
-        weight.module = None  # it would still refer to the original layer
-        weight.quant_state = copy_quant_state(layer.weight.quant_state, convert)
-        copies[id(layer.weight.quant_state)] = weight.quant_state
-    elif weight.dtype == torch.int8:
+    weight_copy = copies[id(layer.weight)]
+    if hasattr(weight_copy, "quant_state"):
+        weight_copy.module = None  # it would still refer to the original layer
+        weight_copy.quant_state = copy_quant_state(layer.weight.quant_state, convert)
+        copies[id(layer.weight.quant_state)] = weight_copy.quant_state
+    elif weight_copy.dtype == torch.int8:
         # The first forward pass moves the scales from the weight to the layer. The copy is set back to before it.
-        weight.CB = weight.data
-        weight.SCB = convert(layer.state.SCB if weight.SCB is None else weight.SCB)
+        weight_copy.CB = weight_copy.data
+        weight_copy.SCB = convert(layer.state.SCB if weight_copy.SCB is None else weight_copy.SCB)
         state = copy(layer.state)
         state.reset_grads()  # despite its name, this drops the layer's codes and scales
         state.idx = None  # the outlier columns of the last input
@@ -105,7 +107,9 @@ def copy_quant_state(state: Any, convert: Convert) -> Any:
     if state is None:
         return None
     converted = copy(state)
-    vars(converted).update({name: convert(each) for name, each in vars(state).items() if isinstance(each, Tensor)})
+    for name, value in vars(state).items():
+        if isinstance(value, Tensor):
+            vars(converted)[name] = convert(value)
     converted.state2 = copy_quant_state(state.state2, convert)  # the scales of the scales, if these are quantised
     return converted
 
@@ -133,8 +137,12 @@ def remember_gpu_weights(module: nn.Module) -> None:
 def to_device_once(tensor: Tensor, device: torch.device) -> Tensor:
     """Move a tensor that is only read. If the user's module has an equal one on that GPU, share its memory."""
     moved = tensor.to(device)
-    known = _USERS_GPU_WEIGHTS.get(_key_of(moved)) if _USERS_GPU_WEIGHTS and moved.is_cuda else None
-    return known.data if known is not None and torch.equal(known.data, moved) else moved
+    if not _USERS_GPU_WEIGHTS or not moved.is_cuda:
+        return moved
+    users_weight = _USERS_GPU_WEIGHTS.get(_key_of(moved))
+    if users_weight is not None and torch.equal(users_weight.data, moved):
+        return users_weight.data
+    return moved
 
 
 def _key_of(tensor: Tensor) -> tuple[object, ...]:

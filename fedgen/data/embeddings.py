@@ -24,7 +24,7 @@ from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.custom.compiled import refuse_exported
-from fedgen.custom.cuda_redirection import cuda_as_host, made_anywhere
+from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
 from fedgen.custom.origin import is_custom, is_user_code
 from fedgen.custom.variables import is_user_module, variables_read_by
 from fedgen.data.archive import StoredEmbeddings, load_embeddings, store_embeddings
@@ -158,7 +158,7 @@ def encoder_of(name: str, parameters: Mapping[str, object], key: str = "data.dat
     """Build an encoder with a fixed seed, so that random weights are the same in every process."""
     with own_global_generators():
         seed_global_generators(0)
-        return made_anywhere(partial(build_component, "encoder", key, name, parameters))
+        return make_anywhere(partial(build_component, "encoder", key, name, parameters))
 
 
 def is_fitted(name: str, parameters: Mapping[str, object]) -> bool:

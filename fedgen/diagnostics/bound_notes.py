@@ -24,23 +24,26 @@ def derived_f_note(federation: Federation) -> str:
     """Show the f that the run has derived. The rule "auto" has its own note, and warns if it replaces a 0."""
     as_written = federation.unresolved.aggregation
     f = federation.experiment.aggregation.f
+    if not f:
+        return ""
     has_explicit_zero = not as_written.f and not as_written.has_default_f
-    if f and has_explicit_zero:  # only the rule "auto" replaces it
+    if has_explicit_zero:  # only the rule "auto" replaces it
         return WarningNote(
             f'the rule "auto" takes aggregation.f = 0 as unset, and has f = {f}; leave aggregation.f out, or choose '
             'the rule "voices" for f = 0'
         )
-    if not f or not as_written.has_default_f or as_written.rule.name == "auto":
+    is_set_by_user = not as_written.has_default_f
+    if is_set_by_user or as_written.rule.name == "auto":
         return ""
     where = "among a peer's neighbours" if federation.experiment.merges_models else "in a round"
     return f"aggregation.f = {f}, derived from the declared attackers {where} and from what the rule can tolerate"
 
 
-def insufficient_f_note(federation: Components) -> str:
+def insufficient_f_note(components: Components) -> str:
     """Warn if the attackers exceed f, or if the rule is a plain mean for want of f."""
-    section = federation.experiment.aggregation
-    low_f_warning = low_f_note(federation)
-    if section.f or not is_mean_without_f(federation.rule):
+    section = components.experiment.aggregation
+    low_f_warning = low_f_note(components)
+    if section.f or not is_mean_without_f(components.rule):
         return low_f_warning
     if low_f_warning:
         return WarningNote(f"{low_f_warning}. With f = 0, the rule is a plain mean", Topic.UNDEFENDED)
@@ -51,69 +54,72 @@ def insufficient_f_note(federation: Components) -> str:
     )
 
 
-def is_f_relevant(federation: Components) -> bool:
+def is_f_relevant(components: Components) -> bool:
     """Return whether f matters: there is an attack, and the rule's minimum number of rows grows with f."""
-    rule = federation.rule
-    attacked = federation.experiment.byzantine.attack.name != "none"
-    return attacked and not rule.linear and rule.minimum(federation.experiment.data.clients) > rule.minimum(0)
+    rule = components.rule
+    attacked = components.experiment.byzantine.attack.name != "none"
+    return attacked and not rule.linear and rule.minimum(components.experiment.data.clients) > rule.minimum(0)
 
 
-def low_f_note(federation: Components) -> str:
+def low_f_note(components: Components) -> str:
     """Return the warning for more Byzantine participants than `aggregation.f`, or "" if the bound holds."""
-    experiment = federation.experiment
-    named = experiment.byzantine.clients
-    attackers = len(set(named)) if isinstance(named, list) else named
-    if not attackers or experiment.byzantine.start >= experiment.federation.rounds or not is_f_relevant(federation):
+    experiment = components.experiment
+    ids_or_count = experiment.byzantine.clients
+    attackers = len(set(ids_or_count)) if isinstance(ids_or_count, list) else ids_or_count
+    if not attackers or experiment.byzantine.start >= experiment.federation.rounds or not is_f_relevant(components):
         return ""
-    if federation.method_traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
+    if components.method_traits.own_server:  # its cohorts are unknown; the run logs those that break the bound
         return ""
-    return _excess_in_inboxes(federation) if experiment.merges_models else _excess_in_cohorts(federation, attackers)
+    return _excess_in_inboxes(components) if experiment.merges_models else _excess_in_cohorts(components, attackers)
 
 
-def _excess_in_cohorts(federation: Components, attackers: int) -> str:
-    clients = federation.experiment.data.clients
-    cohort = federation.experiment.cohort_size
-    per_cohort = federation.experiment.byzantine.per_cohort
+def _excess_in_cohorts(components: Components, attackers: int) -> str:
+    clients = components.experiment.data.clients
+    cohort = components.experiment.cohort_size
+    per_cohort = components.experiment.byzantine.per_cohort
     expected = attackers * cohort / clients if per_cohort is None else per_cohort
-    _, f = federation.f_setting_and_value
+    _, f = components.f_setting_and_value
     if expected <= f:
         return ""
     if per_cohort is not None:
-        return _describe_excess(federation, f"byzantine.per_cohort = {per_cohort}", per_cohort, cohort)
+        return _describe_excess(components, f"byzantine.per_cohort = {per_cohort}", per_cohort, cohort)
     if cohort == clients:
-        return _describe_excess(federation, f"{attackers} of {clients} clients are Byzantine", attackers, cohort)
+        return _describe_excess(components, f"{attackers} of {clients} clients are Byzantine", attackers, cohort)
     # Few cohorts have more than two standard deviations of the hypergeometric distribution above its mean.
     deviation = sqrt(expected * (1 - attackers / clients) * (clients - cohort) / (clients - 1))
     likely_maximum = min(attackers, cohort, ceil(expected + 2 * deviation))
     finding = f"{attackers} of {clients} clients are Byzantine, about {expected:.3g} in a cohort of {cohort}"
-    return _describe_excess(federation, finding, likely_maximum, cohort)
+    return _describe_excess(components, finding, likely_maximum, cohort)
 
 
-def _excess_in_inboxes(federation: Components) -> str:
+def _excess_in_inboxes(components: Components) -> str:
     """Check the bound f on the first attacked graph, if peers wait for all their neighbours."""
-    experiment = federation.experiment
+    experiment = components.experiment
     start = experiment.byzantine.start
-    if experiment.gossip.clock == "events" and experiment.virtual_time.inbox < 1:
+    merges_partial_inboxes = experiment.gossip.clock == "events" and experiment.virtual_time.inbox < 1
+    if merges_partial_inboxes:
         return ""
-    graph = federation.network.graph(start)
-    counts = byzantine_exposure(federation.participants, graph.in_weights, torch.arange(graph.peers), start)
-    _, f = federation.f_setting_and_value
+    graph = components.network.graph(start)
+    counts = byzantine_exposure(components.participants, graph.in_weights, torch.arange(graph.peers), start)
+    _, f = components.f_setting_and_value
     exposed_peers = int((counts > f).sum())
     if not exposed_peers:
         return ""
     max_attackers = int(counts.max())
     finding = f"{exposed_peers} honest peers have more Byzantine neighbours than that, up to {max_attackers}"
     # A fixed graph is refused if any inbox is too small for f, and a changing one only if all are.
-    inbox_size = graph.degrees.min() if federation.network.static else graph.degrees.max()
-    return _describe_excess(federation, finding, max_attackers, int(inbox_size))
+    inbox_size = graph.degrees.min() if components.network.static else graph.degrees.max()
+    return _describe_excess(components, finding, max_attackers, int(inbox_size))
 
 
-def _describe_excess(federation: Components, finding: str, max_attackers: int, update_count: int) -> str:
+def _describe_excess(components: Components, finding: str, max_attackers: int, update_count: int) -> str:
     """Word the warning for up to `max_attackers` Byzantine rows among `update_count`."""
-    aggregation = federation.experiment.aggregation
+    aggregation = components.experiment.aggregation
     rule = name_with_wrappers(aggregation.rule, aggregation.wrappers)
-    largest_f = next((f for f in range(max_attackers, 0, -1) if federation.rule.minimum(f) <= update_count), 0)
-    setting, f = federation.f_setting_and_value
+    largest_f = max_attackers
+    while largest_f > 0 and components.rule.minimum(largest_f) > update_count:  # the rule would need more updates
+        largest_f -= 1
+    setting, f = components.f_setting_and_value
     remedy = f"set {setting} = {max_attackers}"
     if largest_f < max_attackers:
         remedy = (

@@ -7,6 +7,7 @@ model: a change to the end of a sample must not change the outputs for its begin
 from __future__ import annotations
 
 import torch
+from torch import Tensor
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.contracts.dataset import Dataset
@@ -21,8 +22,11 @@ from fedgen.models.model import Model
 from fedgen.models.task_modules import LanguageModel
 from fedgen.settings.experiment import Experiment
 
-SAMPLES, TOKENS = 64, 8
-"""The samples from which the task is recognised, and the tokens of a pretrained model's trial."""
+SAMPLES = 64
+"""The number of samples from which the task is recognised."""
+
+TOKENS = 8
+"""The number of tokens in a pretrained model's trial."""
 
 BIDIRECTIONAL = {"attn_type": ("bi",), "use_bidirectional_attention": (True, "all")}
 """Configuration values with which XLNet and Gemma attend to later tokens, for models that cannot be tried."""
@@ -57,7 +61,8 @@ def _check_architecture(subject: str, module: LanguageModel) -> None:
         )
     config = module.model.config
     is_masked = type(config) in package("transformers").MODEL_FOR_MASKED_LM_MAPPING
-    if is_masked and not (getattr(config, "is_decoder", False) or getattr(config, "causal", False)):
+    is_configured_as_causal = getattr(config, "is_decoder", False) or getattr(config, "causal", False)
+    if is_masked and not is_configured_as_causal:
         raise SettingError(
             f"{subject} is a masked language model, which reads the next token instead of predicting it; {REMEDY}"
         )
@@ -91,18 +96,24 @@ def _reads_ahead(model: Model, dataset: Dataset) -> bool:
     tokens = dataset.x[:SAMPLES].unique()
     ranks = torch.searchsorted(tokens, x[:, half:].contiguous())
     altered_x[:, half:] = tokens[(ranks + 1) % len(tokens)]
-    outputs = []
-    for sample in (x, altered_x):
-        with model.trial_module() as module, torch.no_grad(), isolated_rng(), evaluating(module):
-            seed_rng(model.seed)
-            try:
-                with cuda_as_host(model.device == HOST):
-                    outputs.append(module(sample.to(model.device))[:, :half].float())
-            except Exception:  # it may reject the changed tokens; other checks report a module that always fails
-                raise_if_bug()
-                return False
-    if not half:
+    original = _first_outputs(model, x, count=half)
+    if original is None:  # other checks report a module that always fails
         return False
-    original, altered = outputs
+    altered = _first_outputs(model, altered_x, count=half)
+    if altered is None or half == 0:  # the module rejects the changed tokens, or there is nothing to compare
+        return False
     largest_change = float((original - altered).abs().max())
     return largest_change > 1e-4 * float(original.abs().max())
+
+
+def _first_outputs(model: Model, x: Tensor, count: int) -> Tensor | None:
+    """Return the outputs for the first `count` tokens of x[1, t], with a fixed seed; None if the module fails."""
+    with model.trial_module() as module, torch.no_grad(), isolated_rng(), evaluating(module):
+        seed_rng(model.seed)
+        try:
+            with cuda_as_host(model.device == HOST):
+                outputs: Tensor = module(x.to(model.device))
+                return outputs[:, :count].float()
+        except Exception:
+            raise_if_bug()
+            return None

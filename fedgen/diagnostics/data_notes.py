@@ -86,19 +86,19 @@ def missing_training_classes_note(federation: Federation) -> str:
 
 def missing_test_classes_note(federation: Federation) -> str:
     dataset = federation.dataset
-    missing = _describe_missing(dataset, dataset.test_y, "no test sample", known=dataset.y)
+    missing = _describe_missing(dataset, dataset.test_y, "no test sample", training_y=dataset.y)
     if not missing:
         return ""
     return WarningNote(f"{missing}, so that nothing says how well a model knows it; add test samples of every class")
 
 
-def _describe_missing(dataset: Dataset, y: Tensor, subject: str, known: Tensor | None = None) -> str:
-    """Describe the classes or labels that y lacks, among those that occur in `known`."""
+def _describe_missing(dataset: Dataset, y: Tensor, subject: str, training_y: Tensor | None = None) -> str:
+    """Describe the classes or labels that y lacks. With `training_y`, only those that occur there count."""
     if dataset.kind not in ("classes", "labels"):
         return ""
     is_missing = _count_by_class(dataset, y) == 0
-    if known is not None:
-        is_missing &= _count_by_class(dataset, known) > 0
+    if training_y is not None:
+        is_missing &= _count_by_class(dataset, training_y) > 0
     missing = [dataset.classes[label] for label in is_missing.nonzero().flatten().tolist()]
     if not missing:
         return ""
@@ -117,8 +117,9 @@ def _count_by_class(dataset: Dataset, y: Tensor) -> Tensor:
 
 def leaked_test_samples_note(federation: Federation) -> str:
     dataset = federation.dataset
-    is_compared = not federation.method_traits.one_shot and dataset.kind != "custom"
-    duplicates = count_duplicates(dataset.x, dataset.test_x) if is_compared else 0
+    if federation.method_traits.one_shot or dataset.kind == "custom":
+        return ""
+    duplicates = count_duplicates(dataset.x, dataset.test_x)
     if not duplicates:
         return ""
     return WarningNote(
@@ -133,7 +134,8 @@ def duplicate_samples_note(federation: Federation) -> str:
     if not federation.method.setup_rounds or federation.method_traits.one_shot or dataset.kind != "classes":
         return ""
     hashes = torch.cat([fingerprints(chunk) for chunk in chunks(dataset.x)])
-    is_first_copy = is_first(hashes + dataset.y)  # equal inputs of different classes are distinct
+    hashes_with_class = hashes + dataset.y  # equal inputs of different classes are distinct
+    is_first_copy = is_first(hashes_with_class)
     counts = torch.bincount(dataset.y, minlength=len(dataset.classes))
     distinct = torch.bincount(dataset.y[is_first_copy], minlength=len(dataset.classes))
     has_many_copies = (distinct < counts) & (distinct <= 0.9 * counts)
@@ -166,9 +168,12 @@ def old_reading_note(federation: Federation) -> str:
     if "reading" not in dataset.params:
         return ""
     source = registry.find("dataset", dataset.name)
-    if not source.__module__.startswith("fedgen.") or "reading" in getattr(source, "user_parameters", ()):
-        return ""  # the parameter is the user's own
-    if dataset.params["reading"] == registry.parameters(source).model_fields["reading"].default:
+    is_built_in = source.__module__.startswith("fedgen.")
+    is_users_parameter = not is_built_in or "reading" in getattr(source, "user_parameters", ())
+    if is_users_parameter:
+        return ""
+    newest_reading = registry.parameters(source).model_fields["reading"].default
+    if dataset.params["reading"] == newest_reading:
         return ""
     return WarningNote(
         f"data.dataset.reading = {dataset.params['reading']} reproduces older runs, including faults in reading the "

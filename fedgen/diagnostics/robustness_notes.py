@@ -15,21 +15,27 @@ from fedgen.federation.byzantine_bound import attackers_per_round
 def undefended_note(federation: Federation) -> str:
     """Warn if clients attack a run whose rule is a plain mean."""
     experiment = federation.experiment
-    traits = federation.method_traits
     byzantine = experiment.byzantine
     is_attacked = (
         byzantine.clients and byzantine.attack.name != "none" and byzantine.start < experiment.federation.rounds
     )
-    # SPSA uses the rule only if its clients share their directions.
-    applies_each_message = traits.replicated and not experiment.training.method.params.get("shared")
-    has_own_rule = applies_each_message or traits.one_shot or traits.own_server
-    if not is_attacked or experiment.aggregation.f or not federation.rule.linear or has_own_rule:
+    is_undefended = not experiment.aggregation.f and federation.rule.linear
+    if not is_attacked or not is_undefended or _method_bypasses_rule(federation):
         return ""
     rule = experiment.aggregation.rule.name
     remedy = 'set aggregation.rule = "auto"'
     if not _auto_rule_covers_attackers(federation):
         remedy += ", and aggregation.f to the number of attackers in a round"
     return WarningNote(f"Byzantine clients attack, and {rule!r} withstands none; {remedy}", Topic.UNDEFENDED)
+
+
+def _method_bypasses_rule(federation: Federation) -> bool:
+    traits = federation.method_traits
+    if traits.one_shot or traits.own_server:  # it trains no model, or is a Flower app with its own strategy
+        return True
+    is_spsa = traits.replicated
+    clients_share_directions = federation.experiment.training.method.params.get("shared")
+    return is_spsa and not clients_share_directions
 
 
 def _auto_rule_covers_attackers(federation: Federation) -> bool:
@@ -93,7 +99,10 @@ def unlearning_note(federation: Federation) -> str:
 def omniscience_note(federation: Federation) -> str:
     """Name a custom attack that reads honest updates, although it receives only those of its own block."""
     section = federation.experiment.byzantine
-    if not section.clients or not names_custom_code(section.attack.name) or federation.attacks_inboxes("train"):
+    if not section.clients or not names_custom_code(section.attack.name):
+        return ""
+    attacks_each_neighbour = federation.attacks_inboxes(phase="train")  # it then sees that neighbour's whole inbox
+    if attacks_each_neighbour:
         return ""
     problem = undeclared_omniscience(federation, federation.attack)
     if not problem:
@@ -106,9 +115,11 @@ def success_rate_note(federation: Federation) -> str:
     attack = federation.attack
     dataset = federation.dataset
     name = federation.experiment.byzantine.attack.name
-    if any(each.is_triggered and each.split == "test" for each in federation.evaluations):
+    is_trigger_scored = any(each.is_triggered and each.split == "test" for each in federation.evaluations)
+    if is_trigger_scored:
         return ""
-    if attack.metric_prefix:
+    reports_all_metrics = bool(attack.metric_prefix)  # on the triggered samples, in place of a success rate
+    if reports_all_metrics:
         return WarningNote(f"byzantine.attack {name!r} changes no test sample, so it is not scored; check its trigger")
     may_have_trigger = type(attack).triggered is not Attack.triggered
     if not may_have_trigger or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:

@@ -68,17 +68,17 @@ def memory_plan(federation: Federation) -> MemoryPlan | None:
     if not isinstance(model, SavedModel):
         return None
     frozen = [weight for weight in model.skeleton.parameters() if not weight.requires_grad]
-    # Copy the model as another class. The empty `FrozenLayers` turns off the cache of frozen layers' outputs.
-    fake_model = model.as_a(_FakeModel, device=HOST, frozen=FrozenLayers())
-    vars(fake_model)["skeleton"] = model.skeleton  # fills the lazy property, so that it is not built again
+    fake_model = _copy_with_fake_tensors(model)
     x, y = longest_sample(federation.dataset.x, federation.dataset.y)
     has_gradients = federation.method_traits.gradients
     row_bytes = 4 * model.layout.size
+    if has_gradients:
+        step_bytes = _peak_of(fake_model, lambda: _step_with_gradients(federation, fake_model, x, y))
+    else:
+        step_bytes = _peak_of(fake_model, lambda: _step_without_gradients(federation, fake_model, x, y))
+    evaluation_bytes = _peak_of(fake_model, lambda: _evaluate(federation, fake_model, x, y))
     # Evaluation copies the trained weights, unless a method without gradients trains all of them in place.
     copies_row = has_gradients or bool(frozen)
-    run_step = _step_with_gradients if has_gradients else _step_without_gradients
-    step_bytes = _peak_of(fake_model, lambda: run_step(federation, fake_model, x, y))
-    evaluation_bytes = _peak_of(fake_model, lambda: _evaluate(federation, fake_model, x, y))
     if evaluation_bytes is not None and copies_row:
         evaluation_bytes += row_bytes
     return MemoryPlan(
@@ -124,22 +124,37 @@ class _FakeModel(SavedModel):
         """Fake tensors have no address."""
 
 
+def _copy_with_fake_tensors(model: SavedModel) -> _FakeModel:
+    no_cached_layers = FrozenLayers()
+    fake_model = model.as_a(_FakeModel, device=HOST, frozen=no_cached_layers)
+    vars(fake_model)["skeleton"] = model.skeleton  # fills the lazy property, so that it is not built again
+    return fake_model
+
+
+def _allocate_rest_of_block(federation: Federation, start: Tensor) -> list[object]:
+    """Return tensors as large as those that a block of clients holds while one of them steps from start[1, d]."""
+    optimizer = federation.learner.trainer.optimizer
+    other_clients = int(federation.experiment.training.block) - 1
+    other_rows = start.new_empty(other_clients, start.shape[1])
+    earlier_gradient = torch.empty_like(start)
+    old_optimizer_state = optimizer.state(other_rows)
+    new_optimizer_state = optimizer.state(other_rows)
+    return [other_rows, earlier_gradient, old_optimizer_state, new_optimizer_state]
+
+
 def _step_with_gradients(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:
-    """Run one client's step, while holding the memory that the other clients of its block would take."""
+    """Run one step of one client, without DP-SGD (`noisy`) and without augmentation."""
     trainer = replace(
         federation.learner.trainer, model=model, engine=Sequential(), epochs=None, steps=1, noisy=None, augmenter=None
     )
     start = torch.empty_like(model.working_row)[None]
-    other_rows = start.new_empty(int(federation.experiment.training.block) - 1, model.layout.size)
-    earlier_gradient = torch.empty_like(start)
-    old_optimizer_state = trainer.optimizer.state(other_rows)
-    new_optimizer_state = trainer.optimizer.state(other_rows)
+    rest_of_block = _allocate_rest_of_block(federation, start)
 
     samples = Samples.of(repeat_sample(x, trainer.batch_size)[None], repeat_sample(y, trainer.batch_size)[None])
     counts = torch.tensor([trainer.batch_size])
     clients = torch.zeros(1, dtype=torch.int64)
     trainer.train(Block(clients, start, samples, counts, client_state={}, round=0, streams=federation.streams))
-    del earlier_gradient, old_optimizer_state, new_optimizer_state  # they had to live until here
+    del rest_of_block  # it was held only to count towards the step's peak
 
 
 def _step_without_gradients(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:

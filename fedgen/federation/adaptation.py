@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from fedgen.contracts import Attack
 from fedgen.contracts.attack import GlobalModel
 from fedgen.custom.origin import is_custom
-from fedgen.custom.seeding import seed_hooks
+from fedgen.custom.seeding import install_seeded_hooks
 from fedgen.federation.components import Components
 from fedgen.federation.evaluation_sets import Evaluation
 from fedgen.machine.generator import isolated_rng, seed_rng
@@ -42,5 +42,5 @@ def adapt_attack(components: Components, build_module: Callable[[], nn.Module], 
         seed_rng(model.seed)  # for a module that draws in evaluation too
         attack = components.attack.adapted(global_model)
     if is_custom(attack):
-        seed_hooks("attack", attack, components.run_info)
+        install_seeded_hooks("attack", attack, components.run_info)
     return attack

@@ -35,7 +35,7 @@ from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, Traits
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import attach_old_learner
 from fedgen.custom.origin import has_custom_hook
-from fedgen.custom.seeding import seed_hooks, seeded
+from fedgen.custom.seeding import install_seeded_hooks, seeded
 from fedgen.data.hub import is_planning
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation.byzantine_bound import with_byzantine_bound
@@ -138,8 +138,8 @@ class Components:
             self.selection: Selection = self._build("selection", unresolved.federation.selection)
 
             if self.custom_components:  # they may draw global random numbers, even inside a built-in method
-                seed_hooks("method", self.method, self.run_info)
-                seed_hooks("method", self.attackers_method, self.run_info)
+                install_seeded_hooks("method", self.method, self.run_info)
+                install_seeded_hooks("method", self.attackers_method, self.run_info)
             start_on_device(self.method, self.learner.device)
         check_combinations(unresolved, built=self)
 

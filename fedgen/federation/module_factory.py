@@ -1,7 +1,7 @@
 """Builds the function that creates an experiment's torch module, with its start weights and its frozen parameters.
 
 `model.name` stands either for a module, or for a `Network`, which makes a module for the shapes of the data. Both are
-called through `made_anywhere`, so that code that names a GPU also works in a process without one.
+called through `make_anywhere`, so that code that names a GPU also works in a process without one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from torch import nn
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.compiled import refuse_compiled
-from fedgen.custom.cuda_redirection import made_anywhere
+from fedgen.custom.cuda_redirection import make_anywhere
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.weight_copies import check_supported, contains_hugging_face
 from fedgen.data.adapter_files import read_adapter
@@ -45,18 +45,18 @@ def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool 
     with isolated_rng():
         seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
         rng_before = torch.get_rng_state()
-        built = made_anywhere(partial(build, targets=dataset.targets))
+        built = make_anywhere(partial(build, targets=dataset.targets))
         rng_after = torch.get_rng_state()
     if not isinstance(built, nn.Module):
         return _network_factory(section, built, dataset, mapped)
     check_supported(built)
     if not contains_hugging_face(built):
-        return partial(made_anywhere, build)
+        return partial(make_anywhere, build)
     # Such a model is slow to load. The first call that starts from the same random state gets the one built here.
     kind = dataset_kind(experiment, dataset)
 
     def load_again() -> nn.Module:
-        return prepare_module(section, kind, made_anywhere(build))
+        return prepare_module(section, kind, make_anywhere(build))
 
     return MadeAhead(make=load_again, module=prepare_module(section, kind, built), before=rng_before, after=rng_after)
 
@@ -83,7 +83,7 @@ def _network_factory(section: ModelSection, network: object, dataset: Dataset, m
     outputs = dataset.targets.outputs
     make = network.map_weights if mapped and isinstance(network, SavedNetwork) else network.module
     make_for_data = partial(make, input_shape, outputs)
-    return partial(made_anywhere, make_for_data)
+    return partial(make_anywhere, make_for_data)
 
 
 def with_start_weights(

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from fedgen.basics.lazy import lazy_property
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.compiled import refuse_compiled
-from fedgen.custom.cuda_redirection import cuda_as_host, made_anywhere
+from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Shape, one_hot
@@ -156,7 +156,7 @@ class PlainNetworks(GanNetworks):
 
 
 def _build(key: str, choice: Choice) -> nn.Module:
-    module: object = made_anywhere(partial(build_nested, "model", choice))
+    module: object = make_anywhere(partial(build_nested, "model", choice))
     if not isinstance(module, nn.Module):
         raise SettingError(
             f"model.{key} {choice.name!r} must be a torch.nn.Module, its class, or a function that creates one; it "

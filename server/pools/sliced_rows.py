@@ -12,7 +12,7 @@ from torch import Tensor
 from fedgen.basics.leaves import RemoteRef
 from fedgen.clients.placing import upload
 from fedgen.contracts import ChunkFunction, Columns
-from fedgen.custom.seeding import seed_chunks
+from fedgen.custom.chunk_seeding import with_chunk_seeding
 from fedgen.federation.components import Components
 from fedgen.machine.device import rows_at
 from fedgen.rows import apply, chunk_gram, chunk_squares, columns_of
@@ -76,7 +76,7 @@ class SlicedRows:
         return SliceComputation(Tensor.contiguous, self.functions, self.slice)
 
     def map(self, function: ChunkFunction) -> Self:
-        return replace(self, functions=(*self.functions, seed_chunks(function)))
+        return replace(self, functions=(*self.functions, with_chunk_seeding(function)))
 
     def gram(self) -> Tensor:
         return torch.stack(list(self.each(chunk_gram))).sum(0)

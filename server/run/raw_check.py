@@ -7,7 +7,7 @@ A test sample exists in three forms:
 - *prepared*: also normalised, if the method asks for that. The run has scored the module on this form.
 
 The check has two stages. `check_raw_samples` takes a few samples, and compares their raw targets with the loaded ones,
-and the outputs of `result.model()` for raw inputs with those of the bare module for prepared ones. `mismatch` then
+and the outputs of `result.model()` for raw inputs with those of the bare module for prepared ones. `describe_mismatch`
 reports that result, or else compares the saved model's loss on the whole test set with that of the last round.
 """
 
@@ -61,9 +61,7 @@ class RawCheck:
 def check_raw_samples(federation: Federation, module: nn.Module, preparation: Preparation) -> RawCheck:
     """Pass a few test samples through the saved module, as the data set has them and as the run has scored them."""
     dataset = federation.dataset
-    # `raw.numbers` are the indices of the test samples to compare. Only a user's data set has kept their raw x and y.
-    # For any other, evenly spaced samples are taken, and their raw inputs are reconstructed.
-    raw = dataset.raw_test or RawTest(numbers=RawTest.spread(dataset.test_x))
+    raw = _choose_samples(dataset)
     test_set = federation.evaluations[0]
     indices = raw.numbers.to(federation.learner.device)
     loaded_x = test_set.x[indices]
@@ -82,9 +80,17 @@ def check_raw_samples(federation: Federation, module: nn.Module, preparation: Pr
     except Exception as error:
         raise_if_bug()
         return RawCheck(f"the encoder fails on the raw test samples ({format_exception(error)})", is_repeatable)
-    unused_folder = Path()
+    unused_folder = Path()  # computing outputs reads no file of the run
     trained = TrainedModel(module, preparation, unused_folder)
     return RawCheck(_compare_outputs(trained, raw_x, prepared_x), is_repeatable)
+
+
+def _choose_samples(dataset: Dataset) -> RawTest:
+    """Return the test samples to compare: their indices as `numbers`, and their raw `x` and `y`, which may be None."""
+    if dataset.raw_test is not None:  # only a user's data set keeps raw samples
+        return dataset.raw_test
+    evenly_spaced_indices = RawTest.spread(dataset.test_x)
+    return RawTest(numbers=evenly_spaced_indices)
 
 
 def _is_repeatable(federation: Federation, module: nn.Module, x: Tensor, y: Tensor) -> bool:
@@ -96,7 +102,8 @@ def _is_repeatable(federation: Federation, module: nn.Module, x: Tensor, y: Tens
     try:
         with federation.seeded("method", "evaluate"):
             losses = model.evaluate_module(module, x, y)["loss"][:count]
-            reseeded = model.replace(seed=model.seed ^ 1)
+            other_seed = model.seed ^ 1
+            reseeded = model.replace(seed=other_seed)
             repeated_losses = reseeded.evaluate_module(module, x[:count], y[:count])["loss"]
     except Exception:  # the module has been scored, so it needs batches of another size
         raise_if_bug()
@@ -125,7 +132,11 @@ def _compare_targets(dataset: Dataset, raw: RawTest, loaded_y: Tensor) -> str:
 def _raw_inputs_after_encoder(
     federation: Federation, preparation: Preparation, raw: RawTest, loaded_x: Tensor
 ) -> Tensor:
-    """Return what the trained module gets for the raw samples: their embeddings if there is an encoder."""
+    """Return what a user would pass to the trained module for these samples.
+
+    Raw inputs that the data set has kept go through the run's encoder, if there is one. If it has kept none, the
+    scaling of the loaded inputs is undone instead.
+    """
     reader = preparation.intake
     if isinstance(reader, EncodedInputReader) and raw.x is not None:
         encoder = reader.module(data_folder(federation.experiment.runtime.data_dir)).to(loaded_x.device)
@@ -177,7 +188,7 @@ def _tolerance(federation: Federation) -> float:
     return TOLERANCE_BF16 if is_coarse else TOLERANCE
 
 
-def mismatch(federation: Federation, result: Result, check: RawCheck) -> str:
+def describe_mismatch(federation: Federation, result: Result, check: RawCheck) -> str:
     """Say how `result.model()` differs from the model that was scored, given its `saved_metrics`; "" if it does not."""
     experiment = federation.experiment
     if check.problem:

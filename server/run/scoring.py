@@ -41,7 +41,7 @@ from fedgen.server.pools.worker_records import SHIPPED_BYTES_MOST
 from fedgen.server.rounds.measures import reduce_to_metrics
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.undefined import without_undefined
-from fedgen.server.run.raw_check import RawCheck, check_raw_samples, mismatch
+from fedgen.server.run.raw_check import RawCheck, check_raw_samples, describe_mismatch
 from fedgen.server.run.trained_model import read_preparation, saved_model
 from fedgen.server.store.file_names import EVENTS, MODEL
 from fedgen.server.store.journal import read_lines
@@ -120,7 +120,7 @@ def read_initial_metrics(folder: Path) -> Metrics | None:
 def with_saved_metrics(result: Result, scorer: Scorer, replaces_metrics: bool) -> tuple[Result, str]:
     """Add the metrics of the saved models to a result, and a remark if they differ from its headline.
 
-    Also return the `mismatch` of the user's module, if there is one. With `replaces_metrics`, the result's own metrics
+    Also return the mismatch of the user's module, if there is one. With `replaces_metrics`, the result's own metrics
     are older than the saved model, whose scores replace them.
     """
     federation = scorer.federation
@@ -136,7 +136,7 @@ def with_saved_metrics(result: Result, scorer: Scorer, replaces_metrics: bool) -
     if result.state in ("completed", "degraded"):  # else the message says how to continue
         message = "; ".join(filter(None, [message, _describe_difference(federation, saved, result.metrics)]))
     result = replace(result, saved_metrics=saved, best=best, message=message)
-    return result, "" if check is None else mismatch(federation, result, check)
+    return result, "" if check is None else describe_mismatch(federation, result, check)
 
 
 @dataclass(frozen=True)

@@ -34,7 +34,7 @@ from fedgen.tracking.record import RoundRecord
 ROUNDS_BEFORE_NOTE = 10
 """The number of rounds after which an unused setting is noted, unless the run is shorter."""
 
-DISCARDED_AGGREGATE = NoEffect(
+OVERWRITTEN_AGGREGATE_NOTE = NoEffect(
     AGGREGATE_KEYS,
     ", as training.server overwrote all weights of `model` in the first round without reading them",
     "start from `model` instead of the replies, or leave {them} out",
@@ -53,19 +53,26 @@ class UnusedSettings:
 
     def notes_after(self, record: RoundRecord, is_last: bool) -> list[str]:
         """Count a round, and return the notes that are due."""
-        settings = by_dotted_key(self._federation.unresolved)
+        notes = [*self._note_overwritten_aggregate(record), *self._note_changed_attribute()]
+        if self._federation.custom_components:
+            self._count_round(record)
+            notes += self._note_unused(self._list_due_candidates(record, is_last))
+        return notes
+
+    def _note_overwritten_aggregate(self, record: RoundRecord) -> list[str]:
+        if record.round != 0 or OVERWRITTEN_AGGREGATE not in used_settings():
+            return []
+        return [OVERWRITTEN_AGGREGATE_NOTE.sentence(by_dotted_key(self._federation.unresolved))]
+
+    def _note_unused(self, candidates: list[NoEffect]) -> list[str]:
+        """Return a note for each candidate with keys that the user has set, and that no round has used."""
+        as_written = by_dotted_key(self._federation.unresolved)
         notes = []
-        if record.round == 0 and OVERWRITTEN_AGGREGATE in used_settings():
-            notes.append(DISCARDED_AGGREGATE.sentence(settings))
-        notes += self._note_changed_attribute()
-        if not self._federation.custom_components:
-            return notes
-        self._count_round(record)
-        for candidate in self._list_due_candidates(record, is_last):
+        for candidate in candidates:
             unused_keys = tuple(key for key in candidate.settings if key not in self._used_keys)
             if not unused_keys:
                 continue
-            note = replace(candidate, settings=unused_keys).sentence(settings)
+            note = replace(candidate, settings=unused_keys).sentence(as_written)
             if note:
                 notes.append(note)
         return notes

@@ -10,7 +10,7 @@ import torch
 from pretended import GPU, PretendedGpu
 from torch import nn
 
-from fedgen.custom.cuda_redirection import cuda_as_host, made_anywhere
+from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
 from fedgen.custom.moving import criterion_on, to_device
 from fedgen.custom.state_tree import decode_tree, encode_tree, read_tree, write_trees
 from fedgen.custom.tracebacks import describe_exception
@@ -63,7 +63,7 @@ def test_a_module_that_names_a_gpu_gets_the_same_weights_without_one():
     torch.manual_seed(0)
     expected = nn.Linear(3, 2).weight
     torch.manual_seed(0)
-    assert torch.equal(made_anywhere(lambda: nn.Linear(3, 2).cuda()).weight.cpu(), expected)
+    assert torch.equal(make_anywhere(lambda: nn.Linear(3, 2).cuda()).weight.cpu(), expected)
     with cuda_as_host():
         assert torch.ones(1).to(torch.device("cuda", 1), non_blocking=True).item() == 1
         assert torch.ones(1, device=0).to(0).type(torch.cuda.DoubleTensor).dtype == torch.float64
