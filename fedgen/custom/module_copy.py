@@ -38,8 +38,9 @@ def deep_copy(module: nn.Module, prepared_copies: Mapping[int, object] | None = 
 
     `prepared_copies` are the copies of some tensors, by the ids of the originals.
 
-    Only the closures of attributes and forward hooks are redirected to the copy; those of other hooks, and default
-    arguments, still refer to the original. Of a parameter's hooks, only those of `register_hook` are copied.
+    Only the closures of attributes and forward hooks are redirected to the copy. Other hooks, default arguments, and
+    the helper functions that a closure calls still refer to the original. Of a parameter's hooks, only
+    those of `register_hook` are copied.
     """
     copies = _copy_special_attributes(module)
     copies.update(prepared_copies or {})
@@ -106,10 +107,14 @@ def _rebind_function(function: FunctionType, copies: dict[int, Any]) -> Function
 
 
 def _rebind_cell(cell: CellType, copies: dict[int, Any]) -> CellType:
+    """Return the cell that holds a closure's variable in the copy. Functions that shared a cell share the new one."""
     is_assigned = cell != CellType()
-    if is_assigned and id(cell.cell_contents) in copies:
-        return CellType(copies[id(cell.cell_contents)])
-    return cell
+    if not is_assigned or id(cell.cell_contents) not in copies:
+        return cell
+    if id(cell) not in copies:
+        copies[id(cell)] = CellType(copies[id(cell.cell_contents)])
+    new_cell: CellType = copies[id(cell)]
+    return new_cell
 
 
 def unshared(make: Callable[[], object]) -> object:
