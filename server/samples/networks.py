@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
@@ -14,6 +13,7 @@ from torch.func import functional_call
 
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
+from fedgen.custom.module_copy import deep_copy
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.generative.discriminator_filter import DiscriminatorFilter, LoadedFilter
 from fedgen.generative.gan import Gan, SampleForm
@@ -191,7 +191,7 @@ def programs_of(sampler: Sampler) -> tuple[dict[str, bytes], dict[str, Json]] | 
 def _drawing(sampler: Sampler) -> nn.Module:
     """Build the sampling module. With several generators, its last input selects one."""
     generators = sampler.state_dicts()
-    generator = deepcopy(sampler.generator).cpu()
+    generator = deep_copy(sampler.generator).cpu()
     generator.load_state_dict(generators[0])
     drawing = Drawing(generator, sampler.form, sampler.scaling)
     if len(generators) == 1:
@@ -243,7 +243,7 @@ class SampleScorer(nn.Module):
         super().__init__()
         jury: DiscriminatorFilter = selection.discriminators
         has_learned = trained_members(jury).cpu()
-        gan = deepcopy(selection.gan).cpu()
+        gan = deep_copy(selection.gan).cpu()
         gan.generator = nn.Identity()
         members = {f"gan.{name}": value for name, value in jury.layout.view(jury.rows.cpu()[has_learned]).items()}
         self.member = OneOfSeveral(Likeness(gan, scaling), members)

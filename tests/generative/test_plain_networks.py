@@ -20,6 +20,7 @@ from fedgen.generative.gan import BodyDiscriminator, BodyGenerator
 from fedgen.judging import judge
 from fedgen.judging.classifiers import NetworkClassifier
 from fedgen.server.run import generator_module
+from fedgen.server.samples.alone import load
 from fedgen.settings.completion import complete
 
 
@@ -224,6 +225,26 @@ def test_servergen_trains_them_with_an_optimiser_of_torch_and_its_export_loads(t
     assert fedgen.load_generator(folder, own_code=True).sample(4).x.shape == (4, 2, 8)
     with pytest.raises(fedgen.SettingError, match="own_code"):
         fedgen.load_generator(folder)
+
+
+class WithClosure(nn.Module):
+    def __init__(self, inputs, outputs):
+        super().__init__()
+        self.linear = nn.Linear(inputs, outputs)
+        self.apply_layer = lambda x: 2 * self.linear(x)
+
+    def forward(self, x):
+        return self.apply_layer(x)
+
+
+@pytest.mark.extra
+def test_networks_that_call_a_layer_through_a_closure_are_exported_with_their_trained_weights(tmp_path):
+    torch.manual_seed(0)
+    experiment = gan(WithClosure(6, 4), WithClosure(4, 1), shape=(4,), method={"name": "servergen", "keep": 0.5})
+    result = completed(experiment.replace(training={"optimizer": {"name": "sgd", "lr": 0.3}}), tmp_path / "run")
+    folder = fedgen.export(result, tmp_path / "export")
+    exported, _ = load(folder).sample(40)
+    torch.testing.assert_close(exported, torch.as_tensor(fedgen.sample(result.folder, 40).x))
 
 
 @pytest.mark.extra
