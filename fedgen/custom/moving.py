@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, MutableMapping, MutableSequence
 from contextlib import suppress
-from copy import copy, deepcopy
+from copy import copy
 from functools import partial
 from inspect import signature
 from itertools import chain
@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedgen.custom.module_copy import deep_copy
 from fedgen.machine.device import HOST, to_without_waiting
 
 TYPES_WITHOUT_TENSORS = (str, bytes, int, float, type, ModuleType, type(None))
@@ -35,7 +36,7 @@ def to_device(value: Any, device: torch.device, depth: int = MAX_DEPTH) -> Any:
         return to_without_waiting(value, device)
     if isinstance(value, nn.Module):
         is_on_device = all(each.device == device for each in chain(value.parameters(), value.buffers()))
-        return value if is_on_device else deepcopy(value).to(device)
+        return value if is_on_device else deep_copy(value).to(device)
     if isinstance(value, TYPES_WITHOUT_TENSORS) or callable(value) or not depth:
         return value
     if callable(getattr(value, "to", None)):

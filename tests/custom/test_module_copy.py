@@ -4,6 +4,7 @@ import torch
 from torch import nn
 
 from fedgen.custom.module_copy import deep_copy
+from fedgen.custom.moving import to_device
 
 
 def test_hooks_still_share_a_variable_that_one_of_them_assigns():
@@ -22,3 +23,10 @@ def test_hooks_still_share_a_variable_that_one_of_them_assigns():
 
     assert shortcut is layer.bias
     assert torch.equal(output_of_copy, layer(x))
+
+
+def test_a_moved_module_calls_its_own_layers_through_a_closure():
+    module = nn.Sequential(nn.Linear(2, 2))
+    module.get_weight = lambda: module[0].weight
+    assert to_device(module, torch.device("meta")).get_weight().is_meta
+    assert not module.get_weight().is_meta
