@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from types import CellType, FunctionType
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -32,8 +32,10 @@ from fedgen.custom.weight_copies import (
 from fedgen.errors import SettingError
 from fedgen.machine.generator import own_global_generators
 
+ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
-def deep_copy(module: nn.Module, prepared_copies: Mapping[int, object] | None = None) -> nn.Module:
+
+def deep_copy(module: ModuleT, prepared_copies: Mapping[int, object] | None = None) -> ModuleT:
     """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers.
 
     `prepared_copies` are the copies of some tensors, by the ids of the originals.
