@@ -137,8 +137,9 @@ gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU te
 	  -m 'gpu$(if $(ONLY), and ($(ONLY)))'
 
 # Only the quick cases also run without the extras.
-releasetest: test ## run every case, with more and random Hypothesis examples; this takes hours
-	$(MAKE) -k lint flowertest extratest gputest SLOW=1 MARKERS='not gpu'
+releasetest: ## run every case, with more and random Hypothesis examples; this takes hours
+	$(MAKE) test SLOW=; status=$$?; \
+	  $(MAKE) -k lint flowertest extratest gputest SLOW=1 MARKERS='not gpu' && exit $$status
 
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
 NEWEST := 3.14

@@ -78,6 +78,12 @@ def describe_dropped_hooks(module: nn.Module) -> str:
     )
 
 
+def warn_of_dropped_hooks(module: nn.Module) -> None:
+    """Give that warning at once, for a module of which a run will see only copies."""
+    if warning := describe_dropped_hooks(module):
+        warnings.warn(str(warning), stacklevel=2)
+
+
 def _copy_gradient_hooks(module: nn.Module, copies: dict[int, Any]) -> None:
     for original in module.parameters():
         parameter = copies.get(id(original), original)
@@ -155,8 +161,7 @@ def snapshot(module: nn.Module) -> nn.Module:
 
 
 def _copy_to_host(module: nn.Module) -> nn.Module:
-    if warning := describe_dropped_hooks(module):  # a run sees only the copy, so it cannot warn
-        warnings.warn(str(warning), stacklevel=2)
+    warn_of_dropped_hooks(module)
     try:
         # `deepcopy` would duplicate the weights on their GPU, which may lack the room for those of a large model.
         large_weights = [*module.parameters()] if contains_hugging_face(module) else []

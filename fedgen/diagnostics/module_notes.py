@@ -171,9 +171,7 @@ def _metrics_note(federation: Federation) -> str:
 
 
 def _dropped_hooks_note(federation: Federation) -> str:
-    model = federation.learner.model
-    is_custom = model.policy.is_checked
-    return describe_dropped_hooks(model.skeleton) if is_custom else ""
+    return describe_dropped_hooks(federation.learner.model.skeleton)
 
 
 def _lightning_note(federation: Federation) -> str:

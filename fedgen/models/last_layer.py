@@ -12,7 +12,6 @@ from torch.autograd.graph import Node
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.custom.module_copy import deep_copy
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.stand_ins import fake_copy
@@ -28,7 +27,6 @@ class LastLayer:
     """Finds the last layer by running the first module on x[b, ...]; if `weightless`, on fake tensors.
 
     Without x, it is the layer that the module creates last. `choose` takes precedence, unless it finds nothing.
-    With `legacy`, the trial misses a layer that is called through a closure, as stored runs have trained another one.
     """
 
     x: Tensor | None
@@ -36,22 +34,15 @@ class LastLayer:
     weightless: bool = False
     with_autograd: bool = True
     choose: FindLastLayer | None = None
-    legacy: bool = False
 
     def __call__(self, module: nn.Module) -> set[str]:
         if not self.names and self.choose is not None:
             self.names = self.choose(module)
         if not self.names:
-            found = _vocabulary_layer(module) or _trace_output(module, self.x, self._choose_copy(), self.with_autograd)
+            copy = fake_copy if self.weightless else deepcopy
+            found = _vocabulary_layer(module) or _trace_output(module, self.x, copy, self.with_autograd)
             self.names = found or made_last(module)
         return self.names
-
-    def _choose_copy(self) -> Callable[[nn.Module], nn.Module]:
-        if self.weightless:
-            return fake_copy
-        if self.legacy:
-            return deepcopy
-        return deep_copy
 
 
 def _vocabulary_layer(module: nn.Module) -> set[str]:

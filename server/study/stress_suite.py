@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Literal
 
 from fedgen.basics.json_types import Table
+from fedgen.data.hub import without_loading_large_models
 from fedgen.errors import SettingError
 from fedgen.federation.byzantine_bound import attackers_per_round
 from fedgen.federation.scheduling import resampled_by
@@ -146,7 +147,9 @@ def _has_own_sampling(experiment: Experiment) -> bool:
         return True
     sampling_key = experiment.resampled_by
     if sampling_key.startswith("virtual_time."):  # only the simulated devices show whether any client goes offline
-        sampling_key = resampled_by(experiment, build_on_host(experiment).devices)
+        with without_loading_large_models():
+            federation = build_on_host(experiment.replace(byzantine={"attack": "none"}))
+        sampling_key = resampled_by(experiment, federation.devices)
     return bool(sampling_key)
 
 

@@ -96,7 +96,7 @@ class NotebookStudyView(StudyView):
 
     def on_output(self, line: str) -> None:
         self.worker_lines.append(line)
-        self.limit_showing(self._show)
+        self._show()  # without a limit, which could withhold the last lines before a run hangs
 
     def _refresh(self) -> None:
         self.limit_drawing(self._draw)

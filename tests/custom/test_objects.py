@@ -19,6 +19,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 from fedgen import Experiment, Result, SettingError, export, resume, run, sweep
 from fedgen.custom import objects
+from fedgen.models.shared_weights import SharedWeights
 from fedgen.server.pools import process_pool
 from fedgen.server.report.page import write_report
 from fedgen.server.store.pickled_objects import pickle_objects
@@ -132,6 +133,8 @@ def test_a_hook_that_is_not_copied_gives_a_warning(tmp_path):
 
     with pytest.warns(UserWarning, match=r"'0\.weight'.*register_hook"):
         experiment(hooked())
+    with pytest.warns(UserWarning, match="register_hook"):  # as for a function that returns a Hugging Face model
+        assert SharedWeights(hooked, seed=0).original
     assert any("register_hook" in warning for warning in run(experiment(hooked), tmp_path).warnings)
 
 

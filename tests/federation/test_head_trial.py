@@ -37,11 +37,6 @@ def test_the_head_is_found_in_a_module_that_deepcopy_cannot_copy(name: str) -> N
     assert set(trained.shapes) == {"head.weight", "head.bias"}
 
 
-def test_the_last_layer_behind_a_closure_is_found_if_all_layers_are_trained() -> None:
-    experiment = Experiment(data={"dataset": "digits", "clients": 2}, model={"name": f"{__name__}:NetworkWithClosure"})
-    assert Federation(experiment).learner.model.last_layer == {"head.weight", "head.bias"}
-
-
 def test_the_legacy_head_stays_the_layer_that_stored_runs_have_trained() -> None:
     model = {"name": f"{__name__}:NetworkWithClosure", "trained": "head", "head": "legacy"}
     experiment = Experiment(data={"dataset": "digits", "clients": 2}, model=model)

@@ -101,7 +101,7 @@ def test_the_live_view_of_a_study_limits_the_output_of_workers(tmp_path: Path, m
         view.note("an early note")
         for number in range(100):
             view.on_output(f"line {number}")
-    assert len(shown) == 4  # the start, the note, the first line and the end
+            assert f"line {number}" in shown[-1]
     assert "an early note" in shown[-1]
     assert "line 99" in shown[-1]
     assert "line 0" not in shown[-1]
