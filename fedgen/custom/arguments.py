@@ -4,7 +4,7 @@ Take `def rule(updates, n_byz, round, tau=1.0)`, with `tau = 2.0` in its table o
 of parameters:
 
 - `updates` is *leading*: every rule gets it, by position. All others are the *further* parameters.
-- `n_byz` is the *f parameter*: a rule's second parameter may receive the number f of Byzantine updates under any name.
+- `n_byz` is the *positional f*: a rule's second parameter may get the number f of Byzantine updates under any name.
 - `round` is *supplied*: fedgen *offers* several values of the run, and supplies those that the function names.
 - `tau` is a *setting*, whose value comes from the table.
 
@@ -39,9 +39,6 @@ POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parame
 NAME_LIKE_F = re.compile("^[fb]$|(?i:byz|mal|attack|advers|fault|corrupt|trim)")
 """Matches the names that stand for the number of Byzantine updates."""
 
-LEGACY_OFFERED = ("own", "round", "shapes", "memory")
-"""The arguments that every version has offered, besides a rule's f."""
-
 
 @dataclass(frozen=True)
 class Convention:
@@ -51,28 +48,32 @@ class Convention:
         key: The dotted key of the setting.
         leading: The arguments that every such function gets, by position.
         offered: The arguments that it gets if it names them.
-        f_is_second: Whether a second parameter of another name may receive f.
+        allows_positional_f: Whether a second parameter of another name may receive f.
         legacy: Whether to bind as earlier versions did, for `aggregation.legacy_arguments`.
         settable: The offered arguments that a setting may replace.
+        legacy_offered: The offered arguments that every version has offered.
+        usage_hint: Ends the message about a signature that does not fit.
     """
 
     key: str
     leading: tuple[str, ...]
     offered: tuple[str, ...] = ()
-    f_is_second: bool = False
+    allows_positional_f: bool = False
     legacy: bool = False
     settable: tuple[str, ...] = ("f",)
+    legacy_offered: tuple[str, ...] = ()
+    usage_hint: str = ""
 
     def as_legacy(self) -> Convention:
         return replace(self, offered=self.legacy_offered, legacy=True)
 
     @property
-    def legacy_offered(self) -> tuple[str, ...]:
-        """The offered arguments that the legacy convention has too."""
-        legacy_names = set(LEGACY_OFFERED)
-        if self.f_is_second:
-            legacy_names.add("f")
-        return tuple(name for name in self.offered if name in legacy_names)
+    def forbidden_first_names(self) -> tuple[str, ...]:
+        """The names that the first parameter must not have: `attack(own)` would silently get the honest updates.
+
+        Names that were offered only later stay allowed, as existing functions such as `rule(weights)` use them.
+        """
+        return self.legacy_offered
 
 
 CONVENTIONS = {
@@ -80,11 +81,16 @@ CONVENTIONS = {
         "aggregation.rule",
         leading=("updates",),
         offered=("f", "round", "shapes", "memory", "clients", "weights", "model"),
-        f_is_second=True,
+        allows_positional_f=True,
         settable=("f", "model"),
+        legacy_offered=("f", "round", "shapes", "memory"),
     ),
     "attack": Convention(
-        "byzantine.attack", leading=("honest",), offered=("own", "round", "shapes", "memory", "f", "model")
+        "byzantine.attack",
+        leading=("honest",),
+        offered=("own", "round", "shapes", "memory", "f", "model"),
+        legacy_offered=("own", "round", "shapes", "memory"),
+        usage_hint=" (the first parameters of a backdoor are named x and y, or sample)",
     ),
     "schedule": Convention("training.schedule", leading=("round",), offered=("planned_rounds",)),
 }
@@ -97,7 +103,7 @@ class Binding:
 
     The run's f reaches a function by position or by keyword, unless a setting takes its place:
 
-        signature                settings     f_parameter   supplied         receiver_of_f
+        signature                settings     positional_f  supplied         receiver_of_f
         rule(updates, n_byz)                  "n_byz"                        "n_byz"
         rule(updates, n_byz)     n_byz = 2    "n_byz"                        ""
         rule(updates, round, f)               ""            ("round", "f")   "f"
@@ -105,29 +111,29 @@ class Binding:
     Attributes:
         settings: The values from the function's table, by parameter.
         supplied: The offered arguments that it gets by keyword.
-        f_parameter: The name of the f parameter, which is passed by position, or "" if there is none.
+        positional_f: The name of the parameter that takes f by position, or "" if there is none.
         further: The function's parameters after the leading ones.
     """
 
     settings: Mapping[str, object]
     supplied: tuple[str, ...] = ()
-    f_parameter: str = ""
+    positional_f: str = ""
     further: Mapping[str, Parameter] = field(default_factory=dict)
 
     @property
     def receiver_of_f(self) -> str:
         """The name of the parameter that receives the run's f, or ""."""
-        if self.f_parameter and self.f_parameter not in self.settings:
-            return self.f_parameter
+        if self.positional_f and self.positional_f not in self.settings:
+            return self.positional_f
         return "f" if "f" in self.supplied else ""
 
     def arguments(self, offered: Mapping[str, object]) -> tuple[list[object], dict[str, object]]:
         """Return the further positional and the keyword arguments of a call, given the values of the offered ones."""
         keywords = {name: offered[name] for name in self.supplied} | dict(self.settings)
-        if not self.f_parameter:
+        if not self.positional_f:
             return [], keywords
-        if self.f_parameter in keywords:  # a setting takes the place of the run's f
-            fixed_f = keywords.pop(self.f_parameter)
+        if self.positional_f in keywords:  # a setting takes the place of the run's f
+            fixed_f = keywords.pop(self.positional_f)
             return [fixed_f], keywords
         return [offered["f"]], keywords
 
@@ -147,12 +153,12 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
         return Binding(values)
     check_settings(convention, function, settings)
     further = _further_parameters(convention, signature)
-    f_parameter = _find_f_parameter(convention, signature)
-    already_bound = {f_parameter, *settings}
+    positional_f = _find_positional_f(convention, signature)
+    already_bound = {positional_f, *settings}
     if not convention.legacy:
         already_bound.update(fixed_keywords(function))  # by `functools.partial`
     supplied = tuple(each for each in further if each in convention.offered and each not in already_bound)
-    binding = Binding(convert_declared_paths(values, further), supplied, f_parameter, further)
+    binding = Binding(convert_declared_paths(values, further), supplied, positional_f, further)
     try:
         _check_call(convention, signature, binding)
     except TypeError as error:
@@ -163,9 +169,7 @@ def bind(convention: Convention, name: str, function: Callable[..., Any], settin
 def _check_call(convention: Convention, signature: Signature, binding: Binding) -> None:
     """Raise TypeError if the arguments do not fit the signature. The function is not called."""
     first = next(iter(signature.parameters), "")
-    # `attack(own)` would silently get the honest updates. Names that were offered only later stay allowed here, as
-    # existing functions such as `rule(weights)` use them for the leading argument.
-    if first in convention.legacy_offered:
+    if first in convention.forbidden_first_names:
         raise TypeError(f"its first argument is named {first!r}")
     placeholders = dict.fromkeys(convention.offered)
     positional, keywords = binding.arguments(placeholders)
@@ -239,10 +243,10 @@ def _further_parameters(convention: Convention, signature: Signature) -> dict[st
     return {name: parameter for name, parameter in signature.parameters.items() if name not in leading}
 
 
-def _find_f_parameter(convention: Convention, signature: Signature) -> str:
+def _find_positional_f(convention: Convention, signature: Signature) -> str:
     """Return the name of the second parameter if it stands for f, "f" if `*args` takes it, and otherwise ""."""
     second = next(iter(_further_parameters(convention, signature).values()), None)
-    if not convention.f_is_second or second is None or second.kind not in POSITIONAL:
+    if not convention.allows_positional_f or second is None or second.kind not in POSITIONAL:
         return ""
     if second.kind == second.VAR_POSITIONAL or second.name == "f":
         return "f"
@@ -262,8 +266,7 @@ def _describe_usage(convention: Convention) -> str:
         return usage
     noun = convention.key.rpartition(".")[2]
     names = list(convention.leading)
-    if convention.f_is_second:
+    if convention.allows_positional_f:
         names.append("f")
     arguments = ", ".join(names)
-    backdoor = " (the first parameters of a backdoor are named x and y, or sample)" if noun == "attack" else ""
-    return f"called as {noun}({arguments}), and may take {', '.join(convention.offered)}{backdoor}"
+    return f"called as {noun}({arguments}), and may take {', '.join(convention.offered)}{convention.usage_hint}"

@@ -88,7 +88,7 @@ def _has_attributes_to_save(given: object, binding: Binding) -> bool:
         return True
     if inspect.isroutine(given) or isinstance(given, partial):
         return False
-    is_called_with_f = bool(binding.f_parameter)
+    is_called_with_f = bool(binding.positional_f)
     return not is_called_with_f
 
 
@@ -133,7 +133,7 @@ class CustomCallable:
             return None
         fixed = self._collect_fixed_values(function)
         names_like_f = [name for name in fixed if NAME_LIKE_F.search(name)]  # such as n_byz
-        for name in ["f", self.binding.f_parameter, *names_like_f]:
+        for name in ["f", self.binding.positional_f, *names_like_f]:
             value = fixed.get(name)
             if type(value) is int:
                 return value

@@ -12,7 +12,13 @@ every process and every resume loads the same files. A `HubSnapshot` is the loca
 4. The *evaluation encoder*, a parameter of the method, which embeds generated samples to score them.
 5. The *data encoder*, `data.encoder`, which embeds the samples of any data set after it has been read.
 
-The data set "encoded" has an encoder as its preprocessor, and wraps another data set, its parameter `dataset`.
+The data set "encoded" has an encoder as its preprocessor, and wraps another data set, its parameter `dataset`:
+
+    [data.dataset]
+    name = "encoded"
+    dataset = { name = "owner/images", revision = "..." }  # 1, with the commit of the data
+    encoder = "owner/encoder"                              # 3
+    revision = "..."                                       # the commit of that encoder
 """
 
 from __future__ import annotations
@@ -51,26 +57,17 @@ def pin_revisions(
         revisions: Name on the Hub -> the commit to use otherwise. Default: the newest.
         image_size_cache: A cache of the image sizes for several calls, as finding them reads every file.
     """
-    experiment = _pin_dataset(experiment, revisions)
-    changes: dict[str, Table] = {}
-
-    snapshot = _fetch_model(experiment.model, revisions)
-    if snapshot and experiment.model.params["revision"] != snapshot.revision:
-        changes["model"] = {"revision": snapshot.revision}
-
     if image_size_cache is None:
         image_size_cache = {}
-    dataset = experiment.data.dataset
-    implied = _implied_dataset_settings(experiment, snapshot, revisions, image_size_cache)
-    if any(dataset.params.get(key) != value for key, value in implied.items()):
-        changes["data"] = {"dataset": {**dataset.model_dump(), **implied}}
-
-    evaluation_encoder = _pin_encoder(_evaluation_encoder(experiment), revisions)
-    if evaluation_encoder:
-        changes["training"] = {"method": {**experiment.training.method.model_dump(), "encoder": evaluation_encoder}}
-    data_encoder = _pin_encoder(_data_encoder(experiment), revisions)
-    if data_encoder:
-        changes.setdefault("data", {})["encoder"] = data_encoder
+    # The other steps may read the data set, so it is pinned first. Each returns the keys that change in its table.
+    experiment = _pin_dataset(experiment, revisions)
+    model_snapshot = _fetch_model(experiment.model, revisions)
+    model_keys = _pin_model(experiment.model, model_snapshot)
+    dataset_keys = _pin_preprocessing(experiment, model_snapshot, revisions, image_size_cache)
+    training_keys = _pin_evaluation_encoder(experiment, revisions)
+    encoder_keys = _pin_encoder(_data_encoder(experiment), revisions)
+    tables = {"model": model_keys, "data": dataset_keys | encoder_keys, "training": training_keys}
+    changes = {name: keys for name, keys in tables.items() if keys}
     return experiment.replace(**changes) if changes else experiment
 
 
@@ -85,29 +82,53 @@ def _fetch_model(model: ModelSection, revisions: Mapping[str, str]) -> HubSnapsh
     return None
 
 
-def _implied_dataset_settings(
+def _pin_model(model: ModelSection, snapshot: HubSnapshot | None) -> Table:
+    if snapshot is None or model.params["revision"] == snapshot.revision:
+        return {}
+    return {"revision": snapshot.revision}
+
+
+def _pin_preprocessing(
     experiment: Experiment,
     model_snapshot: HubSnapshot | None,
     revisions: Mapping[str, str],
     image_size_cache: dict[str, Table],
 ) -> Table:
-    """Return the data set's settings for its tokenizer or encoder, and for the size of its images."""
+    """Return {"dataset": its table} with the preprocessor and the image size, or {} if it has these already."""
     dataset = experiment.data.dataset
-    settings = tokenizer_settings(experiment, model_snapshot)
-    takes_model_tokenizer = bool(settings)
-    input_snapshot = model_snapshot  # of the first model that gets the samples
+    preprocessor_settings, input_snapshot = _pin_preprocessor(experiment, model_snapshot, revisions)
+    settings = preprocessor_settings | _image_settings(experiment, input_snapshot, image_size_cache)
+    if all(dataset.params.get(key) == value for key, value in settings.items()):
+        return {}
+    return {"dataset": {**dataset.model_dump(), **settings}}
+
+
+def _pin_preprocessor(
+    experiment: Experiment, model_snapshot: HubSnapshot | None, revisions: Mapping[str, str]
+) -> tuple[Table, HubSnapshot | None]:
+    """Return the data set's settings for its preprocessor, and the first pretrained model that gets the samples."""
+    model_tokenizer_settings = tokenizer_settings(experiment, model_snapshot)
+    if model_tokenizer_settings:
+        return model_tokenizer_settings, model_snapshot
+    dataset = experiment.data.dataset
     preprocessor = _find_pretrained_preprocessor(dataset)
-    if preprocessor and not takes_model_tokenizer:
-        revision = dataset.params["revision"] or revisions.get(preprocessor)
-        is_encoder = preprocessor == dataset.params.get("encoder")  # a tokenizer needs no weights
-        input_snapshot = HubSnapshot.of(preprocessor, revision, weights=is_encoder)
-        settings = {"revision": input_snapshot.revision}
-    if input_snapshot is None:
-        return settings
-    cache_key = repr((dataset, input_snapshot, experiment.runtime.data_dir))
-    if cache_key not in image_size_cache:
-        image_size_cache[cache_key] = resize_settings(dataset.model_dump(), input_snapshot, experiment)
-    return settings | image_size_cache[cache_key]
+    if not preprocessor:
+        return {}, model_snapshot
+    revision = dataset.params["revision"] or revisions.get(preprocessor)
+    is_encoder = preprocessor == dataset.params.get("encoder")  # a tokenizer needs no weights
+    snapshot = HubSnapshot.of(preprocessor, revision, weights=is_encoder)
+    return {"revision": snapshot.revision}, snapshot
+
+
+def _image_settings(experiment: Experiment, snapshot: HubSnapshot | None, cache: dict[str, Table]) -> Table:
+    """Return the data set's settings that resize its images for this pretrained model."""
+    if snapshot is None:
+        return {}
+    dataset = experiment.data.dataset
+    key = repr((dataset, snapshot, experiment.runtime.data_dir))
+    if key not in cache:
+        cache[key] = resize_settings(dataset.model_dump(), snapshot, experiment)
+    return cache[key]
 
 
 def _find_pretrained_preprocessor(dataset: Choice) -> str | None:
@@ -119,12 +140,17 @@ def _find_pretrained_preprocessor(dataset: Choice) -> str | None:
     return None
 
 
-def _pin_encoder(encoder: Choice | None, revisions: Mapping[str, str]) -> Table | None:
-    """Return the settings of an encoder with its revision, or None if there is nothing to pin."""
+def _pin_evaluation_encoder(experiment: Experiment, revisions: Mapping[str, str]) -> Table:
+    method_keys = _pin_encoder(_evaluation_encoder(experiment), revisions)
+    return {"method": {**experiment.training.method.model_dump(), **method_keys}} if method_keys else {}
+
+
+def _pin_encoder(encoder: Choice | None, revisions: Mapping[str, str]) -> Table:
+    """Return {"encoder": its table with the revision}, or {} if there is nothing to pin."""
     if encoder is None or encoder.params.get("revision"):
-        return None
+        return {}
     revision = HubSnapshot.of(encoder.name, revisions.get(encoder.name)).revision
-    return {**encoder.model_dump(), "revision": revision}
+    return {"encoder": {**encoder.model_dump(), "revision": revision}}
 
 
 def hub_dataset(experiment: Experiment) -> Choice | None:

@@ -1,7 +1,8 @@
 """The findings of a *probe*, which tries the model on a few samples before the run (`probing.py`).
 
 Only one process probes, and records the findings in its model. `ProbeResult.of` copies them out, and
-`ProbeResult.apply_to` gives them to the model of another process.
+`ProbeResult.apply_to` gives them to the model of another process. Two findings are applied while that model is built:
+`last_layer` in `unprobed_model.py`, and `task` in `model_setup.py`. Those such as `engine` are not part of a model.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ class ProbeResult:
 
     Attributes:
         last_layer: The names of the parameters of the model's head.
-        kept: The buffers and frozen parameters that change in training and stay with each client.
-        remembers: The name of a plain attribute of the module that changes in training, or "".
-        settled: Whether training changes nothing but parameters and running statistics.
+        local_tensors: The buffers and frozen parameters that change in training and stay with each client.
+        changing_attribute: The name of a plain attribute of the module that changes in training, or "".
+        changes_only_weights: Whether training changes nothing but parameters and running statistics.
         channels_last: Whether the module gets images in torch's channels-last memory format.
         smallest_batch: The fewest samples on which it can train.
         frozen: The frozen layers whose outputs can be cached.
@@ -43,9 +44,9 @@ class ProbeResult:
     """
 
     last_layer: frozenset[str]
-    kept: tuple[str, ...]
-    remembers: str
-    settled: bool
+    local_tensors: tuple[str, ...]
+    changing_attribute: str
+    changes_only_weights: bool
     channels_last: bool
     smallest_batch: int
     frozen: FrozenLayers
@@ -62,14 +63,15 @@ class ProbeResult:
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
-        assert isinstance(model.find_last_layer, LastLayer)
-        frozen = model.frozen.unused()  # a copy with an empty cache
+        last_layer = model.find_last_layer  # this callable keeps the names of the parameters that it has found
+        assert isinstance(last_layer, LastLayer)
+        frozen = model.frozen.with_empty_cache()
         frozen.disk_cache = None
         return cls(
-            last_layer=frozenset(model.find_last_layer.names),
-            kept=model.kept,
-            remembers=model.remembers,
-            settled=model.settled,
+            last_layer=frozenset(last_layer.names),
+            local_tensors=model.kept,
+            changing_attribute=model.remembers,
+            changes_only_weights=model.settled,
             channels_last=model.channels_last,
             smallest_batch=model.smallest_batch,
             frozen=frozen,
@@ -86,9 +88,9 @@ class ProbeResult:
         """Return what holds for every model of transformers, which is enough for one that is only read."""
         return cls(
             last_layer=frozenset(),
-            kept=(),
-            remembers="",
-            settled=True,
+            local_tensors=(),
+            changing_attribute="",
+            changes_only_weights=True,
             channels_last=False,
             smallest_batch=1,
             frozen=FrozenLayers(),
@@ -100,20 +102,25 @@ class ProbeResult:
     def without_trial(cls, note: str) -> ProbeResult:
         """Return what is enough to build a federation that trains nothing."""
         return replace(
-            cls.of_pretrained("sequential"), settled=False, operations=0.0, gpu_note=note, model_has_run=False
+            cls.of_pretrained("sequential"),
+            changes_only_weights=False,
+            operations=0.0,
+            gpu_note=note,
+            model_has_run=False,
         )
 
     def apply_to(self, model: Model, section: ModelSection, dataset: Dataset) -> tuple[Model, FrozenLayers]:
         """Return the model with these findings, and its frozen layers with an empty cache. No forward pass is run."""
-        has_other_changing_tensors = bool(model.policy.aggregated)  # which `model.aggregated_tensors` names
+        configured_policy = model.policy  # from the settings alone, whereas `self.policy` includes the findings
+        user_names_changing_tensors = bool(configured_policy.aggregated)  # in the setting `model.aggregated_tensors`
         probed = adapt_measures(section, model, self.form, dataset).replace(
             form=self.form,
-            kept=self.kept,
-            remembers=self.remembers,
-            settled=self.settled and not has_other_changing_tensors,
-            policy=self.policy or model.policy,
+            kept=self.local_tensors,
+            remembers=self.changing_attribute,
+            settled=self.changes_only_weights and not user_names_changing_tensors,
+            policy=self.policy or configured_policy,
             reach=self.reach,
             channels_last=self.channels_last,
             smallest_batch=self.smallest_batch,
         )
-        return probed, self.frozen.unused()
+        return probed, self.frozen.with_empty_cache()

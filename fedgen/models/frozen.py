@@ -82,7 +82,7 @@ class FrozenLayers:
         """Whether training needs these layers once for each sample."""
         return bool(self.calls) and not self.draws
 
-    def unused(self) -> FrozenLayers:
+    def with_empty_cache(self) -> FrozenLayers:
         """Return a copy with an empty cache, for another device or process."""
         return replace(self, _is_open=False, kept=SampleCache(), _specs={}, _batches={}, _counts={})
 

@@ -219,7 +219,8 @@ class Model:
     def replace(self, **fields: Any) -> Model:
         """Return a copy with other fields. It shares a `settled` module, as large ones take seconds to initialise."""
         if fields.get("device", self.device) != self.device:
-            return replace(self, frozen=self.frozen.unused(), **fields)  # outputs of two devices must not mix
+            # The outputs of two devices must not mix.
+            return replace(self, frozen=self.frozen.with_empty_cache(), **fields)
         other = replace(self, **fields)
         if other.settled and "module" in vars(self):
             vars(other)["module"] = self.module
@@ -228,7 +229,7 @@ class Model:
     def as_a(self, kind: type[Kind], **changes: Any) -> Kind:
         """A model of another class with the same fields, and with no module and no cached outputs yet."""
         same = {each.name: getattr(self, each.name) for each in dataclass_fields(Model)}
-        return kind(**{**same, "frozen": self.frozen.unused(), **changes})
+        return kind(**{**same, "frozen": self.frozen.with_empty_cache(), **changes})
 
     def with_buffers(self, buffers: Tensors) -> Model:
         """Return the model whose modules have these constant buffers. The same tensors give the same model again."""

@@ -54,7 +54,7 @@ class Rank:
     """A worker's part in one group.
 
     Attributes:
-        state: What the commands keep between calls.
+        context: What the commands keep between calls.
         checksums: Set by a command to {name: checksum} of what must be equal on all ranks.
         failure: The reason why this rank has broken the group, if it has.
     """
@@ -65,7 +65,7 @@ class Rank:
         self.link = RankLink(self.groups)
         self._interrupt = Interrupt()
         self.pool = RankPool(worker, self.link, self._interrupt)
-        self.state: Any = None
+        self.context: Any = None
         self.checksums: dict[str, int] = {}
         self._running = self._stopped = -1
         self.failure = RankFailure()

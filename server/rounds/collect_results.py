@@ -32,7 +32,7 @@ from fedgen.federation import Federation
 from fedgen.rows import LocalRows
 from fedgen.server.pools.pool import BlockFailure, Result, Shared, TaskItems
 from fedgen.server.pools.sliced_rows import Reorder
-from fedgen.server.rounds.block_planner import BlockPlanner
+from fedgen.server.rounds.block_planner import RowPlanner, SumPlanner
 from fedgen.server.rounds.failures import find_earlier_failures, note_failures
 from fedgen.server.rounds.plans import Plan
 from fedgen.server.rounds.session import Session
@@ -128,7 +128,8 @@ class ResultCollector:
     def train_in_plans(self) -> None:
         """Train on a pool with workers."""
         self.results |= find_earlier_failures(self._session, self._blocks)
-        planner = BlockPlanner(self._session, self._inputs, self._blocks)
+        planner_class = SumPlanner if self._inputs.summed else RowPlanner
+        planner = planner_class(self._session, self._inputs, self._blocks)
         for plan, result in planner.train(skipped_blocks=set(self.results)):
             if isinstance(result, BlockFailure):  # of a single block, as those of a failed plan are retried singly
                 self.results[plan[0]] = result

@@ -111,7 +111,7 @@ class Gossip(Loop):
             merged,
             message_counts=counts,
             in_flight=late.to_tensors(),
-            is_away=is_away,
+            is_absent=is_away,
             presence=presence.after(round, is_away, trained.senders),
             evaluate=evaluate,
             stopwatch=stopwatch,

@@ -52,7 +52,7 @@ def finish_gossip_round(
     *,
     message_counts: MessageCounts,
     in_flight: Tensors,
-    is_away: Array,
+    is_absent: Array,
     presence: PeerPresence,
     evaluate: bool,
     stopwatch: Stopwatch,
@@ -66,7 +66,7 @@ def finish_gossip_round(
         merged: The peers after merging their inboxes.
         message_counts: The messages of the round.
         in_flight: The messages that arrive in later rounds.
-        is_away: bool[N], the peers that were offline.
+        is_absent: bool[N], the peers that were offline, or still waited for the refresh of their model.
         presence: The presence of the peers after the round.
         evaluate: Whether an evaluation is scheduled.
         stopwatch: The stopwatch of the round's phases.
@@ -79,7 +79,7 @@ def finish_gossip_round(
     # The rule's diagnostics, such as the factors of variance correction.
     diagnostics = average_diagnostics(session.peer_storage, counted, merged.diagnostics)
     # With compression, the next round has to know which receivers have missed a message.
-    link_state = message_counts.transfers.next_state(session, is_away)
+    link_state = message_counts.transfers.next_state(session, is_absent)
     # The variances of the models' weights are measured with each evaluation, but the record keeps them outside its
     # metrics. `measure` therefore leaves them here.
     variances: Metrics = {}

@@ -31,7 +31,7 @@ MIN_PREFETCH_BYTES = 1 << 18
 """Smaller chunks are not worth sending before they are needed."""
 
 
-def choose_what_stays(session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> SharedPlanInputs:
+def build_shared_inputs(session: Session, inputs: ExchangeInputs, blocks: list[Tensor]) -> SharedPlanInputs:
     """Return the inputs that all plans share, which tell the workers what to leave on their nodes."""
     return SharedPlanInputs(
         inputs=inputs,

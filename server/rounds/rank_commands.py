@@ -3,8 +3,11 @@
 With this transport, every worker, or *rank*, runs each round on its own copy of the run's state, which it has received
 in `rank_loading.py`. Each command is called on all ranks, and the coordinator receives the result of rank 0.
 
-Between commands, a rank keeps a `RankState` as `rank.state`. It has the loop and the session, whose `run_state` is the
-rank's copy.
+Between commands, a rank keeps a `RankContext`. It has the loop and the session, whose `run_state` is the rank's copy.
+`context.clients` is the same store as `run_state.clients`, and notes which clients have changed.
+
+Only the coordinator writes files. A rank's journal therefore records the *calls* of its methods, such as `event`, and
+the coordinator repeats them on the run's real journal.
 
 `run_round` reports the new *state tree*: all tensors that a round replaces, in nested dictionaries. In that report, a
 large tensor is only a placeholder with its number in the tree. The `read_` commands fetch the values when the
@@ -34,7 +37,7 @@ from fedgen.server.pools.rank_messages import INLINE_BYTES
 from fedgen.server.rounds.checksums import compute_checksums
 from fedgen.server.rounds.rank_records import (
     JournalCalls,
-    RankState,
+    RankContext,
     RoundReport,
     TensorPlaceholder,
 )
@@ -54,23 +57,23 @@ def run_round(
         stopping: The state of early stopping.
         allow_nondeterminism: Whether GPU kernels that are not deterministic are allowed.
     """
-    rank_state: RankState = rank.state
-    session = rank_state.session
+    context: RankContext = rank.context
+    session = context.session
     run_state = session.run_state
     if allow_nondeterminism:
         torch.use_deterministic_algorithms(True, warn_only=True)
     session.attempts = attempts
     session.stopping = stopping
-    rank_state.journal.calls = []
-    rank_state.clients.changed = {}
+    context.journal.calls = []
+    context.clients.changed = {}
     previous_ledger = run_state.ledger
 
-    record = rank_state.loop.run_round(session, evaluate)
-    rank_state.journal.commit()
+    record = context.loop.run_round(session, evaluate)
+    context.journal.commit()
     rank.checksums = compute_checksums(run_state)  # the ranks compare these at the end of the command
     if not _is_first(rank):
         return None
-    return _report_round(rank_state, record, previous_ledger)
+    return _report_round(context, record, previous_ledger)
 
 
 def _is_first(rank: Rank) -> bool:
@@ -79,12 +82,12 @@ def _is_first(rank: Rank) -> bool:
 
 
 def _run_state_of(rank: Rank) -> RunState:
-    rank_state: RankState = rank.state
-    return rank_state.session.run_state
+    context: RankContext = rank.context
+    return context.session.run_state
 
 
-def _report_round(rank_state: RankState, record: RoundRecord, previous_ledger: Ledger) -> RoundReport:
-    session = rank_state.session
+def _report_round(context: RankContext, record: RoundRecord, previous_ledger: Ledger) -> RoundReport:
+    session = context.session
     run_state = session.run_state
     structure, tensors = extract_leaves(run_state.state_tree, Tensor)
     reported_tensors = [_prepare_for_report(tensor_number, tensor) for tensor_number, tensor in enumerate(tensors)]
@@ -92,9 +95,9 @@ def _report_round(rank_state: RankState, record: RoundRecord, previous_ledger: L
     is_on_gpu = session.federation.learner.device != HOST
     report = RoundReport(
         record=record,
-        journal_calls=rank_state.journal.calls,
+        journal_calls=context.journal.calls,
         state_tree=restore_leaves(structure, reported_tensors),
-        changed_clients=rank_state.clients.changed,
+        changed_clients=context.clients.changed,
         ledger=None if run_state.ledger is previous_ledger else run_state.ledger,
         metric_tallies={name: on_host(tally) for name, tally in metric_tallies.items()},
         tensors_on_host=run_state.host_names() if is_on_gpu else (),
@@ -112,9 +115,9 @@ def _prepare_for_report(tensor_number: int, tensor: Tensor) -> Tensor | TensorPl
 
 
 def read_unfinished_calls(rank: Rank) -> JournalCalls:
-    """Return the journal's entries of a round that failed."""
-    rank_state: RankState = rank.state
-    return rank_state.journal.calls
+    """Return the calls that the journal has recorded in a round that failed."""
+    context: RankContext = rank.context
+    return context.journal.calls
 
 
 def read_tensor(rank: Rank, round: int, tensor_number: int, rows: Tensor | None) -> Tensor | None:
@@ -141,30 +144,36 @@ def _state_before(rank: Rank, round: int) -> RunState:
 def _gather_on_first_rank(rank: Rank, tensor: Tensor) -> Tensor | None:
     """Return the tensor's values on rank 0, and None on the others, which only contribute their parts.
 
-    A *recipe* says how to build a remote tensor from its parts. In `localise`, each rank receives the parts that it
-    asks for, and sends those that others ask for.
+    A *recipe* names the parts of a remote tensor, and says how to build it from them.
     """
-    recipe = portable(tensor)  # all ranks make it, because that may renew the snapshot of SPSA's model
+    recipe = portable(tensor)  # making it can change the state, which has to stay equal on all ranks
     if not _is_first(rank):
-        rank.pool.localise(None)  # asks for nothing
+        _exchange_parts(rank, wanted=None)
         return None
-    recipe_with_parts = rank.pool.localise(recipe)
-    return on_host(resolve_remote(recipe_with_parts, rank.pool.federation))
+    recipe_with_parts = _exchange_parts(rank, wanted=recipe)
+    built_tensor: Tensor = resolve_remote(recipe_with_parts, rank.pool.federation)
+    return on_host(built_tensor)
+
+
+def _exchange_parts(rank: Rank, wanted: Any) -> Any:
+    """Send the parts that other ranks want, and return the wanted recipe with its parts. All ranks must call this."""
+    return rank.pool.localise(wanted)
 
 
 def read_model(rank: Rank) -> Tensor:
     """Return the model [d] that the run would save now."""
-    rank_state: RankState = rank.state
-    return on_host(rank_state.loop.current_model(rank_state.session))
+    context: RankContext = rank.context
+    return on_host(context.loop.current_model(context.session))
 
 
 def read_whole_state(rank: Rank, round: int) -> Any:
     """Rescue the state tree before `round` after another rank has died. Return None if parts of it were on others."""
-    if rank.state is None:
+    if rank.context is None:
         return None
     run_state = _run_state_of(rank)
     has_client_state = run_state.clients.is_remote or run_state.clients.row_bytes > 0
     _, spread_tensors = extract_leaves(run_state.state_tree, (Sharded, NodeTensor))
     if run_state.round != round or has_client_state or spread_tensors:
         return None
-    return with_leaves(fetch_remote(run_state.state_tree), Tensor, on_host)
+    tree_with_values = fetch_remote(run_state.state_tree)  # the remaining remote tensors need no other rank
+    return with_leaves(tree_with_values, Tensor, on_host)

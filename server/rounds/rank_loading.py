@@ -29,8 +29,8 @@ from fedgen.server.rounds.checksums import compute_checksums
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.rank_records import (
     RankClients,
+    RankContext,
     RankJournal,
-    RankState,
     TensorPlaceholder,
 )
 from fedgen.server.rounds.session import Session
@@ -63,18 +63,18 @@ def begin(
         failed_blocks=failed_blocks,
         make_transport=make_transport,
     )
-    rank.state = RankState(loop=loop, session=session, journal=journal, clients=clients)
+    rank.context = RankContext(loop=loop, session=session, journal=journal, clients=clients)
 
 
 def load_piece(rank: Rank, tensor_number: int, rows: Tensor) -> None:
     """Receive the next rows of a sharded tensor in the state tree."""
-    rank.state.loaded_pieces[tensor_number].append(_distribute_rows(rank, rows))
+    rank.context.loaded_pieces[tensor_number].append(_distribute_rows(rank, rows))
 
 
 def load_clients(rank: Rank, name: str, clients: Tensor, rows: Tensor) -> None:
     """Receive one tensor of the state of some clients."""
-    rank.state.clients.commit(clients, {name: _distribute_rows(rank, rows)})
-    rank.state.clients.changed.clear()  # the coordinator knows these values
+    rank.context.clients.commit(clients, {name: _distribute_rows(rank, rows)})
+    rank.context.clients.changed.clear()  # the coordinator knows these values
 
 
 def _distribute_rows(rank: Rank, rows: Tensor) -> Tensor:
@@ -83,14 +83,14 @@ def _distribute_rows(rank: Rank, rows: Tensor) -> Tensor:
     Any rank will do as the owner of a page, since it sends the page to another rank whose task reads it.
     """
     pool = rank.pool
-    rank_state: RankState = rank.state
+    context: RankContext = rank.context
     total_bytes = max(1, rows.nbytes)
     rows_per_page = max(1, OWN_PAGE_BYTES * len(rows) // total_bytes)  # as many as fit into OWN_PAGE_BYTES
     only_key = ""  # a rank holds dictionaries of tensors, and each of these pages has just one
     remote_pages: list[Tensor] = []
     for page in rows.split(rows_per_page):
-        rank_state.page_count += 1
-        owner = rank_state.page_count % len(pool.nodes)
+        context.page_count += 1
+        owner = context.page_count % len(pool.nodes)
         reference = pool.hold({only_key: page.clone()}, owner)  # only the owner keeps the values
         remote_pages.append(NodeTensor.of(reference, only_key, form_of(page), pool.fetch))
     return concat_rows(remote_pages)
@@ -101,22 +101,22 @@ def load_state(rank: Rank, state_tree: Any, tensors_on_host: tuple[str, ...] = (
 
     `tensors_on_host` are the names of the state's tensors that stay on the host in a GPU run.
     """
-    rank_state: RankState = rank.state
-    session = rank_state.session
+    context: RankContext = rank.context
+    session = context.session
     run_state = session.run_state
 
     def join_pieces(placeholder: TensorPlaceholder) -> Tensor:
-        return concat_rows(rank_state.loaded_pieces.pop(placeholder.number))
+        return concat_rows(context.loaded_pieces.pop(placeholder.number))
 
     # 1. The run state is filled with tensors, some of which may not have their values yet.
     if state_tree is None:
-        run_state.state = rank_state.loop.initial_handles(session.federation)  # rows are created when first needed
+        run_state.state = context.loop.initial_handles(session.federation)  # rows are created when first needed
     else:
         copied_tree = with_leaves(state_tree, Tensor, Tensor.clone)  # or each tensor would keep the whole message alive
         run_state.state_tree = with_leaves(copied_tree, TensorPlaceholder, join_pieces)
 
     # 2. The loop gives this rank the values of the method's state, except that sharded tensors stay distributed.
-    run_state.state = rank_state.loop.resident_state(session)
+    run_state.state = context.loop.resident_state(session)
 
     # 3. The tensors move to the rank's device.
     run_state.on_host = tensors_on_host

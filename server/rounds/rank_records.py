@@ -105,7 +105,7 @@ class RankClients(ClientStore):
 
 
 @dataclass
-class RankState:
+class RankContext:
     """What a rank keeps between commands.
 
     Attributes:

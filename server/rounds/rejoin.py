@@ -1,10 +1,13 @@
 """Gossip peers that come back after an absence *refresh* their model from their neighbours.
 
 A peer asks 2 f + 1 neighbours for their models and takes the coordinate-wise median, which withstands f false answers.
-Its old model stands in for each answer that is missing or rejected. Without a robust rule, f is 0.
+Its old model stands in for each answer that is missing or rejected. Without a robust rule, f is 0. With one, f is
+`aggregation.f`. A rule such as the median is robust even if that is 0, whereas a refresh would then trust a single
+neighbour. In that case, f is about a quarter of the peer's degree.
 
 There are N peers, and a model has d values. The models may lie on the nodes of a cluster, so they are processed through
-a `PeerStorage`.
+a `PeerStorage`. It keeps them as *tables*, tensors that are divided among the nodes by peers. An attack needs them as
+`Rows`, which are divided by columns.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from fedgen.aggregation.admission import admission_of
 from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context
 from fedgen.clients.peer_tasks import MODEL
 from fedgen.clients.sharded import replace_rows, select_rows
+from fedgen.contracts import Rows
 from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
 from fedgen.rows import LocalRows
@@ -122,7 +126,8 @@ def _refresh_group(storage: PeerStorage, models: Tensor, group: _RefreshGroup, c
     # `transform` takes tensors with a row per peer, so the j-th answers of all peers form one tensor [n, d].
     answers_by_position = [select_rows(answers, torch.arange(n) * m + j) for j in range(m)]
     own_models = select_rows(models, group.peers)
-    take_median = partial(_median_of_answers, round)
+    take_median = partial(_median_of_answers, round=round)
+    # For each block of peers, this calls take_median(components, peers, own_models, ...) with the block's rows.
     results = storage.transform(
         take_median, group.peers, own_models, group.neighbours, group.is_asked, *answers_by_position
     )
@@ -131,29 +136,36 @@ def _refresh_group(storage: PeerStorage, models: Tensor, group: _RefreshGroup, c
 
 def _collect_answers(storage: PeerStorage, models: Tensor, can_answer: Array, asked: Tensor, round: int) -> Tensor:
     """Return the answers [k, d] of the peers asked[k]: their models, or what the attack makes of these."""
-    components = storage.components
-    if not components.byzantine_among(asked, round).any():
+    if not storage.components.byzantine_among(asked, round).any():
         return select_rows(models, asked)
     # The attack acts as if every peer that can answer sent its model. The answers are selected from its result.
     senders = torch.from_numpy(np.flatnonzero(can_answer))
+    sent_rows = _attack_models(storage, models, senders, round)
+    select_asked = Reorder(torch.searchsorted(senders, asked))
+    return storage.to_table(sent_rows.map(select_asked), asked)
+
+
+def _attack_models(storage: PeerStorage, models: Tensor, senders: Tensor, round: int) -> Rows:
+    """Return models[senders], in which the attack has replaced those of the Byzantine peers."""
+    components = storage.components
     layout = components.method.layout
     equal_weights = torch.ones(len(senders), dtype=torch.float64)
     zero_reference = models.new_zeros(layout.size)  # attacks see differences from a reference, and thus whole models
     rule_context = components.context(zero_reference, layout, senders, round)
+    # An attack knows all that a rule would, and also the models with which the senders `start` the round.
     attack_context = build_attack_context(components, rule_context, equal_weights, start=select_rows(models, senders))
     attacked_rows, _, _ = apply_attack(components, storage.to_rows(models, senders), attack_context)
-    positions_of_asked = torch.searchsorted(senders, asked)
-    return storage.to_table(attacked_rows.map(Reorder(positions_of_asked)), asked)
+    return attacked_rows
 
 
 def _median_of_answers(
-    round: int,
     components: Components,
-    peers: Tensor,
+    _peers: Tensor,
     own_models: Tensor,
     neighbours: Tensor,
     is_asked: Tensor,
     *answers: Tensor,
+    round: int,
 ) -> Tensors:
     """Return the median of an odd number m of answers, each [n, d], from those neighbours[n, m] that were asked."""
     admitted = []

@@ -16,7 +16,6 @@ from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.disarmed_attack import warn_if_disarmed_in_inboxes
 from fedgen.server.rounds.session import Session
 from fedgen.topology.graph import Matrix
-from fedgen.tracking.record import Metrics as Metrics
 
 
 def log_if_cohort_exceeds_f(session: Session, blocks: list[Tensor]) -> None:

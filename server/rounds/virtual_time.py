@@ -2,6 +2,7 @@
 
 A *tick* is a round of the run, and a *delivery* is one message on its way to one receiver. Between two ticks,
 `TickState` holds the deliveries and the progress of the N peers, and `LinkQueues` how busy their network links are.
+Each step of a tick returns a new `TickState`, but changes the queues and the simulated clock in place.
 
 A peer is *due* in the tick in which its training ends, and then sends its model. There are three exceptions:
 
@@ -13,7 +14,7 @@ A peer is *due* in the tick in which its training ends, and then sends its model
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -28,6 +29,7 @@ from fedgen.server.rounds.gossip import Gossip
 from fedgen.server.rounds.gossip_finish import MessageCounts, finish_gossip_round
 from fedgen.server.rounds.gossip_setup import run_setup_exchange
 from fedgen.server.rounds.link_queues import LinkQueues
+from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Stopwatch
 from fedgen.server.rounds.peer_clock import PeerClock
 from fedgen.server.rounds.peer_merging import PeersAfterMerge, merge_inboxes
@@ -36,7 +38,7 @@ from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.rule_events import log_if_inboxes_exceed_f, log_resampled_attackers
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.tick_durations import draw_training_ticks
-from fedgen.server.rounds.tick_refresh import refresh_outdated_peers
+from fedgen.server.rounds.tick_refresh import PeersAfterRefresh, refresh_outdated_peers
 from fedgen.server.rounds.tick_sending import send_messages
 from fedgen.server.rounds.tick_state import (
     DELIVERY_COLUMNS,
@@ -76,49 +78,78 @@ class VirtualTime(Gossip):
         is_away = simulated_clock.begin_tick()
         presence = PeerPresence.of(session)
         refreshed = refresh_outdated_peers(session, broadcast, presence, queues, is_away)
-        broadcast = refreshed.broadcast
-        is_absent = refreshed.is_absent
         tick_state = tick_state.reset_local_updates(np.flatnonzero(refreshed.has_returned))
         log_resampled_attackers(session, everyone)
 
         # 2. A training is computed in the tick in which it ends. The peer then sends its model.
-        due_peers = np.flatnonzero((tick_state.due_ticks <= tick) & ~is_absent)
-        training_peers = simulated_clock.remove_dropouts(due_peers)
-        blocks = _split_into_blocks(federation, training_peers)
-        trained = train_and_send(session, broadcast, blocks, tick_state.local_updates, raise_if_all_fail=False)
-        tick_state = tick_state.mark_silent(training_peers, trained.non_senders)
-        tick_state, transfers = send_messages(session, tick_state, queues, trained, due_peers, is_absent)
+        tick_state, trained, transfers = _train_due_peers(session, tick_state, refreshed, queues, simulated_clock)
         stopwatch.lap("train")
 
         # 3. Messages arrive, and peers with a full inbox merge it.
         traffic = Traffic(
             up=int(transfers.sizes.sum()) + refreshed.traffic.up,
-            down=tick_state.count_arriving_bytes(tick, is_absent) + refreshed.traffic.down,
+            down=tick_state.count_arriving_bytes(tick, refreshed.is_absent) + refreshed.traffic.down,
         )
-        tick_state = tick_state.deliver(tick, is_absent)
-        needed_counts = _count_needed_messages(federation, tick, is_sending=~is_absent & ~tick_state.is_silent)
-        merging_peers, delivery_indices = tick_state.find_full_inboxes(tick, needed_counts)
-        merged = _merge_deliveries(session, broadcast, trained, tick_state, merging_peers, delivery_indices)
-        message_ages = tick - tick_state.deliveries[delivery_indices, SENT_TICK]
+        tick_state, merges = _deliver_and_merge(session, tick_state, refreshed, trained)
         stopwatch.lap("aggregate")
 
         # 4. The new state is evaluated and committed.
-        next_tick_state = tick_state.remove_deliveries(delivery_indices).reset_local_updates(merging_peers)
         record = finish_gossip_round(
             session,
-            broadcast,
+            refreshed.broadcast,
             trained,
-            merged,
-            message_counts=MessageCounts(merged=len(delivery_indices), traffic=traffic, transfers=transfers),
-            in_flight=next_tick_state.to_tensors() | queues.to_tensors(),
-            is_away=is_absent,  # to the others, a peer that waits for its refresh is still away
-            presence=presence.after(tick, is_absent, trained.senders, refreshed.has_returned),
+            merges.peers,
+            message_counts=MessageCounts(merged=merges.message_count, traffic=traffic, transfers=transfers),
+            in_flight=tick_state.to_tensors() | queues.to_tensors(),
+            is_absent=refreshed.is_absent,
+            presence=presence.after(tick, refreshed.is_absent, trained.senders, refreshed.has_returned),
             evaluate=evaluate,
             stopwatch=stopwatch,
         )
-        staleness = float(message_ages.mean()) if len(message_ages) else None
-        merged_count = len(merging_peers) - len(merged.alone)  # those in `alone` had too few valid messages
-        return simulated_clock.commit(replace(record, staleness=staleness, merged=merged_count))
+        return simulated_clock.commit(replace(record, staleness=merges.staleness, merged=merges.peer_count))
+
+
+def _train_due_peers(
+    session: Session, tick_state: TickState, refreshed: PeersAfterRefresh, queues: LinkQueues, clock: PeerClock
+) -> tuple[TickState, PeersAfterTraining, Transfers]:
+    """Train the peers that are due, and add their messages to the state and the queues."""
+    due_peers = np.flatnonzero((tick_state.due_ticks <= session.run_state.round) & ~refreshed.is_absent)
+    training_peers = clock.remove_dropouts(due_peers)
+    blocks = _split_into_blocks(session.federation, training_peers)
+    trained = train_and_send(session, refreshed.broadcast, blocks, tick_state.local_updates, raise_if_all_fail=False)
+    after_training = tick_state.mark_silent(training_peers, trained.non_senders)
+    after_sending, transfers = send_messages(session, after_training, queues, trained, due_peers, refreshed.is_absent)
+    return after_sending, trained, transfers
+
+
+@dataclass(frozen=True)
+class _Merges:
+    """The peers after a tick, how many of them have merged how many messages, and the mean age of these in ticks."""
+
+    peers: PeersAfterMerge
+    peer_count: int
+    message_count: int
+    staleness: float | None
+
+
+def _deliver_and_merge(
+    session: Session, tick_state: TickState, refreshed: PeersAfterRefresh, trained: PeersAfterTraining
+) -> tuple[TickState, _Merges]:
+    """Deliver the messages that arrive in this tick, and merge and empty the inboxes that are then full."""
+    tick = session.run_state.round
+    delivered = tick_state.deliver(tick, refreshed.is_absent)
+    is_sending = ~refreshed.is_absent & ~delivered.is_silent
+    needed_counts = _count_needed_messages(session.federation, tick, is_sending)
+    merging_peers, delivery_indices = delivered.find_full_inboxes(tick, needed_counts)
+    merged = _merge_deliveries(session, refreshed.broadcast, trained, delivered, merging_peers, delivery_indices)
+    message_ages = tick - delivered.deliveries[delivery_indices, SENT_TICK]
+    merges = _Merges(
+        peers=merged,
+        peer_count=len(merging_peers) - len(merged.alone),  # those in `alone` had too few valid messages
+        message_count=len(delivery_indices),
+        staleness=float(message_ages.mean()) if len(message_ages) else None,
+    )
+    return delivered.remove_deliveries(delivery_indices).reset_local_updates(merging_peers), merges
 
 
 def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
@@ -148,11 +179,11 @@ def _load_tick_state(session: Session, broadcast: Broadcast) -> TickState:
 def _count_needed_messages(federation: Federation, tick: int, is_sending: Array) -> Array:
     """Return how many deliveries int64[N] fill each inbox: a share of the neighbours in is_sending bool[N]."""
     network = federation.network
-    sending_neighbours = np.asarray(network.graph(tick).in_weights @ is_sending.astype(np.float64))
+    adjacency = network.graph(tick).in_weights  # [i, j] is 1 if peer i receives from j, and otherwise 0
+    sending_neighbours = np.asarray(adjacency @ is_sending.astype(np.float64))
     # On a changing graph, a peer with too few neighbours for the rule waits for those of later ticks.
-    # `needed` is the rule's smallest inbox. Without rejected messages, it does not depend on `rows`.
-    needed_by_rule = 1 if network.static else federation.quorum(rows=0).needed
-    return count_awaited_messages(federation.experiment, sending_neighbours).clip(min=needed_by_rule)
+    minimum_inbox_size = 1 if network.static else max(1, federation.rule.minimum(federation.experiment.aggregation.f))
+    return count_awaited_messages(federation.experiment, sending_neighbours).clip(min=minimum_inbox_size)
 
 
 def _merge_deliveries(

@@ -1,7 +1,8 @@
 """Finds the stored run of a study that has the settings of a planned one, whichever version has stored it.
 
-A run's name, such as "lr=0.1-3fa9c1d2e4", ends in its id, which hashes its settings and its number of rounds. Versions
-differ in their settings and defaults, so one experiment can have several ids. `StoredRuns.match` takes three steps:
+An experiment's *identity* is the hash of its settings without the number of rounds. A run's *id* is a short hash of the
+identity and that number, and ends the run's *name*, such as "lr=0.1-3fa9c1d2e4". Versions differ in their settings and
+defaults, so one experiment can have several identities and ids. `StoredRuns.match` takes three steps:
 
 1. The planned runs get the defaults with which the study began.
 2. The *candidates* of a planned run are the stored runs with an id that any version would give it.
@@ -9,7 +10,8 @@ differ in their settings and defaults, so one experiment can have several ids. `
    they are equal, and *approximate* if they differ only in settings that the stored run lacked, or in its data reader.
 
 Suppose that a study began with `aggregation.f = 0` as the default, which is now "auto". Step 1 gives the planned runs
-f = 0, and steps 2 and 3 find their folders.
+f = 0. If that version also lacked a setting, step 2 finds the stored runs by the ids without it. In step 3, a planned
+run whose value of that setting describes what the old version did matches exactly, and any other approximately.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ class StoredRuns:
         """Return the runs with the study's defaults. One that has a match, even with fewer rounds, takes its name."""
         if not self._settings_by_name:
             return list(planned)
-        runs = [self._run_with_earlier_defaults(run) for run in planned]
+        runs = [self._run_as_stored(run) for run in planned]
         # Each planned run takes its best match that is still free.
         names: dict[int, str] = {}
         for position, name in self._find_matches(runs):
@@ -61,13 +63,13 @@ class StoredRuns:
                 names[position] = name
         return [replace(run, name=names.get(position, run.name)) for position, run in enumerate(runs)]
 
-    def _run_with_earlier_defaults(self, run: PlannedRun) -> PlannedRun:
-        """Apply `with_earlier_defaults` to a run's experiment, which may change its id and so its name."""
-        experiment = self.with_earlier_defaults(run.experiment, swept=run.point)
+    def _run_as_stored(self, run: PlannedRun) -> PlannedRun:
+        """Give a run the defaults with which the study began, which may change its id and so its name."""
+        experiment = self.experiment_as_stored(run.experiment, swept=run.point)
         run_id = compute_run_id(experiment, experiment.federation.rounds)
         return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
 
-    def with_earlier_defaults(self, experiment: Experiment, swept: Mapping[str, object]) -> Experiment:
+    def experiment_as_stored(self, experiment: Experiment, swept: Mapping[str, object]) -> Experiment:
         """Give an experiment the defaults with which the study began, except for the settings that the sweep sets."""
         if not self._earlier_defaults:
             return experiment
@@ -75,11 +77,7 @@ class StoredRuns:
         swept_keys = list(result_affecting_settings(swept))
         earlier_tables = completion.with_earlier_defaults(tables, self._earlier_defaults, chosen=swept_keys)
         changed_tables = {name: table for name, table in earlier_tables.items() if table != tables[name]}
-        result = experiment.replace(**changed_tables)
-        if "model" in changed_tables:
-            return result
-        # `replace` also fills in defaults inside an unchanged model, which would change the id.
-        return result.model_copy(update={"model": experiment.model})
+        return _replace_only(experiment, changed_tables)
 
     def _find_matches(self, runs: Sequence[PlannedRun]) -> list[tuple[int, str]]:
         """Return the pairs (position in `runs`, name of a stored run) that match, the exact ones first."""
@@ -97,24 +95,23 @@ class StoredRuns:
 
     def _continuable_round_counts(self, runs: Sequence[PlannedRun]) -> list[int]:
         """Return the numbers of rounds of the stored runs. If a sweep varies that number, no run is continued."""
-        swept_settings = [*self._index.runs.values(), *(run.point for run in runs)]
-        if any(ROUNDS_KEY in settings for settings in swept_settings):
-            return []
-        differences_from_base = self._index.unlike.values()
-        round_counts = {settings.get(ROUNDS_KEY) for settings in (self._index.base, *differences_from_base)}
-        return [round_count for round_count in round_counts if isinstance(round_count, int)]
+        swept_settings_by_name = self._index.runs
+        were_rounds_swept = any(ROUNDS_KEY in settings for settings in swept_settings_by_name.values())
+        are_rounds_swept = any(ROUNDS_KEY in run.point for run in runs)
+        return [] if were_rounds_swept or are_rounds_swept else _stored_round_counts(self._index)
 
     def _find_candidates(self, experiment: Experiment, round_counts: Sequence[int]) -> Iterator[str]:
         """Yield the stored runs with an id that any version gives the experiment, those with most rounds first."""
         tables = experiment.model_dump()
-        identities = {experiment.identity}  # an identity is the hash of the settings without the number of rounds
+        identities = {experiment.identity}
         for missing_keys in self._missing_keys_per_version:
             identities.update(stored_identities(tables, absent=missing_keys))
         rounds = experiment.federation.rounds
         shorter = [round_count for round_count in round_counts if round_count < rounds]
         for round_count in sorted([rounds, *shorter], reverse=True):
             for identity in sorted(identities):
-                yield from self._names_by_id.get(short_id(identity, round_count), ())
+                run_id = short_id(identity, round_count)
+                yield from self._names_by_id.get(run_id, ())
 
     def differing_stored_values(self, run: PlannedRun) -> Table:
         """Return {dotted key: stored value} of the settings in which a matched run differs from its folder."""
@@ -126,12 +123,25 @@ class StoredRuns:
         return {key: stored.compared_values.get(key) for key in sorted(keys)}
 
 
+def _replace_only(experiment: Experiment, tables: Table) -> Experiment:
+    """Replace these tables. `Experiment.replace` alone would also fill in the model's defaults, and change the id."""
+    result = experiment.replace(**tables)
+    return result if "model" in tables else result.model_copy(update={"model": experiment.model})
+
+
+def _stored_round_counts(index: Index) -> list[int]:
+    differences_by_run = index.unlike  # from the settings in `index.base`
+    round_counts = {settings.get(ROUNDS_KEY) for settings in (index.base, *differences_by_run.values())}
+    return [round_count for round_count in round_counts if isinstance(round_count, int)]
+
+
 def _group_names_by_id(index: Index) -> dict[str, list[str]]:
     names = defaultdict(list)
     for name in index.runs:
         _, _, run_id = name.rpartition("-")
         names[run_id].append(name)
-    for run_id, name in index.longer.items():  # runs that were continued for more rounds, and so have a second id
+    continued_names_by_id = index.longer  # a run that was continued for more rounds has a second id
+    for run_id, name in continued_names_by_id.items():
         if name in index.runs:
             names[run_id].append(name)
     return names

@@ -156,7 +156,7 @@ def _read_experiment(given: Experiment | str | Path) -> tuple[Table, str, list[s
 
 def _keeps_zero_f(folder: Path, experiment: Experiment) -> bool:
     """Return whether an unset f means 0, as it did if an earlier version began this test. Its runs are then reused."""
-    with_stored_defaults = StoredRuns(folder).with_earlier_defaults(experiment, swept={})
+    with_stored_defaults = StoredRuns(folder).experiment_as_stored(experiment, swept={})
     return not with_stored_defaults.aggregation.has_default_f  # such a test gets an explicit f = 0
 
 

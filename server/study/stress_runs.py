@@ -77,7 +77,7 @@ class CaseRunner:
         ids = []
         for seed in self.seeds:
             experiment = experiment_of(deepcopy(self.tables), where, deepcopy({**settings, SEED: seed}))
-            as_stored = stored.with_earlier_defaults(experiment, swept=settings)
+            as_stored = stored.experiment_as_stored(experiment, swept=settings)
             ids.append(compute_run_id(as_stored, experiment.federation.rounds))
         return ids
 
