@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
-from math import exp, log, log10
+from math import exp, floor, log, log10
 from typing import Any
 
 from fedgen.server.study.conditions import NO_TABLES, Point, Tables, matches
@@ -75,7 +75,18 @@ def _quantile_value(choice: Any, quantile: float) -> Any:
     else:
         value = low + quantile * (end - low)
     if is_integer:
-        return min(int(value), high)
+        return _to_integer(value, low, high)
     shared_digits = int(log10(max(abs(low), abs(high)) / (high - low)))  # the leading ones of `low` and `high`
     digits = 4 + shared_digits if shared_digits > 1 else 4
-    return float(f"{value:.{digits}g}")
+    rounded = float(f"{value:.{digits}g}")
+    return float(min(max(rounded, low), high))
+
+
+def _to_integer(value: float, low: int, high: int) -> int:
+    """Map a value in [low, high + 1) to an integer from `low` to `high`, each of which gets an interval of length 1.
+
+    Stored studies have rounded towards zero, so `floor` would change all their negative points. That rounding leaves a
+    negative `low` without an interval, and gives two to the integer nearest to zero. One of these goes to `low`.
+    """
+    is_in_spare_interval = floor(value) == min(high, -1)
+    return low if is_in_spare_interval else min(int(value), high)

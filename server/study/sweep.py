@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from numbers import Real
 from pathlib import Path
 from typing import Any, NamedTuple, Never
 
@@ -163,8 +164,7 @@ def run_sweep(
     keep_fork_server()  # it must start before custom code uses a GPU, after which this process cannot fork
     registry.search_in(options.search_path)
     sweep_table = parse_sweep(tables.get("sweep", {}), source)
-    if options.runs_at_once != "auto" and options.runs_at_once < 1:
-        raise SettingError(f'runs_at_once: expected "auto" or a number from 1, got {options.runs_at_once!r}')
+    _check_runs_at_once(options.runs_at_once)
 
     # 1. Plan the runs, and check that those which the folder already has can be kept.
     plan = _plan_part(tables, sweep_table, source, out, options)
@@ -196,6 +196,12 @@ def run_sweep(
     if interrupt.requested:
         raise StudyStopped(study)
     return study
+
+
+def _check_runs_at_once(value: object) -> None:
+    is_count = isinstance(value, Real) and float(value) >= 1
+    if not is_count and value != "auto":
+        raise SettingError(f'runs_at_once: expected "auto" or a number from 1, got {value!r}')
 
 
 class _PartPlan(NamedTuple):

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -28,7 +29,7 @@ from fedgen.server.store.file_names import REPORT, RUNS
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.overrides import override_sweep
 from fedgen.server.study.plan import plan_runs
-from fedgen.server.study.points import enumerate_points
+from fedgen.server.study.points import _quantile_value, enumerate_points
 from fedgen.server.study.study import Study
 from fedgen.server.study.sweep import sweep
 from fedgen.server.study.table import dotted_items, parse_sweep
@@ -97,6 +98,27 @@ def test_a_longer_random_search_begins_with_the_shorter_one(count: int, more: in
 def test_draws_from_a_narrow_range_are_not_rounded_into_a_few() -> None:
     drawn = {"random": {"count": 50, "training.optimizer.beta2": {"low": 0.9990, "high": 0.9999}}}
     assert len({point["training.optimizer.beta2"] for point in enumerate_points(parse_sweep(drawn, ""))}) > 40
+
+
+@pytest.mark.parametrize(("low", "high"), [(-2, 2), (-5, -2), (-3, -1), (-1, 0), (0, 3), (2, 5)])
+def test_integer_draws_are_uniform_and_change_only_to_the_lowest_value(low: int, high: int) -> None:
+    size = high - low + 1
+    quantiles = [(step + 0.5) / (10 * size) for step in range(10 * size)]
+    drawn = [_quantile_value({"low": low, "high": high}, quantile) for quantile in quantiles]
+    assert Counter(drawn) == dict.fromkeys(range(low, high + 1), 10)
+    released = [min(int(low + quantile * size), high) for quantile in quantiles]
+    assert all(now in (before, low) for now, before in zip(drawn, released, strict=True))
+
+
+def test_rounded_draws_stay_in_their_range() -> None:
+    drawn = [_quantile_value({"low": 0.12341, "high": 0.98769}, quantile) for quantile in (0.0, 0.25, 0.999999)]
+    assert drawn == [0.12341, 0.3395, 0.98769]
+
+
+@pytest.mark.parametrize("value", ["4", None, 0])
+def test_an_invalid_runs_at_once_is_refused(value: Any, tmp_path: Path) -> None:
+    with pytest.raises(SettingError, match=f"runs_at_once.*{value!r}"):
+        sweep(Experiment(**SMALL), out=tmp_path / "study", seeds=1, runs_at_once=value, progress=False)
 
 
 def test_run_folder_names_distinguish_their_values() -> None:
