@@ -6,7 +6,7 @@ The number of concurrent runs is limited by the head's memory, the nodes' memory
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 from types import ModuleType
 from typing import Any
@@ -69,11 +69,12 @@ def measure_run(experiment: Experiment) -> RunSize | None:
         nodes = _worker_nodes(connection.ray) or [Node.of(connection.ray.nodes()[0], workers=1)]
     finally:
         disconnect(connection)
-    head_bytes, bytes_on_nodes = _bytes_of_run(experiment, nodes[0])
+    workers = 1 if runtime.workers == "auto" else runtime.workers
+    head_bytes, bytes_on_nodes = _bytes_of_run(experiment, _spread_workers(workers, nodes))
     free_bytes = available_bytes() or nodes[0].memory_bytes
     return RunSize(
         address=runtime.address,
-        workers=1 if runtime.workers == "auto" else runtime.workers,
+        workers=workers,
         cpus=experiment.training.threads,
         workers_per_gpu=workers_per_gpu(experiment),
         bytes_on_nodes=bytes_on_nodes,
@@ -137,22 +138,32 @@ def _worker_nodes(ray: ModuleType) -> list[Node]:
     return [Node.of(entry, workers=1) for entry in ray.nodes() if entry["Alive"] and entry["Resources"].get("CPU")]
 
 
-def _bytes_of_run(experiment: Experiment, node: Node) -> tuple[int, int]:
-    """Estimate the memory of a run's coordinator, and of its share of the cluster if it has one worker."""
+def _spread_workers(workers: int, nodes: list[Node]) -> list[Node]:
+    """Return the nodes of a run whose workers are spread evenly, which takes the most memory."""
+    per_node, remainder = divmod(workers, len(nodes))
+    counts = [per_node + 1] * remainder + [per_node] * (len(nodes) - remainder)
+    return [replace(node, workers=count) for node, count in zip(nodes, counts, strict=True) if count]
+
+
+def _bytes_of_run(experiment: Experiment, nodes: list[Node]) -> tuple[int, int]:
+    """Estimate the memory of a run's coordinator, and what the run takes on these nodes together."""
+    workers = sum(node.workers for node in nodes)
     # Only sizes are needed, so skip the trial forward pass of a custom model, which may need a GPU.
     probe = ProbeResult.without_trial(note="") if custom_model_keys(experiment) else None
     federation = Federation(experiment, probe=probe, on_host=True)
     if federation.method_traits.own_server:  # a Flower app, whose data and model are unknown
-        return PROCESS_BYTES, PROCESS_BYTES
+        return PROCESS_BYTES, workers * PROCESS_BYTES
     state = loop_of(experiment).initial_handles(federation)  # the coordinator's tensors by name
     state_bytes = sum(tensor.nbytes for tensor in state.values())
     client_bytes = _client_bytes(federation, experiment.data.clients)
     on_head = PROCESS_BYTES + federation.data.dataset_bytes + STATE_COPIES * state_bytes + client_bytes
 
     first_round = -federation.method.setup_rounds  # setup rounds have negative numbers
-    needs = needs_of(federation, state, first_round, [node])
-    in_object_store = needs.per_node + needs.spread  # what every node holds, and what is divided among them
-    return on_head, max(1, needs.per_worker + in_object_store)
+    needs = needs_of(federation, state, first_round, nodes)
+    in_object_store = (
+        len(nodes) * needs.per_node + needs.spread
+    )  # what every node holds, and what is divided among them
+    return on_head, max(1, workers * needs.per_worker + in_object_store)
 
 
 def _client_bytes(federation: Federation, clients: int) -> int:

@@ -1,0 +1,31 @@
+"""The memory that a study expects one run to take on a cluster."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from fedgen import Experiment
+from fedgen.server.memory_plan.cluster_plan import Needs
+from fedgen.server.study import capacity
+
+
+@pytest.mark.parametrize(("workers", "nodes", "expected_bytes"), [(1, 3, 111), (2, 3, 221), (5, 2, 521)])
+def test_a_run_takes_memory_for_each_of_its_workers_and_nodes(
+    workers: int, nodes: int, expected_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection = Mock()
+    connection.ray.cluster_resources.return_value = {}
+    connection.ray.nodes.return_value = [
+        {"NodeID": str(number), "NodeManagerAddress": "", "Alive": True, "Resources": {"CPU": 4}}
+        for number in range(nodes)
+    ]
+    needs = Needs(per_worker=100, per_node=10, spread=1, node_link=0, coordinator_link=0)
+    monkeypatch.setattr(capacity, "connect", Mock(return_value=connection))
+    monkeypatch.setattr(capacity, "disconnect", Mock())
+    monkeypatch.setattr(capacity, "needs_of", Mock(return_value=needs))
+    data = {"dataset": "digits", "clients": 6, "partition": "iid"}
+    size = capacity.measure_run(Experiment(data=data, model={"name": "logistic"}, runtime={"workers": workers}))
+    assert size is not None
+    assert size.bytes_on_nodes == expected_bytes
