@@ -102,8 +102,11 @@ def _reads_ahead(model: Model, dataset: Dataset) -> bool:
     altered = _first_outputs(model, altered_x, count=half)
     if altered is None or half == 0:  # the module rejects the changed tokens, or there is nothing to compare
         return False
-    largest_change = float((original - altered).abs().max())
-    return largest_change > 1e-4 * float(original.abs().max())
+    is_finite = original.isfinite() & altered.isfinite()  # a model may rule out a token with a logit of -inf
+    if not is_finite.any():
+        return False
+    largest_change = float((original - altered)[is_finite].abs().max())
+    return largest_change > 1e-4 * float(original[is_finite].abs().max())
 
 
 def _first_outputs(model: Model, x: Tensor, count: int) -> Tensor | None:

@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 
 from fedgen import Experiment
+from fedgen.diagnostics.causality import check_causal
 from fedgen.errors import SettingError
+from fedgen.federation import Federation
 from fedgen.server.run.loops import check_federation
 
 MODULE = """
@@ -24,6 +26,10 @@ class Reader(nn.Module):
 
     def forward(self, x):
         return self.head(self.inner(self.tokens(x))[0])
+
+class Masking(Reader):
+    def forward(self, x):
+        return nn.functional.pad(super().forward(x)[..., :-1], (0, 1), value=float("-inf"))
 """
 
 Make = Callable[..., Experiment]
@@ -52,6 +58,16 @@ def test_a_non_causal_module_is_refused_only_for_a_new_run_on_next_tokens(experi
     check_federation(experiment(both_ways=True))
     check_federation(experiment(), begins=True)
     check_federation(experiment(np.arange(120).reshape(20, 6) % 8, both_ways=True), begins=True)
+
+
+def test_an_infinite_logit_does_not_hide_that_a_module_reads_ahead(experiment: Make) -> None:
+    def check(both_ways: bool) -> None:
+        federation = Federation(experiment(name="own_reader:Masking", both_ways=both_ways))
+        check_causal(federation.experiment, federation.learner.model, federation.dataset)
+
+    check(both_ways=False)
+    with pytest.raises(SettingError, match="not causal"):
+        check(both_ways=True)
 
 
 @pytest.mark.parametrize("subset", ["lora", "biases"])
