@@ -191,17 +191,20 @@ def _data_encoder(experiment: Experiment) -> Choice | None:
 
 
 def list_hub_models(experiment: Experiment) -> Iterator[HubSnapshot]:
-    """Yield each pretrained model of a pinned experiment once."""
+    """Yield each revision of a pretrained model in a pinned experiment once."""
     params = experiment.data.dataset.params
-    revisions = {experiment.model.name: experiment.model.params.get("revision")}
+    uses = [(experiment.model.name, experiment.model.params.get("revision"))]
     for key in PREPROCESSOR_KEYS:
         if key in params and "revision" in params:
-            revisions[str(params[key])] = params["revision"]
+            uses.append((str(params[key]), params["revision"]))
     for encoder in filter(None, [_evaluation_encoder(experiment), _data_encoder(experiment)]):
-        revisions[encoder.name] = encoder.params["revision"]
-    for name, revision in revisions.items():
+        uses.append((encoder.name, encoder.params["revision"]))
+    for name, last_revision in dict(uses).items():
         if registry.is_pretrained(name):
-            yield HubSnapshot.of(name, revision)
+            others = {revision for used_name, revision in uses if used_name == name} - {last_revision}
+            # A study keeps one commit for each name, which is the one that comes last.
+            for revision in [*sorted(others, key=str), last_revision]:
+                yield HubSnapshot.of(name, revision)
 
 
 def pretrained_record(experiment: Experiment) -> dict[str, Json]:

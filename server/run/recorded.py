@@ -307,21 +307,29 @@ class Recorded:
                 f"data.dataset {federation.dataset.name!r} has changed since this run began (its hash differs); "
                 "restore the data or start a new run"
             )
-        now = {model.name: model.weights for model in list_hub_models(federation.experiment)}
-        for model in get(self.environment, "pretrained.models", []):
-            weights = now.get(model["name"], {})
-            shared = weights.keys() & model["sha256"].keys()  # a cache may hold other copies, which are not loaded
-            if any(weights[file] != model["sha256"][file] for file in shared) or (model["sha256"] and not shared):
-                raise SettingError(
-                    f"the weights of {model['name']!r} are not those with which this run began (their hash differs); "
-                    "restore them, or start a new run"
-                )
+        _check_pretrained_weights(get(self.environment, "pretrained.models", []), federation.experiment)
         if federation.experiment.federation.mode != "gossip":
             return
         if federation.network.graph(0).sha256 != read_object(self.folder / file_names.NETWORK).get("sha256"):
             raise SettingError(
                 f"gossip.topology {federation.network.name!r} has changed since this run began (its hash differs); "
                 f"restore its file or {self.folder / file_names.NETWORK}, or start a new run"
+            )
+
+
+def _check_pretrained_weights(records: list[Table], experiment: Experiment) -> None:
+    """Raise SettingError unless the experiment's pretrained models have the recorded weights."""
+    weights_by_commit = {(model.name, model.revision): model.weights for model in list_hub_models(experiment)}
+    # An encoder's revision may be a branch, which can move to another commit with the same weights.
+    weights_by_name = {name: weights for (name, _), weights in weights_by_commit.items()}
+    for record in records:
+        name, hashes = record["name"], record["sha256"]
+        weights = weights_by_commit.get((name, record["revision"]), weights_by_name.get(name, {}))
+        shared = weights.keys() & hashes.keys()  # a cache may hold other copies, which are not loaded
+        if any(weights[file] != hashes[file] for file in shared) or (hashes and not shared):
+            raise SettingError(
+                f"the weights of {name!r} are not those with which this run began (their hash differs); "
+                "restore them, or start a new run"
             )
 
 

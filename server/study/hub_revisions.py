@@ -37,8 +37,8 @@ class HubRevisions:
                 self._commits[key] = dataset_revision(dataset.name, None)
         is_pinned_by_user = experiment.model.params.get("revision") or experiment.data.dataset.params.get("revision")
         if not is_pinned_by_user:
-            for model in list_hub_models(self.pin(experiment)):
-                self._commits.setdefault(model.name, model.revision)
+            commits = {model.name: model.revision for model in list_hub_models(self.pin(experiment))}
+            self._commits = commits | self._commits
 
 
 def _read_revisions(index: Index) -> dict[str, str]:
