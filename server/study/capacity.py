@@ -160,9 +160,8 @@ def _bytes_of_run(experiment: Experiment, nodes: list[Node]) -> tuple[int, int]:
 
     first_round = -federation.method.setup_rounds  # setup rounds have negative numbers
     needs = needs_of(federation, state, first_round, nodes)
-    in_object_store = (
-        len(nodes) * needs.per_node + needs.spread
-    )  # what every node holds, and what is divided among them
+    # What every node holds, and what is divided among them.
+    in_object_store = len(nodes) * needs.per_node + needs.spread
     return on_head, max(1, workers * needs.per_worker + in_object_store)
 
 
