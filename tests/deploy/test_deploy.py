@@ -122,7 +122,10 @@ def test_a_gateway_shows_when_a_run_has_pushed_and_deletes_it_on_request(
         for name in ("push_time_seconds", "fedgen_running", "fedgen_memory_bytes"):
             assert f'{name}{{instance="",job="fedgen",run="first"}}' in page()
         with urlopen(Request(f"http://{address}/metrics/job/fedgen/run/first", method="DELETE"), timeout=5):
-            assert 'run="first"' not in page()
+            deadline = time.monotonic() + 30  # the gateway only queues a deletion
+            while 'run="first"' in page():
+                assert time.monotonic() < deadline, "the run was not deleted"
+                time.sleep(0.1)
     finally:
         gateway.kill()
         gateway.wait()
