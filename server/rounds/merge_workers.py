@@ -73,7 +73,7 @@ def _merge_on_nodes(
     own_models = inputs.own
     row_bytes = own_models.nbytes // len(own_models)
     plans = session.peer_storage.make_plans(dict(enumerate(blocks)), row_bytes)
-    sender = _PlanSender(session, inputs, blocks, all_inboxes, Paging.of(blocks, row_bytes))
+    sender = _MergeSender(session, inputs, blocks, all_inboxes, Paging.of(blocks, row_bytes))
     results_by_block = run_plans_by_block(plans, sender.send)  # sends the blocks of a failed plan again, one by one
     for _, result in sorted(results_by_block.items()):
         if isinstance(result, BlockFailure):
@@ -84,7 +84,7 @@ def _merge_on_nodes(
 
 
 @dataclass(frozen=True)
-class _PlanSender:
+class _MergeSender:
     """Sends plans to the nodes of their peers. `paging` says how the workers cut the merged rows into pages."""
 
     session: Session
