@@ -241,7 +241,7 @@ def test_a_run_keeps_its_commit_and_runs_no_code_of_the_data_set(save, tmp_path)
 def test_a_study_finds_the_size_of_its_images_once(save, tmp_path, monkeypatch):
     pytest.importorskip("transformers")
     scans = []
-    monkeypatch.setattr(HubImages, "size_within", lambda images, *_: scans.append(images) or (6, 6))
+    monkeypatch.setattr(HubImages, "size_within", lambda images, folder, largest: scans.append(images) or (6, 6))
     dataset = {"name": "encoded", "dataset": save({"train": THREE * 5}), "encoder": str(save_models(tmp_path) / "vit")}
     data = {"dataset": dataset, "clients": 2, "partition": "iid"}
     experiment = Experiment(data=data, runtime={"data_dir": str(tmp_path)}, **SMALL)

@@ -72,7 +72,10 @@ def test_methods_run_on_the_gpu(method: str, on_both: Both) -> None:
     declared = registry.declared_class("method", method)
     model = gan if declared.traits.alternating else {"name": "mlp", "hidden": [8], "norm": "layer"}
     local = {"wrappers": ["worker_momentum"]} if declared.traits.gradients else {"steps": None}
-    on_both(model=model, training={"method": method, **({} if method == "local" else local)})  # which sends nothing
+    if method in ("local", "exact_diffusion"):  # which refuse that wrapper
+        local = {}
+    mode = "gossip" if method == "exact_diffusion" else "star"
+    on_both(model=model, training={"method": method, **local}, federation={"mode": mode})
 
 
 @pytest.mark.extra

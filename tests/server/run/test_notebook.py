@@ -304,7 +304,9 @@ def test_a_notebook_defines_custom_components_and_can_be_interrupted(tmp_path: P
     printed = [output.text for output in cells[2].outputs if output.output_type == "stream" and output.name == "stdout"]
     assert printed == ["True\n"], cells[2].outputs
     assert "class Net" in (tmp_path / "ray" / "main_code.py").read_text()
-    progress, states = cells[3].outputs
+    warnings = [output for output in cells[3].outputs if output.get("name") == "stderr"]
+    assert all(line.startswith("warning: ") for output in warnings for line in output.text.splitlines())
+    progress, states = (output for output in cells[3].outputs if output not in warnings)
     assert "2/2 runs in" in progress.data["text/html"]
     assert states.text == "['completed', 'completed']\n"
     assert all("class Net" in path.read_text() for path in tmp_path.glob("study/runs/*/main_code.py"))
