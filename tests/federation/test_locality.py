@@ -156,9 +156,14 @@ def run_rounds(federation: Federation, pool: SerialPool, folder: Path) -> Played
     loop = loop_of(federation.experiment)
     run_state = RunState(-federation.method.setup_rounds, loop.initial_state(federation))
     session = Session(federation, pool, run_state, Journal(folder))
+    needs_all_samples = federation.method.state_evaluator() is not None
     metrics = []
     while run_state.round < federation.experiment.federation.rounds:
-        metrics.append(dict(loop.run_round(session, evaluate=federation.method.state_evaluator() is None).metrics))
+        record = loop.run_round(session, evaluate=not needs_all_samples)
+        if record.evaluated and needs_all_samples:  # the last round is always evaluated
+            metrics.append({name: value for name, value in record.metrics.items() if name.startswith("train_")})
+        else:
+            metrics.append(dict(record.metrics))
     session.journal.close()
     return run_state.tensors(), metrics
 
