@@ -288,7 +288,8 @@ TABLE: tuple[Combination, ...] = (
         (method("fedrep"), feature("a model that does not train its last layer and another one", lambda s: not (
             0 < len(_inner_method(s).own_names()) < len(s.built("learner").model.parameters.shapes))),
          "it keeps the last layer with each client and shares those before it, and both must be trained",
-         'choose a model with several layers, such as "mlp", and model.trained = "all"'),
+         'choose a model with several layers, such as "mlp", and model.trained = "all"; if a custom module uses all '
+         "its layers side by side, name one in model.head"),
         (part_is("training.wrappers", "worker_momentum"), f.NO_GRADIENTS,
          "it averages weight updates, and clients of this method send none", "leave it out"),
         (f.NO_GRADIENTS, feature("an engine for gradients", lambda s: (
