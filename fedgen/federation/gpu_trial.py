@@ -6,6 +6,7 @@ on the *host*, its CPU, with all CUDA calls redirected. If that fails because of
 
 from __future__ import annotations
 
+import gc
 import re
 import warnings
 from collections.abc import Iterator
@@ -81,6 +82,7 @@ def probe_for_gpu(experiment: Experiment, dataset: Dataset, streams: Streams) ->
         return _probe_on_host(experiment, dataset, streams, keys)
     with _comparable_kernels(), gpu_errors():
         probe = _probe(experiment, dataset, streams, device_of(experiment.training.device))
+    gc.collect()  # the model of the trial has reference cycles, and would stay on the GPU beside the next one
     release_gpu_memory()
     return probe
 
