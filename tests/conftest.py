@@ -27,6 +27,7 @@ from bug_log import ADVICE, BugLog
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 from paths import ROOT
+from seeded_tests import seeded_randomness
 
 from fedgen import registry
 from fedgen.custom.bugs import BUG_LOG
@@ -151,6 +152,20 @@ def pytest_collection_finish() -> None:
     """Exempt the imported modules and the collected tests from every later garbage collection."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup() -> Generator[None]:
+    """Seed the fixtures, with a seed that tests do not choose themselves."""
+    with seeded_randomness(1_000_001):
+        yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None]:
+    """Seed the test apart from its fixtures, which an earlier test may have set up."""
+    with seeded_randomness(1_000_002):
+        yield
 
 
 SHARED_RAY: list[ExitStack] = []
