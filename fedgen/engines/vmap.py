@@ -73,7 +73,10 @@ def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordi
 
     def write(step: LockstepStep) -> Tensor:
         if objective.term and not step.real.all():  # padding would enter the term's statistics of the batch
-            return torch.cat([write(part) for part in step.without_padding()])
+            return torch.cat([write_at_once(part) for part in step.without_padding()])
+        return write_at_once(step)
+
+    def write_at_once(step: LockstepStep) -> Tensor:
         if model.device != HOST:  # zeros may be no valid sample, and a kernel's assertion would end the process's GPU
             step = step.padded_with_first()
         rows = step.rows[:1] if step.common else step.rows

@@ -9,6 +9,7 @@ from on_gpus import completed, events, python
 from torch import nn
 
 import fedgen
+from fedgen.machine.memory import without_garbage_collection
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
 from fedgen.server.run.memory_report import WORKSPACE_BYTES
@@ -87,6 +88,13 @@ def test_the_plan_is_within_a_quarter_of_the_allocated_peak(name, large, run_in,
     allocated = torch.cuda.max_memory_allocated() - before
     print(f"planned {planned_mb} MB, allocated {allocated / 1e6:.0f} MB")  # for docs/benchmarks/gpu.md, with -rP
     assert 0.75 * allocated - WORKSPACE_BYTES <= 1e6 * float(planned_mb) <= 1.25 * allocated
+
+
+def test_a_finished_run_frees_its_cuda_graphs_without_a_garbage_collection(large, run_in, empty_gpu):
+    with without_garbage_collection():
+        run_in(large(data={"clients": 4}))
+        torch._C._cuda_clearCublasWorkspaces()
+        assert torch.cuda.memory_allocated() - empty_gpu < 2e6  # the model has 4.5 MB
 
 
 def memory_notes(result):
