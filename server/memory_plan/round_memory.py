@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
-from math import ceil, log, log2, sqrt
+from math import ceil, log, log2, prod, sqrt
 
 import numpy as np
 import torch
@@ -248,12 +248,10 @@ class WorkerMemory:
         federation, block, model = self.federation, self._block, self._model
         experiment, size = federation.experiment, federation.learner.model.parameters.size
         largest = int(federation.counts.max())
-        batches = self._cohort * federation.learner.trainer.noisy_steps * max(1, experiment.federation.rounds)
-        widest = noisy.rate * largest + sqrt(2 * log(batches) * noisy.rate * (1 - noisy.rate) * largest)  # about
-        clients, width = computed_at_once(block, min(largest, ceil(widest)), size)
+        samples = self._sample_gradients_at_once(noisy)
         batch = min(experiment.training.micro_batch_size or experiment.training.batch_size, largest)
-        activations = self.passes.step_bytes * clients * width / batch if self.passes else 0
-        gradients = 4 * clients * width * size
+        activations = self.passes.step_bytes * samples / batch if self.passes else 0
+        gradients = 4 * samples * size
         held = _parts(block=block * (model * (3 + 2 * optimizer_rows(federation)) + 2 * self._kept))
         tries = min(block * size, GPU_TRIES) if self._on_gpu and not noisy.repeatable else 0
         return [
@@ -261,6 +259,20 @@ class WorkerMemory:
             held + _parts(sample_gradients=(3 if self._on_gpu else 2) * gradients),
             held + _parts(noise=max(8 * block * size + BYTES_PER_TRY * tries, 3 * 8 * block * size)),
         ]
+
+    def _sample_gradients_at_once(self, noisy: PrivateSteps) -> int:
+        """Return the most gradients that DP-SGD holds, over the batch sizes that Poisson sampling is likely to draw.
+
+        The largest batch need not hold the most, because smaller ones leave room for more clients at once.
+        """
+        federation, learner = self.federation, self.federation.learner
+        smallest, largest = int(federation.counts.min()), int(federation.counts.max())
+        batches = self._cohort * learner.trainer.noisy_steps * max(1, federation.experiment.federation.rounds)
+        spread = sqrt(2 * log(batches) * noisy.rate * (1 - noisy.rate) * largest)
+        narrowest = max(1, ceil(noisy.rate * smallest - spread))
+        widest = min(largest, ceil(noisy.rate * largest + spread))
+        size = learner.model.parameters.size
+        return max(prod(computed_at_once(self._block, width, size)) for width in range(narrowest, widest + 1))
 
     def _evaluation(self, models: int) -> Parts:
         """Plain dense networks are evaluated several at a time."""

@@ -1,6 +1,7 @@
 """The memory plan against the peak of the mock GPU, the host's refusal, and the advice when memory runs out."""
 
 import re
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -13,9 +14,11 @@ from tracer import Tracer
 from fedgen import Observer, RunFailed, SettingError, run
 from fedgen.federation import Federation
 from fedgen.machine.device import OutOfMemory
+from fedgen.privacy import dp_sgd
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
 from fedgen.server.memory_plan.cluster_plan import check_needs
+from fedgen.server.memory_plan.round_memory import Use, WorkerMemory, assumed_broadcast
 from fedgen.server.pools.pool import Node
 from fedgen.server.run.loops import loop_of
 from fedgen.server.run.memory_report import with_memory_advice
@@ -86,6 +89,20 @@ def test_client_state_beyond_the_hosts_memory_is_refused(device):
     check_needs(federation, state, 0, [Node(name, name, 1, state_bytes, 0) for name in "ab"])
     with pytest.raises(SettingError, match="node a needs at least"):
         check_needs(federation, state, 0, [Node(name, name, 1, state_bytes // 2, 0) for name in "ab"])
+
+
+def test_the_plan_of_dp_sgd_covers_narrow_batches_of_which_more_fit_at_once(tiny, run_in, monkeypatch):
+    """With room for 150 gradients, two batches of up to 75 samples are computed at once, but a wider one alone."""
+    chosen = tiny(
+        data={"clients": 4}, training={"batch_size": 64, "steps": 4}, privacy={"epsilon": 5.0, "unit": "sample"}
+    )
+    federation = Federation(chosen)
+    monkeypatch.setattr(dp_sgd, "MOST_NUMBERS", 150 * federation.learner.model.parameters.size)
+    planned = WorkerMemory(federation, {}, assumed_broadcast(federation), workers=0).device()
+    with patch.object(dp_sgd, "clipping_factors", wraps=dp_sgd.clipping_factors) as clipping:
+        run_in(chosen)
+    largest_bytes = max(call.args[0].nbytes for call in clipping.call_args_list)
+    assert planned[Use.SAMPLE_GRADIENTS] == pytest.approx(2 * largest_bytes, rel=0.1)  # the CPU holds two copies
 
 
 NO_HOST_MEMORY = RuntimeError("DefaultCPUAllocator: can't allocate memory")
