@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.notes import WarningNote
 from fedgen.custom.module_copy import describe_dropped_hooks
@@ -20,6 +21,7 @@ from fedgen.federation.custom_training import load_fit
 from fedgen.federation.head import trace_head
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.machine.generator import isolated_rng
+from fedgen.methods.fedrep import FedRep
 from fedgen.models.custom_task import TaskModel
 from fedgen.settings.conditions import uses_custom_head
 from fedgen.settings.sections import ModelSection, TrainingSection
@@ -58,7 +60,10 @@ def module_notes(federation: Federation) -> list[str]:
 def _legacy_head_note(federation: Federation) -> str:
     """Warn if a stored run has taken another layer for the head than a new run would."""
     experiment = federation.experiment
-    if experiment.model.head != "legacy" or not uses_custom_head(experiment.model_dump()):
+    if experiment.model.head != "legacy":
+        return ""
+    method_class = registry.declared_class("method", experiment.training.method.name)
+    if not (uses_custom_head(experiment.model_dump()) or issubclass(method_class, FedRep)):
         return ""
     try:
         with isolated_rng():

@@ -99,6 +99,7 @@ def _build_last_layer_finder(
         weightless=is_pretrained(experiment.model),  # its trial needs only the shapes of the weights
         with_autograd=has_gradients,
         choose=head_finder(experiment, example_data),
+        is_legacy=experiment.model.head == "legacy",
     )
 
 

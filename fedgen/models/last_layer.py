@@ -12,6 +12,7 @@ from torch.autograd.graph import Node
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
+from fedgen.custom.module_copy import deep_copy
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.stand_ins import fake_copy
@@ -27,6 +28,7 @@ class LastLayer:
     """Finds the last layer by running the first module on x[b, ...]; if `weightless`, on fake tensors.
 
     Without x, it is the layer that the module creates last. `choose` takes precedence, unless it finds nothing.
+    With `is_legacy`, the trial misses layers that are called through closures, as the tensors of stored runs require.
     """
 
     x: Tensor | None
@@ -34,12 +36,14 @@ class LastLayer:
     weightless: bool = False
     with_autograd: bool = True
     choose: FindLastLayer | None = None
+    is_legacy: bool = False
 
     def __call__(self, module: nn.Module) -> set[str]:
         if not self.names and self.choose is not None:
             self.names = self.choose(module)
         if not self.names:
-            copy = fake_copy if self.weightless else deepcopy
+            copy_with_weights = deepcopy if self.is_legacy else deep_copy
+            copy = fake_copy if self.weightless else copy_with_weights
             found = _vocabulary_layer(module) or _trace_output(module, self.x, copy, self.with_autograd)
             self.names = found or made_last(module)
         return self.names

@@ -10,6 +10,7 @@ from typing import Any
 
 from fedgen.basics.published_names import is_pretrained
 from fedgen.files.keys import get
+from fedgen.settings.stored_parts import read_parts
 
 Tables = Mapping[str, Any]
 
@@ -18,6 +19,9 @@ WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10
 
 WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
 """Models whose outputs mean the same whether or not a trial checks them."""
+
+WITH_KNOWN_HEAD = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
+"""Models whose head every version has found. A model that a user has registered is not among them."""
 
 FEW_CLIENTS = 14
 """The largest number of clients of which a tenth rounds to one."""
@@ -55,10 +59,20 @@ def has_custom_model(tables: Tables) -> bool:
     return _is_custom(tables, "model")
 
 
+def _has_known_head(tables: Tables) -> bool:
+    return get(tables, "model.name", "mlp") in WITH_KNOWN_HEAD or has_pretrained_model(tables)
+
+
 def uses_custom_head(tables: Tables) -> bool:
-    """Return whether the last layer of a custom module decides what is trained or sent."""
+    """Return whether the last layer of a user's module, registered or not, decides what is trained or sent."""
     has_subset = get(tables, "model.trained.name", "all") not in ("all", "names")
-    return has_custom_model(tables) and (has_subset or get(tables, "training.method.name") == "fedrep")
+    return not _has_known_head(tables) and (has_subset or get(tables, "training.method.name") == "fedrep")
+
+
+def may_use_custom_head(tables: Tables) -> bool:
+    """Like `uses_custom_head`, but also count a user's method, which may be a subclass of FedRep."""
+    is_builtin_method = get(tables, "training.method.name", "sgd") in read_parts()["types"]["method"]
+    return uses_custom_head(tables) or not (is_builtin_method or _has_known_head(tables))
 
 
 def has_custom_dataset(tables: Tables) -> bool:

@@ -235,7 +235,7 @@ class ModelSection(Choice):
     trained: Annotated[Choice, PartKind("subset", "all")] = _component(
         "all", "parameters that are trained; the others are frozen"
     )
-    head: Annotated[str | TensorNames, Since("0.5", before="legacy", where=conditions.uses_custom_head)] = Field(
+    head: Annotated[str | TensorNames, Since("0.5", before="legacy", where=conditions.may_use_custom_head)] = Field(
         "auto", description="name of the last layer, for `trained` and FedRep; auto: the one that is used last"
     )
     frozen_dropout: bool | None = Field(

@@ -6,8 +6,11 @@ import pytest
 from torch import Tensor, nn
 from torch.nn.utils import prune
 
-from fedgen import Experiment
+from fedgen import Experiment, registry
+from fedgen.diagnostics.module_notes import module_notes
 from fedgen.federation import Federation
+from fedgen.methods.fedrep import FedRep
+from fedgen.settings.completion import complete
 
 
 def pruned_network() -> nn.Module:
@@ -41,3 +44,22 @@ def test_the_legacy_head_stays_the_layer_that_stored_runs_have_trained() -> None
     model = {"name": f"{__name__}:NetworkWithClosure", "trained": "head", "head": "legacy"}
     experiment = Experiment(data={"dataset": "digits", "clients": 2}, model=model)
     assert set(Federation(experiment).learner.model.parameters.shapes) == {"body.weight", "body.bias"}
+
+
+class CustomFedRep(FedRep):
+    """A method whose name does not show that it uses the head."""
+
+
+@pytest.mark.parametrize("method", ["fedrep", f"{__name__}:CustomFedRep"], ids=["built-in", "custom"])
+def test_a_registered_model_gets_its_head_and_a_stored_run_keeps_its_own(
+    method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(registry._MEMBERS["model"], "with_closure", NetworkWithClosure)
+    experiment = Experiment(data={"dataset": "digits", "clients": 2}, model="with_closure", training={"method": method})
+    assert Federation(experiment).learner.model.last_layer == {"head.weight", "head.bias"}
+
+    tables = experiment.model_dump()
+    del tables["model"]["head"]  # as version 0.4 stored them
+    stored = Federation(Experiment(**complete(tables)))
+    assert any("head.weight" in note for note in module_notes(stored))
+    assert stored.learner.model.last_layer == {"body.weight", "body.bias"}
