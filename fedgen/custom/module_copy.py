@@ -34,6 +34,9 @@ from fedgen.machine.generator import own_global_generators
 
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
+DROPPED_HOOKS = "_fedgen_hook_warning"
+"""The attribute in which a copy keeps the warning about the hooks of its original."""
+
 
 def deep_copy(module: ModuleT, prepared_copies: Mapping[int, object] | None = None) -> ModuleT:
     """Copy a module like `deepcopy`, but also computed tensors, gradient hooks, and closures over its layers.
@@ -65,23 +68,25 @@ def _copy_special_attributes(module: nn.Module) -> dict[int, Any]:
 
 
 def describe_dropped_hooks(module: nn.Module) -> str:
-    """Return a warning if parameters have post-accumulate hooks, or else "".
+    """Return a warning if parameters have post-accumulate hooks, or `record_dropped_hooks` found some, or else "".
 
     No copy gets them, as they often step an optimiser of the original parameter.
     """
     names = [name for name, parameter in module.named_parameters() if parameter._post_accumulate_grad_hooks]
     if not names:
-        return ""
+        recorded = [vars(layer)[DROPPED_HOOKS] for layer in module.modules() if DROPPED_HOOKS in vars(layer)]
+        return WarningNote(recorded[0]) if recorded else ""
     return WarningNote(
         f"training may skip the hooks from register_post_accumulate_grad_hook, such as that of {names[0]!r}, because "
         "copies of the module lack them; to change a gradient, use register_hook"
     )
 
 
-def warn_of_dropped_hooks(module: nn.Module) -> None:
-    """Give that warning at once, for a module of which a run will see only copies."""
-    if warning := describe_dropped_hooks(module):
-        warnings.warn(str(warning), stacklevel=2)
+def record_dropped_hooks(original: nn.Module, copy: nn.Module) -> nn.Module:
+    """Return the copy with that warning attached, for a run that never sees the original."""
+    if warning := describe_dropped_hooks(original):
+        vars(copy)[DROPPED_HOOKS] = str(warning)
+    return copy
 
 
 def _copy_gradient_hooks(module: nn.Module, copies: dict[int, Any]) -> None:
@@ -140,7 +145,7 @@ def unshared(make: Callable[[], object]) -> object:
     with own_global_generators():
         second = make()
     is_shared = isinstance(second, nn.Module) and _parameter_ids(second) & _parameter_ids(module)
-    return _copy_to_host(module) if is_shared else module
+    return record_dropped_hooks(module, _copy_to_host(module)) if is_shared else module
 
 
 def _parameter_ids(module: nn.Module) -> set[int]:
@@ -154,6 +159,8 @@ def snapshot(module: nn.Module) -> nn.Module:
     """
     check_supported(module)
     refuse_exported(module)
+    if warning := describe_dropped_hooks(module):  # recording it would change the hash of the copy
+        warnings.warn(str(warning), stacklevel=2)
     copy = _copy_to_host(module)
     if is_hugging_face(module):
         remember_gpu_weights(module)  # so that training can share their memory, if they are frozen
@@ -161,7 +168,6 @@ def snapshot(module: nn.Module) -> nn.Module:
 
 
 def _copy_to_host(module: nn.Module) -> nn.Module:
-    warn_of_dropped_hooks(module)
     try:
         # `deepcopy` would duplicate the weights on their GPU, which may lack the room for those of a large model.
         large_weights = [*module.parameters()] if contains_hugging_face(module) else []

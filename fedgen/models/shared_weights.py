@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.custom.module_copy import warn_of_dropped_hooks
+from fedgen.custom.module_copy import record_dropped_hooks
 from fedgen.custom.weight_copies import converted_weights, has_layer_from_package, is_from_package, to_device_once
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import generator_state, isolated_rng, seed_rng
@@ -36,9 +36,9 @@ class SharedWeights:
             before = generator_state(HOST)
             module = self._make()
             self._is_random = generator_state(HOST) != before
-        warn_of_dropped_hooks(module)
         trained = [weight for weight in module.parameters() if weight.requires_grad]
-        return copy_module(module, converted_weights(module, trained, Tensor.cpu))
+        copy = copy_module(module, converted_weights(module, trained, Tensor.cpu))
+        return record_dropped_hooks(module, copy)
 
     def is_start_for(self, seed: int) -> bool:
         """Return whether a replica with this seed starts from `original`.

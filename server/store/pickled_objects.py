@@ -39,6 +39,13 @@ def _on_own_gpu(tensor: Any) -> Any:
     return tensor.detach().cuda().requires_grad_(tensor.requires_grad) if torch.cuda.is_available() else tensor
 
 
+def _with_placeholder_hook(rebuild: Any, arguments: tuple[object, ...]) -> Any:
+    """Rebuild a parameter whose post-accumulate hooks torch does not pickle, so that the run still warns of them."""
+    parameter = rebuild(*arguments)
+    parameter.register_post_accumulate_grad_hook(lambda weight: None)
+    return parameter
+
+
 def _cached(function: Any, options: dict[str, Any]) -> Any:
     return lru_cache(**options)(function)
 
@@ -88,6 +95,8 @@ def dumps(value: object, most_bytes: int = sys.maxsize) -> bytes:
                 return _cached, (each.__wrapped__, each.cache_parameters())
             if type(each) is torch.Tensor and each.is_cuda:  # the receiver may number its GPUs differently
                 return _on_own_gpu, (each.detach().cpu().requires_grad_(each.requires_grad),)
+            if type(each) is torch.nn.Parameter and each.requires_grad and each._post_accumulate_grad_hooks:
+                return _with_placeholder_hook, each.__reduce_ex__(4)
             # torch would send the whole storage with every slice of it.
             if (
                 type(each) is torch.Tensor

@@ -19,10 +19,11 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 from fedgen import Experiment, Result, SettingError, export, resume, run, sweep
 from fedgen.custom import objects
+from fedgen.custom.module_copy import describe_dropped_hooks
 from fedgen.models.shared_weights import SharedWeights
 from fedgen.server.pools import process_pool
 from fedgen.server.report.page import write_report
-from fedgen.server.store.pickled_objects import pickle_objects
+from fedgen.server.store.pickled_objects import dumps, pickle_objects
 
 
 def samples(seed=0, size=60):
@@ -124,17 +125,30 @@ def test_a_hook_on_a_gradient_is_copied(tmp_path):
     assert torch.equal(run(experiment(net), tmp_path).model()[0].weight, net[0].weight)
 
 
+def hooked():
+    net = network()
+    net[0].weight.register_post_accumulate_grad_hook(lambda weight: None)
+    return net
+
+
+def test_a_run_warns_of_the_hooks_of_a_module_that_a_function_reuses(tmp_path):
+    net = hooked()
+    assert any("register_hook" in warning for warning in run(experiment(lambda: net, rounds=1), tmp_path).warnings)
+
+
+def test_a_module_that_a_study_pickles_names_its_dropped_hooks():
+    assert "'0.weight'" in describe_dropped_hooks(pickle.loads(dumps(hooked())))
+
+
+def test_copies_with_shared_weights_name_their_dropped_hooks():
+    shared = SharedWeights(hooked, seed=0)  # as for a function that returns a Hugging Face model
+    assert "'0.weight'" in describe_dropped_hooks(shared.copy(torch.device("cpu"), torch.float32, changing=()))
+
+
 @pytest.mark.extra
 def test_a_hook_that_is_not_copied_gives_a_warning(tmp_path):
-    def hooked():
-        net = network()
-        net[0].weight.register_post_accumulate_grad_hook(lambda weight: None)
-        return net
-
     with pytest.warns(UserWarning, match=r"'0\.weight'.*register_hook"):
         experiment(hooked())
-    with pytest.warns(UserWarning, match="register_hook"):  # as for a function that returns a Hugging Face model
-        assert SharedWeights(hooked, seed=0).original
     assert any("register_hook" in warning for warning in run(experiment(hooked), tmp_path).warnings)
 
 
