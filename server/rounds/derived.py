@@ -40,13 +40,19 @@ class DerivationRecord:
 
     Attributes:
         last_aggregation: The result of the rule's latest call, whose memory the next call continues.
-        quorum: The quorum of the latest call, even if it was not met. A group's counts only if it has lowered f.
+        quorum: The quorum that has lowered f most, or else that of the latest call without groups, even if not met.
         aggregate_count: The number of aggregates, each of which is charged for privacy.
     """
 
     last_aggregation: Aggregation | None = None
     quorum: Quorum | None = None
     aggregate_count: int = 0
+
+    def add_quorum(self, quorum: Quorum) -> None:
+        """Keep this quorum, unless an earlier one has lowered f further."""
+        earlier = self.quorum
+        if earlier is None or not earlier.lowered or (quorum.lowered and quorum.f <= earlier.f):
+            self.quorum = quorum
 
 
 @dataclass
@@ -122,7 +128,7 @@ class RowDerivation:
             return Aggregation(self.privacy_mechanism.combined(torch.zeros_like(derived.reference), mechanism_context))
 
         decision, rejections = self._admit(derived, clients, self.weights, self._rule_memory)
-        self.record.quorum = decision.quorum
+        self.record.add_quorum(decision.quorum)
         self.last_honest_mean = self.find_honest_mean(decision)
         if not decision.quorum.met:
             first_reason = next(iter(rejections.values()), "")
@@ -148,7 +154,7 @@ class RowDerivation:
         if len(group.rows):
             decision, _ = self._admit(group, self.context.clients[is_member], self.weights[is_member], group_memory)
             if decision.quorum.lowered:
-                self.record.quorum = decision.quorum
+                self.record.add_quorum(decision.quorum)
             if decision.quorum.met:
                 aggregation = self._combine(group, decision)
 

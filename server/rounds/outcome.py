@@ -89,7 +89,7 @@ class Outcome:
 
     @property
     def final_quorum(self) -> Quorum:
-        """The quorum of the rows that the rule received last, or of the last group of rows that lowered f."""
+        """The quorum that has lowered f most, or else that of the rows that the rule received last."""
         if self._derivation is not None and self._derivation.record.quorum:
             return self._derivation.record.quorum
         return self.quorum

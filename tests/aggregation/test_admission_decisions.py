@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,8 @@ from scipy.stats import trim_mean
 from fedgen.aggregation.admission import Limits, decide, quorum
 from fedgen.aggregation.aggregate import aggregate, rule_of
 from fedgen.aggregation.mean import Mean
-from fedgen.contracts import Aggregation, Context, Rows, Rule
+from fedgen.contracts import Aggregation, Broadcast, Context, Derived, Inbox, Rows, Rule, Tensors
+from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
 from fedgen.server.run.start import Result
@@ -80,6 +82,36 @@ def test_lowering_f_is_logged_as_an_event(
     if lowered is not None:
         assert f"aggregation.f = {f}, and with" in events[0]["reason"]
     assert result.state == "completed"
+
+
+class ThreeGroups(LocalSgd):
+    """Aggregates three groups of five rows, of which one, three and one are invalid."""
+
+    def broadcast(self, state: Tensors, round: int) -> Broadcast:
+        return replace(super().broadcast(state, round), reduce="derive")
+
+    def server_update(self, state: Tensors, inbox: Inbox, round: int) -> Tensors:
+        assert inbox.derive is not None
+        rows = torch.ones(15, 2)
+        rows[[0, 5, 6, 7, 10]] = torch.nan
+        for group in range(3):
+            inbox.derive(Derived(rows, Layout({"w": (2,)}), torch.zeros(2), groups=torch.arange(15) // 5, group=group))
+        return state
+
+
+def test_the_event_has_the_lowest_f_of_all_groups(
+    tiny: Callable[..., Experiment], run_in: Callable[..., Result]
+) -> None:
+    experiment = tiny(
+        data={"clients": 15},
+        training={"method": ThreeGroups},
+        federation={"rounds": 1, "cohort": 15},
+        aggregation={"rule": "trimmed_mean", "f": 2},
+    )
+    events = read_lines(run_in(experiment).folder / "events.jsonl")
+    (event,) = (event for event in events if event["event"] == "bound_lowered")
+    assert event["f"] == 0
+    assert "3 rejected" in event["reason"]
 
 
 class RowsAlone(Rule):
