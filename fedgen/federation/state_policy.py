@@ -30,9 +30,13 @@ def with_state_policy(experiment: Experiment, model: Model) -> Model:
     return model.replace(policy=policy, copies_inputs=may_change_inputs)
 
 
+def _is_private(experiment: Experiment) -> bool:
+    return experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none"
+
+
 def _why_buffers_are_local(experiment: Experiment) -> str:
     """Return why the buffers that change in training must stay with each client, or ""."""
-    if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
+    if _is_private(experiment):
         return "as the run has differential privacy"
     method_name = experiment.training.method.name
     traits = registry.declared_class("method", method_name).traits
@@ -43,7 +47,7 @@ def _why_buffers_are_local(experiment: Experiment) -> str:
 
 def _why_parameters_are_sent(experiment: Experiment) -> str:
     """Return why `model.local_tensors` cannot keep trained parameters with the clients, or ""."""
-    if experiment.privacy.epsilon is not None or experiment.privacy.release.name != "none":
+    if _is_private(experiment):
         return "differential privacy is not known to hold with local ones; remove [privacy]"
     if experiment.cross_silo:
         return 'only simulated clients can keep them; set training.method = "fedbn" or "fedrep"'
