@@ -174,8 +174,8 @@ def run_sweep(
     # 2. Show and store the warnings about the study as a whole.
     reuse_warnings = [*notes_on_unhashable_inputs, *legacy_notes(folder, plan.runs)]
     for warning in reuse_warnings:
-        view.alert(WarningNote(warning))
-    print_notes(plan.setting_warnings)
+        view.alert(WarningNote(warning))  # a script gets these as Python warnings, which it can turn into errors
+    print_notes(plan.setting_warnings)  # these are only logged, like the warnings of a run
     index = replace(index, warnings=(*reuse_warnings, *plan.setting_warnings))
 
     # 3. Execute the missing runs, and write the comparison.
