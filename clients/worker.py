@@ -12,7 +12,6 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from fedgen import registry
 from fedgen.basics.debugging import stop_on_quit
 from fedgen.basics.lazy_samples import Measurement
 from fedgen.clients.placing import place_inputs
@@ -135,10 +134,7 @@ def divided_data(setup: WorkerSetup) -> tuple[Loaded, ClientSplit]:
     training = experiment.training
     prepare_process(training.threads, training.device, training.precision, training.deterministic)
     data = setup.data or load_dataset(experiment)
-    skew = experiment.data.feature_skew
-    changed, client_split = divide_dataset(
-        experiment, data.dataset, registry.build("feature_skew", skew.name, skew.params)
-    )
+    changed, client_split = divide_dataset(experiment, data.dataset)
     return data if changed is data.dataset else Loaded.of(changed), client_split
 
 

@@ -120,8 +120,21 @@ class ClientSplit:
         )
 
 
-def divide_dataset(experiment: Experiment, dataset: Dataset, skew: FeatureSkew) -> tuple[Dataset, ClientSplit]:
-    """Partition the data set, and return it with the clients' feature skew applied."""
+def build_feature_skew(experiment: Experiment) -> FeatureSkew:
+    choice = experiment.data.feature_skew
+    skew: FeatureSkew = registry.build("feature_skew", choice.name, choice.params)
+    return skew
+
+
+def divide_dataset(
+    experiment: Experiment, dataset: Dataset, skew: FeatureSkew | None = None
+) -> tuple[Dataset, ClientSplit]:
+    """Partition the data set, and return it with the clients' feature skew applied.
+
+    A caller that goes on to use the experiment's `skew` passes its own instance, as a custom one may have state.
+    """
+    if skew is None:
+        skew = build_feature_skew(experiment)
     try:
         return _partition_dataset(experiment, dataset, skew)
     except SettingError:

@@ -39,7 +39,7 @@ from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.errors import ErrorCollector
 from fedgen.federation.adaptation import ATTACKERS_SAMPLES, Adaptation, adapt_attack
 from fedgen.federation.checks import check_targets
-from fedgen.federation.client_split import ClientSplit, divide_dataset
+from fedgen.federation.client_split import ClientSplit, build_feature_skew, divide_dataset
 from fedgen.federation.client_validation import validation_by_client
 from fedgen.federation.components import Components
 from fedgen.federation.custom_evaluation import CustomEvaluation
@@ -125,8 +125,7 @@ class Federation(Components):
         # 1. The samples, and their division among the clients.
         if data is None:
             data = load_dataset(experiment)
-        skew = experiment.data.feature_skew
-        self.feature_skew: FeatureSkew = registry.build("feature_skew", skew.name, skew.params)
+        self.feature_skew: FeatureSkew = build_feature_skew(experiment)
         with reporting_conflicts(experiment):  # adds any conflicts between settings to an error
             if client_split is None:
                 data, client_split = _check_and_divide(experiment, data, self.feature_skew)

@@ -112,8 +112,7 @@ class EarlierRun:
         registry.search_in(search_path_of(self.record, self.folder))
         raw = None if is_same else read_dataset(experiment)
         dataset = federation.dataset if raw is None else standardise_data(experiment, raw)
-        skew = registry.build("feature_skew", experiment.data.feature_skew.name, experiment.data.feature_skew.params)
-        dataset, client_split = divide_dataset(experiment, dataset, skew)
+        dataset, client_split = divide_dataset(experiment, dataset)
         if sha256 not in (None, dataset.sha256):  # a private export has no hash
             raise SettingError("its data have changed since, or were read by an earlier version")
         return EarlierData(dataset, raw, torch.cat(client_split.shards))

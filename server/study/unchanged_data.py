@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import SettingError
 from fedgen.federation.client_split import divide_dataset
@@ -68,11 +67,10 @@ def _one_folder_per_data_set(index: Index) -> list[Path]:
 def _load_samples(experiment: Experiment, folder: Path) -> Dataset:
     """Load the experiment's data set, and skew its features as the run in the folder did."""
     dataset = load_dataset(experiment).dataset
-    choice = experiment.data.feature_skew
-    if choice.name == "none":
+    if experiment.data.feature_skew.name == "none":
         return dataset
     as_begun = Recorded.read(folder).experiment(changes={})  # with the split of the version that began the run
-    skewed_dataset, _ = divide_dataset(as_begun, dataset, registry.build("feature_skew", choice.name, choice.params))
+    skewed_dataset, _ = divide_dataset(as_begun, dataset)
     return skewed_dataset
 
 
