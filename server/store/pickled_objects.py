@@ -39,11 +39,21 @@ def _on_own_gpu(tensor: Any) -> Any:
     return tensor.detach().cuda().requires_grad_(tensor.requires_grad) if torch.cuda.is_available() else tensor
 
 
-def _with_placeholder_hook(rebuild: Any, arguments: tuple[object, ...]) -> Any:
-    """Rebuild a parameter whose post-accumulate hooks torch does not pickle, so that the run still warns of them."""
-    parameter = rebuild(*arguments)
-    parameter.register_post_accumulate_grad_hook(lambda weight: None)
-    return parameter
+def _restore_hooks(parameter: Any, state: tuple[list[Any], bool]) -> None:
+    """Give an unpickled parameter its gradient hooks, which torch does not pickle."""
+    gradient_hooks, had_post_accumulate_hooks = state
+    for hook in gradient_hooks:
+        parameter.register_hook(hook)
+    if had_post_accumulate_hooks:  # no copy gets those, and this placeholder makes the run warn of it
+        parameter.register_post_accumulate_grad_hook(lambda weight: None)
+
+
+def _reduce_with_hooks(parameter: Any) -> tuple[object, ...]:
+    """Pickle the hooks as the parameter's state, which is restored after it, because a hook may refer to it."""
+    rebuild, arguments = parameter.__reduce_ex__(4)
+    gradient_hooks = list((parameter._backward_hooks or {}).values())
+    state = gradient_hooks, bool(parameter._post_accumulate_grad_hooks)
+    return rebuild, arguments, state, None, None, _restore_hooks
 
 
 def _cached(function: Any, options: dict[str, Any]) -> Any:
@@ -95,8 +105,9 @@ def dumps(value: object, most_bytes: int = sys.maxsize) -> bytes:
                 return _cached, (each.__wrapped__, each.cache_parameters())
             if type(each) is torch.Tensor and each.is_cuda:  # the receiver may number its GPUs differently
                 return _on_own_gpu, (each.detach().cpu().requires_grad_(each.requires_grad),)
-            if type(each) is torch.nn.Parameter and each.requires_grad and each._post_accumulate_grad_hooks:
-                return _with_placeholder_hook, each.__reduce_ex__(4)
+            is_trained = isinstance(each, torch.nn.Parameter) and each.requires_grad
+            if is_trained and (each._backward_hooks or each._post_accumulate_grad_hooks):
+                return _reduce_with_hooks(each)
             # torch would send the whole storage with every slice of it.
             if (
                 type(each) is torch.Tensor

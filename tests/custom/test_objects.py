@@ -125,6 +125,24 @@ def test_a_hook_on_a_gradient_is_copied(tmp_path):
     assert torch.equal(run(experiment(net), tmp_path).model()[0].weight, net[0].weight)
 
 
+def test_a_pickled_hook_on_a_gradient_refers_to_its_new_module():
+    net = nn.Linear(1, 1)
+    net.weight.register_hook(lambda gradient: gradient * net.weight.detach())
+    net.weight.label = "kept"
+    copy = pickle.loads(dumps(net))
+    nn.init.constant_(copy.weight, 3)
+    copy(torch.tensor([2.0])).backward()
+    assert (copy.weight.grad.item(), copy.weight.label) == (6, "kept")
+
+
+@pytest.mark.extra
+def test_a_study_keeps_a_hook_on_a_gradient(tmp_path):
+    net = network()
+    net[0].weight.register_hook(torch.zeros_like)
+    study = sweep(experiment(net), out=tmp_path / "study", grid={"model.name": [net, lambda: net]}, runs_at_once=1)
+    assert {Result.open(each.folder).sha256 for each in study.runs} == {run(experiment(net), tmp_path / "run").sha256}
+
+
 def hooked():
     net = network()
     net[0].weight.register_post_accumulate_grad_hook(lambda weight: None)

@@ -8,6 +8,7 @@ import pytest
 import fedgen
 from fedgen.server.store import corrections
 from fedgen.server.store.corrections import CORRECTED, Correction, correction_names, faults_of
+from fedgen.server.store.file_names import RUNS, STUDY
 from fedgen.server.store.stored_run import StoredRun
 
 FAULT = "seed 3 was unlucky"
@@ -74,3 +75,17 @@ def test_the_faults_of_earlier_releases_are_listed(settings, last_faulty, correc
     for version, expected in ((last_faulty, [True]), (corrected, [])):
         (tmp_path / "environment.json").write_text(json.dumps({"format": 2, "fedgen": version}))
         assert [fault in each for each in faults_of(tmp_path)] == expected
+
+
+@pytest.mark.parametrize(
+    ("model", "is_in_study", "has_fault"),
+    [("object:Net-0123456789ab", True, True), ("object:Net-0123456789ab", False, False), ("my:Net", True, False)],
+)
+def test_only_a_study_of_a_scripts_module_may_have_lost_its_hooks(model, is_in_study, has_fault, tmp_path):
+    folder = tmp_path / RUNS / "first"
+    folder.mkdir(parents=True)
+    (folder / "resolved.toml").write_text(f'model.name = "{model}"')
+    (folder / "environment.json").write_text(json.dumps({"format": 2, "fedgen": "0.4.0"}))
+    if is_in_study:
+        (tmp_path / STUDY).touch()
+    assert any("register_hook" in fault for fault in faults_of(folder)) == has_fault
