@@ -14,6 +14,8 @@ from pathlib import PurePath
 from types import FunctionType, ModuleType
 from typing import Any
 
+from torch import Tensor
+
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.code_scan import CodeScan, qualified_name
 from fedgen.custom.fingerprint import Hasher, globals_read_by
@@ -128,6 +130,8 @@ class VariableReader(Hasher):
             return super()._parts(value)  # only its name
         if value is os.environ:
             return ["environ"]
+        if isinstance(value, Tensor) and value._backward_hooks:  # hashing these would change stored hashes
+            self._scan.unknown_inputs.add(f"{self._current_variable} holds a gradient hook")
         is_definition = isinstance(value, type | FunctionType)
         if not is_definition and "__wrapped__" in getattr(value, "__dict__", {}):
             return type(value), value.__wrapped__  # such as a cached function, which is pickled by its name

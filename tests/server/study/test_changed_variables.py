@@ -8,6 +8,7 @@ from importlib import import_module
 from unittest.mock import patch
 
 import pytest
+import torch
 from silent_parts import experiment
 
 from fedgen import SettingError, sweep
@@ -122,3 +123,12 @@ def test_forks_cost_no_reading_of_variables_or_data_folders(loop, tmp_path):
     assert "class0" not in str(scandir.call_args_list)
     assert not project.snapshot_for(asked, inherits_variables=True).variables
     assert "study_loop.SCALE" in {each.name for each in project.snapshot_for(asked, inherits_variables=False).variables}
+
+
+def test_a_gradient_hook_keeps_the_hash_and_is_named_as_unknown():
+    net = torch.nn.Linear(2, 2)
+    before = variables_read_by({"net": net})
+    net.weight.register_hook(torch.zeros_like)
+    after = variables_read_by({"net": net})
+    assert after.hashes == before.hashes
+    assert (before.unknown, after.unknown) == ([], ["net holds a gradient hook"])
