@@ -5,6 +5,16 @@ computation; the others train them one by one. More blocks keep more workers bus
 
 A *row* is one client's flattened update, and a *slice* is the columns of all rows that a rule reads at a time.
 
+The block size is the smallest of the bounds that apply:
+
+    bound              applies                         purpose
+    preferred size     except to gossip in lockstep    keeps many workers busy, as far as the overhead allows
+    `MIN_BLOCKS`       with a server                   keeps a few workers busy, even at a higher overhead
+    a block's memory   with a server                   limits the memory of a worker
+    a core's cache     in gossip                       keeps a block's rows in the cache
+
+Gossip in lockstep needs no preferred size, as a block that fits into the cache is already too small to divide.
+
 For example, 1,000 clients of a server train in lockstep on a CPU, with rows of 2 MiB. A sixteenth of them is 62, which
 is efficient, but only 32 rows fit into a block's 64 MiB. The block size is therefore 32.
 """
@@ -44,7 +54,7 @@ MIN_LOCKSTEP_SIZE = 32
 class ClientCost:
     """The cost of a client's round: its model's bytes, and its floating-point operations.
 
-    The operations are counted only if the clients train one by one, and are None for lockstep training.
+    The operations are None for lockstep training. A fixed `training.block` needs no cost, so they are None there too.
     """
 
     row_bytes: int
@@ -77,9 +87,10 @@ class ClientCost:
 def block_size(experiment: Experiment, cost: ClientCost) -> int:
     """Choose the clients per block: a sixteenth of the cohort, but enough to be efficient, and few enough to fit."""
     cohort = experiment.cohort_size
+    is_lockstep = cost.operations is None
     if experiment.federation.mode != "gossip":
         size = min(_preferred_size(experiment, cost), _largest_size_with_server(experiment, cost))
-    elif cost.operations is None:  # lockstep training
+    elif is_lockstep:
         size = _largest_size_in_gossip(experiment, cost)
     else:
         size = min(_preferred_size(experiment, cost), _largest_size_in_gossip(experiment, cost))
@@ -104,9 +115,10 @@ def _preferred_size(experiment: Experiment, cost: ClientCost) -> int:
 def _largest_size_with_server(experiment: Experiment, cost: ClientCost) -> int:
     """Return the largest size that fits into memory, and leaves `MIN_BLOCKS` unless these would be too small."""
     rows_of_small_block = _small_block_bytes(experiment) // cost.row_bytes
-    size_for_min_blocks = max(_divide_up(experiment.cohort_size, MIN_BLOCKS), rows_of_small_block)
+    size_for_min_blocks = _divide_up(experiment.cohort_size, MIN_BLOCKS)
+    size_for_few_workers = max(size_for_min_blocks, rows_of_small_block)  # a small block is never divided
     rows_in_memory = max(1, _max_block_bytes(experiment) // cost.row_bytes)
-    return min(size_for_min_blocks, rows_in_memory)
+    return min(size_for_few_workers, rows_in_memory)
 
 
 def _largest_size_in_gossip(experiment: Experiment, cost: ClientCost) -> int:

@@ -19,21 +19,28 @@ from fedgen.settings.sections import ModelSection
 
 def build_loss(section: ModelSection, dataset: Dataset, device: torch.device) -> Any:
     loss = build_checked_measure("loss", section.loss, dataset, device)
-    setting = section.class_weights
-    smoothing = section.label_smoothing
-    if loss is not cross_entropy or (setting is None and not smoothing):
-        return loss
+    has_options = section.class_weights is not None or section.label_smoothing > 0
+    if loss is cross_entropy and has_options:
+        return WeighedCrossEntropy(_class_weights(section, dataset), section.label_smoothing)
+    return loss
+
+
+def _class_weights(section: ModelSection, dataset: Dataset) -> tuple[float, ...]:
     classes = dataset.targets.outputs
-    is_custom = names_custom_code(section.name)  # such a module may have outputs for classes that no sample has
-    if setting is None:
-        return WeighedCrossEntropy((1.0,) * (1 if is_custom else classes), smoothing)
-    class_weights = balanced_weights(dataset.y, classes) if setting == "balanced" else setting
-    if len(class_weights) < classes or (len(class_weights) > classes and not is_custom):
+    may_have_more_outputs = names_custom_code(section.name)  # for classes that no sample has
+    class_weights = section.class_weights
+    if class_weights is None:
+        return (1.0,) if may_have_more_outputs else (1.0,) * classes  # the loss applies a single weight to all outputs
+    if class_weights == "balanced":
+        return balanced_weights(dataset.y, classes)
+    has_too_few = len(class_weights) < classes
+    has_too_many = len(class_weights) > classes and not may_have_more_outputs
+    if has_too_few or has_too_many:
         raise SettingError(
             f"model.class_weights: {len(class_weights)} numbers for {classes} classes; give one for each of "
             f"{', '.join(dataset.classes[:10])}{' ...' if classes > 10 else ''}, in this order"
         )
-    return WeighedCrossEntropy(tuple(map(float, class_weights)), smoothing)
+    return tuple(map(float, class_weights))
 
 
 def build_checked_measure(kind: str, setting: str | Choice, dataset: Dataset, device: torch.device) -> Any:

@@ -3,6 +3,9 @@
 Only one process probes, and records the findings in its model. `ProbeResult.of` copies them out, and
 `ProbeResult.apply_to` gives them to the model of another process. Two findings are applied while that model is built:
 `last_layer` in `unprobed_model.py`, and `task` in `model_setup.py`. Those such as `engine` are not part of a model.
+
+`Model` has other, public names for three findings: `kept` for `local_tensors`, `remembers` for `changing_attribute`,
+and `settled` for `changes_only_weights`.
 """
 
 from __future__ import annotations
@@ -63,12 +66,12 @@ class ProbeResult:
 
     @classmethod
     def of(cls, model: Model, engine: str, engine_reason: str) -> ProbeResult:
-        last_layer = model.find_last_layer  # this callable keeps the names of the parameters that it has found
-        assert isinstance(last_layer, LastLayer)
+        finder = model.find_last_layer  # this callable keeps the names of the parameters that it has found
+        assert isinstance(finder, LastLayer)
         frozen = model.frozen.with_empty_cache()
         frozen.disk_cache = None
         return cls(
-            last_layer=frozenset(last_layer.names),
+            last_layer=frozenset(finder.names),
             local_tensors=model.kept,
             changing_attribute=model.remembers,
             changes_only_weights=model.settled,

@@ -137,7 +137,7 @@ def _find_form(
     if section.output_kind != "auto" and section.output_kind != "legacy":
         declared_scale = section.output_kind
     ends_in_sigmoid = None  # without recorded calls, `find_outputs` reads that from the autograd graph
-    if not calls.is_unused:
+    if calls.has_recorded:
         ends_in_sigmoid = calls.is_sigmoid(outputs)
     return find_outputs(outputs, targets, common_kinds, declared_scale, ends_in_sigmoid)
 

@@ -66,12 +66,14 @@ def model_without_measures(
     traits = traits_of(experiment.training.method)  # None where a saved model is read without its custom method
     has_gradients = traits is None or traits.gradients
     is_pretrained_model = is_pretrained(section)
-    last_layer = _build_last_layer_finder(experiment, example_data, probe, has_gradients)
+    find_last_layer = _build_last_layer_finder(experiment, example_data, probe, has_gradients)
     seed = streams.seed_for("initial_model", 0)
+    # `mapped` maps the files of pretrained weights into memory instead of reading them.
     plain_factory = build_module_factory(experiment, example_data, mapped=is_pretrained_model)
-    factory = with_start_weights(plain_factory, section, last_layer)
-    # The copies of a user's model of transformers, whose factory is a `MadeAhead`, share their frozen weights.
-    shared_weights = SharedWeights(factory, seed) if isinstance(plain_factory, MadeAhead) else None
+    factory = with_start_weights(plain_factory, section, find_last_layer)
+    # Only a user's model of transformers has a `MadeAhead`, a factory that has already built its first module.
+    is_loaded_by_user = isinstance(plain_factory, MadeAhead)
+    shared_weights = SharedWeights(factory, seed) if is_loaded_by_user else None
     model_class = SavedModel if is_pretrained_model else Model
     return model_class(
         factory,
@@ -82,7 +84,7 @@ def model_without_measures(
         shared_weights=shared_weights,
         settled=is_pretrained_model,  # training is known to change only its parameters and running statistics
         policy=StatePolicy(section.aggregated_tensors, section.local_tensors),
-        find_last_layer=last_layer,
+        find_last_layer=find_last_layer,
         has_gradients=has_gradients,
         frozen_dtype=frozen_dtype_of(experiment, shared_weights, has_gradients),
     )

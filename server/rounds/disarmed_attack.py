@@ -25,11 +25,18 @@ def warn_if_disarmed_in_inboxes(session: Session, inbox_weights: Matrix, senders
     round = session.run_state.round
     if not federation.attacks_inboxes("train"):
         return
-    byzantine = byzantine_exposure(federation.participants, inbox_weights, torch.from_numpy(senders), round)
-    is_compromised = federation.participants.is_compromised(torch.arange(inbox_weights.shape[0]), max(round, 0))
-    honest = np.diff(inbox_weights.indptr)[~is_compromised.numpy()] - byzantine
-    for counts in sorted(set(zip(honest.tolist(), byzantine.tolist(), strict=True))):
-        _warn_once(session, *counts)
+    participants = federation.participants
+    peers = torch.arange(inbox_weights.shape[0])
+    training_round = max(round, 0)  # setup exchanges have negative rounds
+    is_honest = ~participants.is_compromised(peers, training_round).numpy()
+
+    # These arrays have one number of messages per honest receiver.
+    inbox_sizes = np.diff(inbox_weights.indptr)[is_honest]  # the entries in each row of the matrix
+    byzantine_counts = byzantine_exposure(participants, inbox_weights, torch.from_numpy(senders), round)
+    honest_counts = inbox_sizes - byzantine_counts
+    distinct_counts = set(zip(honest_counts.tolist(), byzantine_counts.tolist(), strict=True))
+    for honest, byzantine in sorted(distinct_counts):
+        _warn_once(session, honest, byzantine)
 
 
 def _warn_once(session: Session, honest: int, byzantine: int) -> None:

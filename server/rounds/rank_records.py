@@ -2,7 +2,7 @@
 
 Every rank runs each round on its own copy of the run's state (`rank_commands.py`). Only the coordinator writes files,
 so a rank records what should be written. The *state tree* is all tensors that a round replaces, in nested dictionaries.
-Those of its tensors that are *sharded* have their rows spread over the ranks.
+Those of its tensors that are *sharded* have their rows spread over the ranks, in *pages* of a few rows.
 """
 
 from __future__ import annotations

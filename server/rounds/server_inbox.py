@@ -36,17 +36,18 @@ def build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> I
     rows = decision.updates
     weights = decision.weights
     context = decision.context
-    # With the collective transport, every worker runs a copy of the server. `Inbox.once` gives work to only one.
+    derivation = None
     if broadcast.reduce == "derive":
         # Derived rows are admitted separately, so they start from `aggregation.f` even if rejections have lowered f.
         context_with_configured_f = replace(context, f=decision.quorum.configured_f)
         derivation = _build_derivation(session, broadcast, context_with_configured_f, weights, decision.quorum.rejected)
-        once = partial(derivation.run_on_one_server, collect=rows.collect)
-    else:
-        derivation = None
-        once = partial(run_once, collect=rows.collect)
 
-    def aggregate() -> Aggregation:
+    # With the collective transport, every worker runs a copy of the server. `Inbox.once` gives work to only one of
+    # them, which can fetch all rows with `collect`.
+    run_on_one_server = run_once if derivation is None else derivation.run_on_one_server
+    once = partial(run_on_one_server, collect=rows.collect)
+
+    def compute_aggregate() -> Aggregation:
         if broadcast.reduce == "sum":
             return Aggregation(rows.map(total).collect()[0])
         return decision.aggregation  # runs the rule
@@ -55,7 +56,7 @@ def build_inbox(session: Session, broadcast: Broadcast, decision: Decision) -> I
         clients=context.clients,
         weights=weights,
         updates=rows,
-        combine=with_privacy_mechanism(session, broadcast, context.clients, weights, aggregate),
+        combine=with_privacy_mechanism(session, broadcast, context.clients, weights, compute_aggregate),
         f=context.f,
         derive=derivation,
         root=context.root,  # the server's own update, for a rule that compares with one
@@ -70,7 +71,7 @@ def empty_inbox(session: Session, broadcast: Broadcast) -> Inbox:
     clients = torch.empty(0, dtype=torch.int64)
     weights = torch.empty(0, dtype=torch.float64)
     zeros = torch.zeros_like(broadcast.reference)
-    combine = with_privacy_mechanism(session, broadcast, clients, weights, lambda: Aggregation(zeros))
+    compute_noisy_aggregate = with_privacy_mechanism(session, broadcast, clients, weights, lambda: Aggregation(zeros))
     derivation = None
     if broadcast.reduce == "derive":
         context = federation.context(broadcast.reference, broadcast.reply_layout, clients, session.run_state.round)
@@ -80,7 +81,7 @@ def empty_inbox(session: Session, broadcast: Broadcast) -> Inbox:
         clients=clients,
         weights=weights,
         updates=rows,
-        combine=combine,
+        combine=compute_noisy_aggregate,
         f=0,
         derive=derivation,
         expected=federation.privacy_mechanism.fixed_divisor,
@@ -88,22 +89,26 @@ def empty_inbox(session: Session, broadcast: Broadcast) -> Inbox:
 
 
 def with_privacy_mechanism(
-    session: Session, broadcast: Broadcast, clients: Tensor, weights: Tensor, combine: Callable[[], Aggregation]
+    session: Session,
+    broadcast: Broadcast,
+    clients: Tensor,
+    weights: Tensor,
+    compute_aggregate: Callable[[], Aggregation],
 ) -> Callable[[], Aggregation]:
-    """Wrap `combine` so that the privacy mechanism is applied to its aggregate."""
+    """Wrap `compute_aggregate` so that the privacy mechanism is applied to its result."""
 
-    def combine_with_noise() -> Aggregation:
+    def compute_noisy_aggregate() -> Aggregation:
         mark_used(*CENTRAL_NOISE_KEYS)  # the user is told of settings that never take effect
         if broadcast.uses_aggregator:
             mark_used(*RULE_KEYS)
-        aggregation = combine()
+        aggregation = compute_aggregate()
         mechanism_context = _build_mechanism_context(session, broadcast, clients, weights)
         noisy = session.federation.privacy_mechanism.combined(aggregation.aggregate, mechanism_context)
         # Clients convert some parts of a reply, such as running statistics, for clipping. That is undone here.
         parts = private_parts(broadcast, session.federation.run_info, session.federation.method.layout)
         return replace(aggregation, aggregate=from_private_form(noisy, parts))
 
-    return combine_with_noise
+    return compute_noisy_aggregate
 
 
 def _build_derivation(

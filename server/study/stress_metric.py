@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.server.compare.runs import Run
-from fedgen.server.study.stress_suite import StressRequest
+from fedgen.server.study.stress_suite import Split, StressRequest
 from fedgen.server.words import leading_metric
 
 HIGHER_IS_BETTER = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"
@@ -16,22 +17,33 @@ HIGHER_IS_BETTER = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"
 
 def choose_metric(attack_free: Run, request: StressRequest) -> str:
     """Return the requested metric, or else the leading one on the requested split. Raises SettingError."""
-    known = attack_free.metrics
     requested = request.metric.partition(":")[0]
-    task_metrics = [name for name in known if not re.search("backdoor|label_flip|poison|attack", name)]
-    leading = leading_metric(task_metrics, attack_free.leading)
-    if requested or not leading:
-        metric = requested or str(MetricName("loss", request.split))
-        if attack_free.is_usable and metric not in known:
-            raise SettingError(f"the runs have no metric {metric!r} to score; they have {list(known)}")
-        return metric
-    on_split = MetricName.of(leading).on(request.split)
+    if requested:
+        return _require_metric(requested, attack_free)
+    task_metrics = [name for name in attack_free.metrics if not re.search("backdoor|label_flip|poison|attack", name)]
+    leading = leading_metric(task_metrics, preferred=attack_free.leading)
+    if leading:
+        return _on_split(leading, request.split, known=attack_free.metrics)
+    return _require_metric(str(MetricName("loss", request.split)), attack_free)
+
+
+def _require_metric(metric: str, run: Run) -> str:
+    if run.is_usable and metric not in run.metrics:
+        raise SettingError(f"the runs have no metric {metric!r} to score; they have {list(run.metrics)}")
+    return metric
+
+
+def _on_split(metric: str, split: Split, known: Container[str]) -> str:
+    """Name a metric on a split, such as "validation_accuracy" for "accuracy". A run that lacks it gets no score."""
+    on_split = MetricName.of(metric).on(split)
     if str(on_split) in known:
         return str(on_split)
-    if request.split == "test":
-        return leading
-    # Under differential privacy, only the global model has validation metrics.
-    return str(on_split.over("mean") if on_split.of_clients else on_split)
+    if split == "test":
+        return metric
+    if on_split.of_clients:
+        # Under differential privacy, only the global model is validated: "client_f1" becomes "validation_f1".
+        return str(on_split.over("mean"))
+    return str(on_split)
 
 
 def is_lower_better(metric: str, run: Run, request: StressRequest) -> bool:
