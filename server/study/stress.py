@@ -25,6 +25,7 @@ from fedgen.server.compare.stress_paper import write_for_paper
 from fedgen.server.compare.stress_result import UNDEFENDED, StressResult
 from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.screen.study_view import StudyView
+from fedgen.server.screen.warning_log import log_warning
 from fedgen.server.store import file_names
 from fedgen.server.study.concurrency import AtOnce
 from fedgen.server.study.inputs import read_tables
@@ -34,6 +35,7 @@ from fedgen.server.study.stress_app import CohortSchedule
 from fedgen.server.study.stress_attacks import split_attacks
 from fedgen.server.study.stress_cases import plan_cases
 from fedgen.server.study.stress_conditions import describe_conditions
+from fedgen.server.study.stress_metric import direction_warnings, split_direction
 from fedgen.server.study.stress_runs import CaseRunner
 from fedgen.server.study.stress_scoring import build_result
 from fedgen.server.study.stress_start import read_tables_of_finished_run
@@ -142,6 +144,8 @@ def run_stress(
     # 3. Execute and score them.
     study, runs = runner.run(plan.settings, hides_test_metrics=request.split == "validation")
     result = build_result(study, runs, plan, request, describe_conditions(experiment, plan, request, seeds))
+    for warning in direction_warnings(result.metric, runs[NO_RULE, ATTACK_FREE][0], request):
+        log_warning(warning)  # the study has logged those of its runs
     result.write()
     write_for_paper(result, _runs_by_cell(runs))
     return result
@@ -202,7 +206,9 @@ def _runs_by_cell(runs: Mapping[Case, Sequence[Run]]) -> dict[Case, Sequence[Run
 def _check_request(experiment: Experiment, request: StressRequest) -> None:
     if request.split not in ("test", "validation"):
         raise SettingError(f'split: expected "test" or "validation", got {request.split!r}')
-    if request.metric.partition(":")[2] not in ("", "min", "max"):
+    metric, _ = split_direction(request.metric)
+    is_custom_metric = any(":" in name and metric.endswith(name) for name in experiment.model.named_metrics)
+    if ":" in metric and not is_custom_metric:
         raise SettingError(f"metric: expected NAME, NAME:min or NAME:max, got {request.metric!r}")
     if request.split == "validation" and not experiment.data.validation:
         raise SettingError("scoring on validation data needs a validation set; set data.validation = 0.1")

@@ -5,19 +5,35 @@ from __future__ import annotations
 import re
 from collections.abc import Container
 
+from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
+from fedgen.evaluation.scalars import find_direction
 from fedgen.server.compare.runs import Run
+from fedgen.server.store.stored_run import TO_HONEST
 from fedgen.server.study.stress_suite import Split, StressRequest
 from fedgen.server.words import leading_metric
 
-HIGHER_IS_BETTER = "acc|auc|f1|precision|recall|dice|iou|bleu|rouge|r2"
-"""Names of metrics that are better when higher, if they declare no direction. Others are taken to be errors."""
+LOWER_IS_BETTER = r"loss|error|\b(err|mae|mape|r?mse|ece|distance|gap|std|epsilon|asr|backdoor)\b"
+HIGHER_IS_BETTER = (
+    r"acc(?!e)|auc|f1|precision|recall|dice|iou|bleu|rouge|r2|\b(auroc|mcc|kappa|psnr|ssim|map|ndcg|reward)\d*\b"
+)
+"""The parts of a name that suggest a direction. The first pattern takes precedence, as in "recall_error"."""
+
+
+def split_direction(requested: str) -> tuple[str, str]:
+    """Split a request into the name of a metric, which has a colon if it is custom code, and "min", "max" or "".
+
+    >>> split_direction("mine:hits:max"), split_direction("mine:hits")
+    (('mine:hits', 'max'), ('mine:hits', ''))
+    """
+    name, colon, direction = requested.rpartition(":")
+    return (name, direction) if colon and direction in ("min", "max", "") else (requested, "")
 
 
 def choose_metric(attack_free: Run, request: StressRequest) -> str:
     """Return the requested metric, or else the leading one on the requested split. Raises SettingError."""
-    requested = request.metric.partition(":")[0]
+    requested, _ = split_direction(request.metric)
     if requested:
         return _require_metric(requested, attack_free)
     task_metrics = [name for name in attack_free.metrics if not re.search("backdoor|label_flip|poison|attack", name)]
@@ -47,7 +63,46 @@ def _on_split(metric: str, split: Split, known: Container[str]) -> str:
 
 
 def is_lower_better(metric: str, run: Run, request: StressRequest) -> bool:
-    requested_direction = request.metric.partition(":")[2]
-    if requested_direction:
-        return requested_direction == "min"
-    return run.directions.get(metric, not re.search(HIGHER_IS_BETTER, metric, re.IGNORECASE))
+    known = _known_direction(metric, run, request)
+    return _guess_direction(metric, run) if known is None else known
+
+
+def direction_warnings(metric: str, run: Run, request: StressRequest) -> tuple[WarningNote, ...]:
+    """Return a warning if the direction is a guess. The wrong one makes harm look like a gain."""
+    if metric not in run.metrics or _known_direction(metric, run, request) is not None:
+        return ()
+    better = "lower" if _guess_direction(metric, run) else "higher"
+    text = (
+        f"about the metric: {metric!r} declares no direction, so all verdicts rest on the guess that {better} values "
+        f"are better. Give the metric as {metric}:max or {metric}:min"
+    )
+    return (WarningNote(text),)
+
+
+def _known_direction(metric: str, run: Run, request: StressRequest) -> bool | None:
+    """Return whether lower is better: as requested, as declared, or as for a built-in metric or a loss."""
+    _, requested = split_direction(request.metric)
+    if requested:
+        return requested == "min"
+    declared = {**TO_HONEST, **run.directions}
+    if metric in declared:
+        return declared[metric]
+    name = MetricName.of(metric)
+    if name.statistic == "client_deviation":
+        return True
+    if name.of_attack or name.statistic == "client_judged":  # these do not share the direction of their measure
+        return None
+    return find_direction(function=None, name=name.measure)
+
+
+def _guess_direction(metric: str, attack_free: Run) -> bool:
+    """Guess whether lower is better: by the name, or else unless training without an attack has raised the metric."""
+    without_module = metric.rpartition(":")[2]
+    words = without_module.lower().replace("_", " ")
+    if re.search(LOWER_IS_BETTER, words):
+        return True
+    if re.search(HIGHER_IS_BETTER, words):
+        return False
+    values = [value for _, value in attack_free.points.get(metric, [])]
+    has_risen = bool(values) and values[-1] > values[0]
+    return not has_risen

@@ -33,7 +33,7 @@ from fedgen.server.compare.weaknesses import weaknesses_of
 from fedgen.server.study.live_warnings import without_expected
 from fedgen.server.study.stress_app import find_note_about
 from fedgen.server.study.stress_conditions import describe_coverage
-from fedgen.server.study.stress_metric import choose_metric, is_lower_better
+from fedgen.server.study.stress_metric import choose_metric, direction_warnings, is_lower_better
 from fedgen.server.study.stress_problems import why_inconclusive, why_rule_is_untested, why_value_is_missing
 from fedgen.server.study.stress_runs import is_provoked
 from fedgen.server.study.stress_suite import (
@@ -60,6 +60,7 @@ def build_result(
     is_flower_app = plan.schedule is not None
     has_whole_suite = not request.attacks or WHOLE_SUITE in request.attacks
     weaknesses = [weakness for case_runs in runs.values() for weakness in weaknesses_of(case_runs)]
+    run_warnings = describe_warnings([without_expected(run, is_provoked) for run in study.asked])
     return StressResult(
         folder=study.folder,
         name=study.index.name,
@@ -76,7 +77,7 @@ def build_result(
         undefended=tables.undefended,
         coverage=describe_coverage(runs) if is_flower_app else "",
         weaknesses=tuple(dict.fromkeys(weaknesses)),
-        warnings=describe_warnings([without_expected(run, is_provoked) for run in study.asked]),
+        warnings=(*direction_warnings(metric, attack_free, request), *run_warnings),
         auto_rules=_describe_auto_rules(runs, tested_rules=tables.scores),
     )
 
