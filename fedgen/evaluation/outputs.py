@@ -25,8 +25,8 @@ def scale_by_values(form: OutputForm, outputs: Tensor) -> Scale | None:
     return "probabilities" if has_classes and bool(((values.sum(axis) - 1).abs() < 1e-4).all()) else None
 
 
-_RESHAPES = ("Alias", "Clone", "Copy", "Permute", "Reshape", "Select", "Slice", "Squeeze", "ToCopy", "Transpose",
-             "Unsafe", "Unsqueeze", "View")  # fmt: skip
+_RESHAPES = ("Alias", "Clone", "Copy", "Gather", "IndexBackward", "IndexSelect", "Permute", "Reshape", "Select",
+             "Slice", "Split", "Squeeze", "ToCopy", "Transpose", "Unbind", "Unsafe", "Unsqueeze", "View")  # fmt: skip
 """Prefixes of the autograd nodes that change no value."""
 
 

@@ -136,10 +136,10 @@ def _find_form(
     declared_scale: Scale | None = None
     if section.output_kind != "auto" and section.output_kind != "legacy":
         declared_scale = section.output_kind
-    ends_in_sigmoid = None  # without recorded calls, `find_outputs` reads that from the autograd graph
+    is_bounded = None  # without recorded calls, `find_outputs` reads that from the autograd graph
     if calls.has_recorded:
-        ends_in_sigmoid = calls.is_sigmoid(outputs)
-    return find_outputs(outputs, targets, common_kinds, declared_scale, ends_in_sigmoid)
+        is_bounded = calls.are_probabilities(outputs)
+    return find_outputs(outputs, targets, common_kinds, declared_scale, is_bounded)
 
 
 def _try_metric(name: str, metric: PerSample, outputs: Tensor, targets: Tensor) -> None:

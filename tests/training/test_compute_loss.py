@@ -286,3 +286,26 @@ def test_stress_runs_attacks_on_updates_and_refuses_those_on_samples(tmp_path):
     assert "sign_flip" in str(result)
     with pytest.raises(SettingError, match="label_flip does not apply"):
         fedgen.stress(experiment, out=tmp_path / "refused", attacks=["label_flip"])
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("method", ["sgd", "spsa"])
+@pytest.mark.parametrize(
+    ("score", "scale"),
+    [
+        (lambda logits: logits.softmax(1)[:, 1], "probabilities"),
+        (lambda logits: logits.sigmoid().double()[:, 1], "probabilities"),
+        (lambda logits: logits.softmax(1).unbind(1)[1], "probabilities"),
+        (lambda logits: logits.softmax(1)[:, [1]], "probabilities"),
+        (lambda logits: (logits.softmax(1) * logits / 100 + 0.3)[:, 1], "logits"),
+    ],
+    ids=["softmax", "sigmoid", "unbind", "index", "hidden softmax"],
+)
+def test_a_selection_of_probabilities_is_not_taken_for_logits(method, score, scale):
+    def compute_loss(model, batch):
+        logits, targets = model(batch[0]), batch[1] % 2
+        return {"loss": cross_entropy(logits, targets), "outputs": score(logits), "targets": targets}
+
+    net = nn.Sequential(nn.Flatten(), nn.Linear(64, 2))
+    experiment = Experiment(model={"name": net}, training={"compute_loss": compute_loss, "method": method})
+    assert Federation(experiment).learner.model.findings.form.scale == scale
