@@ -20,6 +20,19 @@ def test_a_pull_takes_two_delays(tiny):
     assert draw_message_delays(Federation(experiment), 0, links, is_pull=np.array([False, True])).tolist() == [3, 6]
 
 
+@pytest.mark.parametrize(
+    ("time", "usual", "of_stragglers"),
+    [({}, 12, 12), ({"stragglers": 0.5}, 12, 48), ({"step_s": 50.0, "tick_s": 0.5}, 100, 100)],
+)
+def test_a_late_message_is_delayed_by_a_training_of_its_receiver(time, usual, of_stragglers, tiny):
+    gossip = {"federation": {"mode": "gossip"}, "gossip": {"clock": "events"}, "training": {"steps": 1}}
+    federation = Federation(tiny(**gossip, virtual_time=time, faults={"late": 0.9999}))
+    peers = np.arange(federation.network.peers)
+    links = SimpleNamespace(receivers=peers, senders=np.roll(peers, 1))
+    delays = draw_message_delays(federation, 0, links, is_pull=np.full(len(peers), False))
+    assert delays.tolist() == [of_stragglers if is_slow else usual for is_slow in federation.participants.stragglers]
+
+
 def test_a_returning_an_untrained_and_an_absent_peer_are_no_members():
     presence = PeerPresence(last_active=np.array([4, 2, 4, 4]), has_trained=np.array([True, True, False, True]))
     assert presence.find_members(is_away=np.arange(4) == 3).tolist() == [True, False, False, False]
