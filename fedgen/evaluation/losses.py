@@ -101,18 +101,24 @@ def token_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
 class WeighedCrossEntropy(Measure):
     """-(1 - smoothing) w_y log p_y - smoothing / C sum_c w_c log p_c, as in torch's unreduced CrossEntropyLoss.
 
+    A single weight applies to all outputs. With `pads_weights`, several weights are padded with zeros to fit them.
+
     Source: C. Szegedy et al., Rethinking the Inception architecture, arXiv 1512.00567 (2015), section 7.
     """
 
     weights: tuple[float, ...]
     smoothing: float = 0.0
+    pads_weights: bool = False
     target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "masks")
     lower_is_better: ClassVar[bool | None] = True
     takes_logits: ClassVar[bool] = True
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         outputs = unrounded(outputs)
-        logs = constant(self.weights, outputs.device, outputs.dtype) * functional.log_softmax(outputs, dim=-1)
+        weights = self.weights
+        if self.pads_weights and len(weights) > 1:
+            weights += (0.0,) * (outputs.shape[-1] - len(weights))
+        logs = constant(weights, outputs.device, outputs.dtype) * functional.log_softmax(outputs, dim=-1)
         return (1 - self.smoothing) * _negated_at(logs, targets) - self.smoothing * logs.mean(-1)
 
 

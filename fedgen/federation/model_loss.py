@@ -21,7 +21,8 @@ def build_loss(section: ModelSection, dataset: Dataset, device: torch.device) ->
     loss = build_checked_measure("loss", section.loss, dataset, device)
     has_options = section.class_weights is not None or section.label_smoothing > 0
     if loss is cross_entropy and has_options:
-        return WeighedCrossEntropy(_class_weights(section, dataset), section.label_smoothing)
+        pads_weights = section.class_weights == "balanced"  # which gives the weight 0 to a class that no sample has
+        return WeighedCrossEntropy(_class_weights(section, dataset), section.label_smoothing, pads_weights)
     return loss
 
 

@@ -398,6 +398,19 @@ def test_the_built_in_loss_may_weigh_outputs_beyond_the_classes(weights, tmp_pat
     assert_trained_as(result, fedavg(net, nn.CrossEntropyLoss(label_smoothing=0.1), y))
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize("engine", ["stacked", "sequential"])
+def test_balanced_weights_are_zero_for_outputs_beyond_the_classes(engine, tmp_path):
+    y, net = labelled(0, 1), linear(5)
+
+    def sha256(folder, weights):
+        model = {"label_smoothing": 0.1, "class_weights": weights}
+        return fedgen.run(experiment(y, net, model=model, training={"engine": engine}), tmp_path / folder).sha256
+
+    weights = (len(y) / (2 * y.bincount().double())).tolist()
+    assert sha256("balanced", "balanced") == sha256("listed", [*weights, 0, 0, 0])
+
+
 def test_a_run_of_reading_4_resumes_as_it_began(tmp_path):
     def of_reading(rounds, **reading):
         splits = {"train": TensorDataset(BYTES, labelled(1, 2)), "val": TensorDataset(BYTES[:9], labelled(1, 2)[:9])}
