@@ -136,6 +136,20 @@ def _has_pickled_model(run: StoredRun) -> bool:
     return is_in_study and bool(get(run.config, "model.name", "").startswith(("object:", "__main__:")))
 
 
+def _has_late_messages_at_other_speeds(run: StoredRun) -> bool:
+    has_other_speeds = _has_any(run, "virtual_time", "step_s", "trace", "stragglers")
+    return _is_asynchronous(run) and _has_any(run, "faults", "late") and has_other_speeds
+
+
+def _infers_outputs_without_gradients(run: StoredRun) -> bool:
+    infers_outputs = _has_any(run, "training", "compute_loss") and get(run.config, "model.output_kind") == "auto"
+    if not (infers_outputs and uses_spsa(run.config)) or _has_any(run, "training", "evaluate"):
+        return False
+    # The default metric is left out if the function returns no outputs.
+    metrics = get(run.config, "model.metrics")
+    return "accuracy" in run.metrics if metrics == ["accuracy"] else bool(metrics)
+
+
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "release_epsilon",
@@ -274,6 +288,16 @@ CORRECTIONS: tuple[Correction, ...] = (
         "pickled_hooks",
         "if the script had called register_hook on a module's parameters, a study trained without these hooks",
         _has_pickled_model,
+    ),
+    Correction(
+        "late_delay",
+        "the delay of a late message ignored the speed of its receiver",
+        _has_late_messages_at_other_speeds,
+    ),
+    Correction(
+        "selected_probabilities",
+        "if training.compute_loss returned a part of a softmax or sigmoid as outputs, the metrics took it for logits",
+        _infers_outputs_without_gradients,
     ),
 )
 """All corrections, oldest first."""
