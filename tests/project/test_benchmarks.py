@@ -113,7 +113,10 @@ def test_tiny_preset_of_ordinary_tables_prints_its_table() -> None:
 @pytest.mark.transformers
 def test_tiny_preset_of_language_models_prints_its_tables() -> None:
     pytest.importorskip("peft", reason="make extratest runs this test")
-    prints("language", ("peak memory, GB", "before training", "FedAvg", "one-byte SPSA", "`freeze_a`", "SPSA, 750"))
+    prints(
+        "language",
+        ("peak memory, GB", "before training", "FedAvg", "one-byte SPSA", "adapters with `freeze_a`", "SPSA, 750"),
+    )
 
 
 @pytest.mark.slow
