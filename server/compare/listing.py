@@ -12,7 +12,7 @@ from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import meant_by
 from fedgen.server.compare.runs import NOT_BEGUN, REFUSED
 from fedgen.server.store.file_names import RESOLVED, STUDY
-from fedgen.server.store.stored_run import TO_HONEST, Index, StoredRun
+from fedgen.server.store.stored_run import TO_HONEST, Index, StoredRun, direction_of
 from fedgen.server.words import (
     STATE_MARKS,
     finite,
@@ -52,7 +52,7 @@ def _sort_runs(paths: Sequence[Path], by: str) -> tuple[list[Path], str]:
     def rank(path: Path) -> float:
         """Return a sort key, which is lower for better runs and infinite without the metric."""
         value = finite(metrics.get(path, {}).get(by))
-        return inf if value is None else value if runs[path].directions.get(by, by == "honest_distance") else -value
+        return inf if value is None else value if direction_of(by, runs[path].directions) else -value
 
     return sorted(paths, key=rank), by
 

@@ -22,6 +22,7 @@ from fedgen.server.compare.table import (
     RunTable,
     auto_rule_notes,
     bound_notes,
+    direction_notes,
     selection_privacy_notes,
     value_of,
     with_client_columns,
@@ -213,7 +214,7 @@ def _caption(table: RunTable, cells: Sequence[PaperCell], conditions: Sequence[s
         what += f", mean and {SPREADS[table.spread]} over {format_count(seeds, 'seed')}"
     parts = [f"{upper_first(what)}.", *describe_scoring(table.runs, table.metrics), *_describe_setup(table)]
     parts += [table.choice.sentences[0], *table.choice.weaknesses] if table.choice else []
-    parts += [*bound_notes(table), *selection_privacy_notes(table)]
+    parts += [*bound_notes(table), *selection_privacy_notes(table), *direction_notes(table)]
     if table.target:
         parts.append(f"The target is {table.target}; a dash means that a run missed it.")
     if any(each.best for each in cells):

@@ -23,7 +23,7 @@ from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run, heads_in, names_of, settings_key
 from fedgen.server.compare.weaknesses import describe_scoring
 from fedgen.server.store.guarantee import model_guarantee, total_epsilon
-from fedgen.server.store.stored_run import TO_HONEST
+from fedgen.server.store.stored_run import TO_HONEST, direction_of
 from fedgen.server.words import format_count, join_words, leading_metric, members_of, printable, states_of
 
 Spread = Literal["deviation", "interval"]
@@ -120,9 +120,12 @@ class RunTable:
         return [run for row in self.rows for run in row.runs]
 
     def lower_is_better(self, metric: str) -> bool:
-        if metric in TO_HONEST:
-            return TO_HONEST[metric]
-        return next((run.directions[metric] for run in self.runs if metric in run.directions), False)
+        return bool(self.known_direction(metric))
+
+    def known_direction(self, metric: str) -> bool | None:
+        """Return whether lower is better, or None if the metric does not declare that."""
+        declared: Mapping[str, bool] = next((run.directions for run in self.runs if metric in run.directions), {})
+        return direction_of(metric, declared)
 
 
 def table_of(
@@ -223,6 +226,7 @@ def table_notes(table: RunTable) -> list[str]:
         *rejection_notes(table),
         *different_data_notes(table),
         *early_stop_notes(table),
+        *direction_notes(table),
     ]
 
 
@@ -244,6 +248,14 @@ def early_stop_notes(table: RunTable) -> list[str]:
         return []
     rounds = describe_rounds([run for run in table.runs if run.ended_early])
     return [f"In {_name_rows(table, rows)} training ended early, after {rounds}."]
+
+
+def direction_notes(table: RunTable) -> list[str]:
+    """Name the metrics by which rows are ranked although their better direction is unknown."""
+    unknown = [in_words(metric) for metric in table.metrics if table.known_direction(metric) is None]
+    if not unknown or len(table.rows) < 2:
+        return []
+    return [f"Rankings assume that higher is better for {join_words(unknown)}, as lower_is_better is not declared."]
 
 
 def bound_notes(table: RunTable) -> list[str]:

@@ -12,6 +12,7 @@ from fedgen.server.drawing.chart import Chart
 from fedgen.server.drawing.curves import CurveLine, curves
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.store.costs import COSTS, IN_BYTES, check_costs, target_words
+from fedgen.server.store.stored_run import direction_of
 from fedgen.server.words import (
     human_bytes,
     human_count,
@@ -61,7 +62,7 @@ def target_table(run: RunFolder, options: CostOptions) -> tuple[str, list[tuple[
     """Return a sentence on the target, and (cost, amount) for reaching it; nothing without a target."""
     if options.target is None or not (metrics := options.metrics_of(run)):
         return "", []
-    lower = run.directions.get(metrics[0], False)
+    lower = bool(direction_of(metrics[0], run.directions))
     spent = run.costs.to_reach(options.target, run.points[metrics[0]], lower)
     rows = []
     for cost, amount in spent.items():

@@ -15,6 +15,7 @@ from fedgen.basics.json_types import Json, Table
 from fedgen.basics.lazy import lazy_property
 from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
+from fedgen.evaluation.metric_names import MetricName
 from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
 from fedgen.server.early_stopping import Directions, Points, SelectedRound, best, select_round, unlearns
@@ -51,6 +52,13 @@ LARGEST = 1e30
 
 TO_HONEST: Directions = {"honest_distance": True, "honest_cosine": False}
 """The metrics that compare the aggregate with the honest mean, and whether lower is better."""
+
+
+def direction_of(metric: str, declared: Directions) -> bool | None:
+    """Return whether lower is better, as a run has `declared` or as holds in every run; None if it is unknown."""
+    if MetricName.of(metric).statistic == "client_deviation":
+        return True
+    return TO_HONEST.get(metric, declared.get(metric))
 
 
 @dataclass(frozen=True)

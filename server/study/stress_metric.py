@@ -10,7 +10,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.scalars import find_direction
 from fedgen.server.compare.runs import Run
-from fedgen.server.store.stored_run import TO_HONEST
+from fedgen.server.store.stored_run import direction_of
 from fedgen.server.study.stress_suite import Split, StressRequest
 from fedgen.server.words import leading_metric
 
@@ -84,12 +84,9 @@ def _known_direction(metric: str, run: Run, request: StressRequest) -> bool | No
     _, requested = split_direction(request.metric)
     if requested:
         return requested == "min"
-    declared = {**TO_HONEST, **run.directions}
-    if metric in declared:
-        return declared[metric]
+    if (declared := direction_of(metric, run.directions)) is not None:
+        return declared
     name = MetricName.of(metric)
-    if name.statistic == "client_deviation":
-        return True
     if name.of_attack or name.statistic == "client_judged":  # these do not share the direction of their measure
         return None
     return find_direction(function=None, name=name.measure)

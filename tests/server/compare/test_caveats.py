@@ -90,3 +90,20 @@ def test_a_stress_test_marks_early_stops(tiny, tmp_path, monkeypatch, empty_pdfs
     for text in (str(result), result.page.read_text(), paper.partition("bottomrule")[2]):
         assert "ended early" in text
     assert "worst case" in rows_with(r"\textsuperscript", paper)
+
+
+@pytest.mark.parametrize(
+    ("metric", "best", "is_assumed"),
+    [("accuracy", "b", False), ("client_deviation_accuracy", "a", False), ("mine:misses", "b", True)],
+)
+def test_a_ranking_says_if_it_assumes_the_direction_of_its_metric(metric, best, is_assumed, tmp_path):
+    scores = {"a": 0.1, "b": 0.2}
+    runs = [
+        replace(run_of(0.1, 0, 0.5, method=method), metrics={metric: score}, directions={"accuracy": False})
+        for method, score in scores.items()
+    ]
+    table = table_of(with_settings(runs), [metric])
+    paper = as_paper_table(table)
+    assert rows_with(r"\textbf", paper) == [best]
+    for text in (as_text(table), render(tmp_path, "", table, ()), paper):
+        assert ("assume" in text) == is_assumed
