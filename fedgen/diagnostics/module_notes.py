@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.notes import WarningNote
 from fedgen.custom.module_copy import describe_dropped_hooks
@@ -18,12 +17,10 @@ from fedgen.engines.reach import parameters_named_by
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.custom_training import load_fit
-from fedgen.federation.head import trace_head
+from fedgen.federation.head import depends_on_head, is_fedrep, trace_head
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.machine.generator import isolated_rng
-from fedgen.methods.fedrep import FedRep
 from fedgen.models.custom_task import TaskModel
-from fedgen.settings.conditions import uses_custom_head
 from fedgen.settings.sections import ModelSection, TrainingSection
 from fedgen.training.torch_optimizers import TorchOptimizer
 
@@ -38,7 +35,7 @@ def module_notes(federation: Federation) -> list[str]:
         _metrics_note,
         state_notes.initial_statistics_note,
         state_notes.trained_local_note,
-        _legacy_head_note,
+        _head_note,
         state_notes.boost_note,
     ]
     if not is_debugging():  # these need a trial step of the module, which debug mode skips
@@ -57,13 +54,12 @@ def module_notes(federation: Federation) -> list[str]:
     return [*filter(None, results), *custom_loss_notes]
 
 
-def _legacy_head_note(federation: Federation) -> str:
-    """Warn if a stored run has taken another layer for the head than a new run would."""
+def _head_note(federation: Federation) -> str:
+    """Warn if the head is not what the module uses last: in a stored run, or because FedRep needs a body."""
     experiment = federation.experiment
-    if experiment.model.head != "legacy":
-        return ""
-    method_class = registry.declared_class("method", experiment.training.method.name)
-    if not (uses_custom_head(experiment.model_dump()) or issubclass(method_class, FedRep)):
+    setting = experiment.model.head
+    may_differ = setting == "legacy" or (setting == "auto" and is_fedrep(experiment))
+    if not (may_differ and depends_on_head(experiment)):
         return ""
     try:
         with isolated_rng():
@@ -71,11 +67,16 @@ def _legacy_head_note(federation: Federation) -> str:
             used_last = trace_head(experiment, federation.dataset, make_module())
     except SettingError:
         return ""
-    legacy_head = federation.learner.model.last_layer
-    if not used_last or used_last == legacy_head:
+    head = federation.learner.model.last_layer
+    if not used_last or used_last == head:
         return ""
+    if setting == "auto":
+        return WarningNote(
+            f"the module uses all its layers side by side, so FedRep guesses that {list_names(sorted(head))} are the "
+            "head; name it in model.head"
+        )
     return WarningNote(
-        f'model.head = "legacy" takes {list_names(sorted(legacy_head))} for the head, as earlier versions did, but '
+        f'model.head = "legacy" takes {list_names(sorted(head))} for the head, as earlier versions did, but '
         f"the module uses {list_names(sorted(used_last))} last; repeat the run in a new folder without that setting"
     )
 

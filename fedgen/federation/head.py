@@ -10,6 +10,7 @@ from functools import partial
 
 from torch import nn
 
+from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
@@ -22,12 +23,13 @@ from fedgen.federation.custom_training import load_function
 from fedgen.federation.task_trial import first_batch_size
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.methods.fedrep import FedRep
 from fedgen.models.custom_task import CustomTask
 from fedgen.models.head_trace import find_used_last
 from fedgen.models.last_layer import FindLastLayer
 from fedgen.models.model import Model
 from fedgen.models.task_modules import Pretrained
-from fedgen.settings.conditions import uses_custom_head
+from fedgen.settings.conditions import may_use_custom_head, uses_custom_head
 from fedgen.settings.experiment import Experiment
 
 ASK_FOR_NAME = 'name its last layer for model.trained or FedRep, as in model.head = "fc"'
@@ -38,7 +40,21 @@ def head_finder(experiment: Experiment, dataset: Dataset) -> FindLastLayer | Non
     head = experiment.model.head
     if head not in ("auto", "legacy"):
         return partial(_find_named, [head] if isinstance(head, str) else head)
-    return partial(trace_head, experiment, dataset) if _is_traced(experiment) else None
+    return partial(_choose_traced_head, experiment, dataset) if _is_traced(experiment) else None
+
+
+def depends_on_head(experiment: Experiment) -> bool:
+    """Return whether the head of a user's module decides what is trained or sent."""
+    tables = experiment.model_dump()
+    return uses_custom_head(tables) or (may_use_custom_head(tables) and is_fedrep(experiment))
+
+
+def is_fedrep(experiment: Experiment) -> bool:
+    """Return whether the method is FedRep or a subclass of it."""
+    try:
+        return issubclass(registry.declared_class("method", experiment.training.method.name), FedRep)
+    except SettingError:  # a saved model opens without the code of its method
+        return False
 
 
 def resolve_head(experiment: Experiment, model: Model) -> Experiment:
@@ -69,6 +85,18 @@ def trace_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> s
     return names & dict(module.named_parameters()).keys()  # a tied parameter has only its first name
 
 
+def _choose_traced_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
+    """Return the traced head. If that would leave FedRep no body, return none, to take the layer nearest to the output.
+
+    Under `training.compute_loss`, the output is unknown, so the user has to name the head.
+    """
+    names = trace_head(experiment, dataset, module)
+    is_whole_module = names == dict(module.named_parameters()).keys()
+    if is_whole_module and is_fedrep(experiment) and not experiment.training.compute_loss:
+        return set()
+    return names
+
+
 def _run_trial(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
     """Trace a call of the module, or of `training.compute_loss` if there is one, without affecting random numbers."""
     device = next(module.parameters()).device
@@ -91,7 +119,7 @@ def _loss_of(result: object) -> object:
 
 
 def _is_traced(experiment: Experiment) -> bool:
-    return experiment.model.head == "auto" and uses_custom_head(experiment.model_dump())
+    return experiment.model.head == "auto" and depends_on_head(experiment)
 
 
 def _find_named(heads: Collection[str], module: nn.Module) -> set[str]:

@@ -20,7 +20,7 @@ WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10
 WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
 """Models whose outputs mean the same whether or not a trial checks them."""
 
-WITH_KNOWN_HEAD = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
+WITH_KNOWN_HEAD = WITH_LOGITS
 """Models whose head every version has found. A model that a user has registered is not among them."""
 
 FEW_CLIENTS = 14

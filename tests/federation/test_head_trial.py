@@ -63,3 +63,33 @@ def test_a_registered_model_gets_its_head_and_a_stored_run_keeps_its_own(
     stored = Federation(Experiment(**complete(tables)))
     assert any("head.weight" in note for note in module_notes(stored))
     assert stored.learner.model.last_layer == {"body.weight", "body.bias"}
+
+
+class NetworkWithSkip(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = nn.Linear(64, 10)
+        self.head = nn.Linear(10, 10)
+
+    def forward(self, x: Tensor) -> Tensor:
+        hidden = self.body(x.flatten(1))
+        return hidden + 0.5 * self.head(hidden).relu()
+
+
+class SideBySide(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = nn.Linear(64, 10)
+        self.head = nn.Linear(64, 10)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(x.flatten(1)) + self.body(x.flatten(1)).relu()
+
+
+@pytest.mark.parametrize("method", ["fedrep", f"{__name__}:CustomFedRep"], ids=["built-in", "custom"])
+@pytest.mark.parametrize("network", ["NetworkWithSkip", "SideBySide"])
+def test_fedrep_takes_the_layer_used_last_and_warns_if_there_is_none(network: str, method: str) -> None:
+    data = {"dataset": "digits", "clients": 2}
+    federation = Federation(Experiment(data=data, model=f"{__name__}:{network}", training={"method": method}))
+    assert federation.learner.model.last_layer == {"head.weight", "head.bias"}
+    assert any("model.head" in note for note in module_notes(federation)) == (network == "SideBySide")

@@ -15,7 +15,6 @@ import torch
 from safetensors.torch import load_file
 
 from fedgen import Experiment
-from fedgen.errors import SettingError
 from fedgen.methods.fednova import lengths_of
 from fedgen.server.run.start import Result
 from fedgen.server.store.checkpoint import load_newest
@@ -295,10 +294,6 @@ def test_personal_parameters_reach_the_client_optima_and_shared_ones_the_global_
     """The global model has the mean of the clients' own parts."""
     model = {"name": "quadratics:Halves", "loss": "quadratics:loss", "metrics": []}
     training = {"method": method, "steps": 20}
-    if method != "fedbn":  # the module uses both layers at once, so FedRep has to be told its head
-        with pytest.raises(SettingError, match=r"model\.head"):
-            played(training=training, model=model, federation=SHORT)
-        model["head"] = "last"
     result = played(training=training, model=model, federation=SHORT)
     np.testing.assert_allclose(kept_of(result, "own_part")[:, 0], CENTRES[:, 1], atol=1e-5)
     held = load_file(result.folder / "model.safetensors")
