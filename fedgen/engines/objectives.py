@@ -35,7 +35,7 @@ def weighted_entropy(weights: Array, smoothing: float, outputs: Array, targets: 
     exponentials = np.exp(shifted)
     sums = exponentials.sum(-1, keepdims=True)
     onehot = targets[..., None] == np.arange(outputs.shape[-1])
-    if 1 < len(weights) < outputs.shape[-1]:  # the model's trial allows that only with `pads_weights`
+    if 1 < len(weights) < outputs.shape[-1]:  # the trial allows that only with `WeighedCrossEntropy.pads_weights`
         weights = np.pad(weights, (0, outputs.shape[-1] - len(weights)))
     shares = weights * ((1 - smoothing) * onehot + smoothing / outputs.shape[-1]).astype(outputs.dtype)
     values = (shares * (np.log(sums) - shifted)).sum(-1)

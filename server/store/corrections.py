@@ -12,7 +12,6 @@ from pathlib import Path
 
 from fedgen.basics.notes import WarningNote
 from fedgen.files.keys import get
-from fedgen.server.store.file_names import STUDY
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.conditions import is_gossip, lists_edges, uses_spsa
 
@@ -129,11 +128,6 @@ def _may_match_trained_parameters(run: StoredRun) -> bool:
     patterns = get(run.config, "model.local_tensors", ())
     is_broad = any("*" in pattern and "running_" not in pattern for pattern in patterns)
     return is_broad and get(run.config, "training.method.name") == "sgd"
-
-
-def _has_pickled_model(run: StoredRun) -> bool:
-    is_in_study = (run.folder.resolve().parent.parent / STUDY).exists()
-    return is_in_study and bool(get(run.config, "model.name", "").startswith(("object:", "__main__:")))
 
 
 def _has_late_messages_at_other_speeds(run: StoredRun) -> bool:
@@ -283,11 +277,6 @@ CORRECTIONS: tuple[Correction, ...] = (
     ),
     Correction(
         "failed_peers_charge", "epsilon left out the rounds in which a peer had failed", _has_failure_in_private_gossip
-    ),
-    Correction(
-        "pickled_hooks",
-        "if the script had called register_hook on a module's parameters, a study trained without these hooks",
-        _has_pickled_model,
     ),
     Correction(
         "late_delay",

@@ -27,8 +27,8 @@ def pickle_objects(experiments: Iterable[Experiment], known: Collection[str] = (
         except Exception as error:
             raise SettingError(
                 f"{keys[held.reference]} {held.reference!r} cannot be sent to other processes "
-                f"({format_exception(error)}); pass a function that creates it, or make a single run with "
-                'runtime={"backend": "serial"}'
+                f"({format_exception(error)}); pass a function that creates it with any hooks, or make a single run "
+                'with runtime={"backend": "serial"}'
             ) from error
     return pickled
 

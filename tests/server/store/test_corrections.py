@@ -8,7 +8,6 @@ import pytest
 import fedgen
 from fedgen.server.store import corrections
 from fedgen.server.store.corrections import CORRECTED, Correction, correction_names, faults_of
-from fedgen.server.store.file_names import RUNS, STUDY
 from fedgen.server.store.stored_run import StoredRun
 
 FAULT = "seed 3 was unlucky"
@@ -77,15 +76,20 @@ def test_the_faults_of_earlier_releases_are_listed(settings, last_faulty, correc
         assert [fault in each for each in faults_of(tmp_path)] == expected
 
 
+SPSA = 'training = {compute_loss = "my:loss", method.name = "spsa"}\nmodel.metrics = ["auc"]\n'
+LATE = 'gossip.clock = "events"\nfaults.late = 0.1\n'
+
+
 @pytest.mark.parametrize(
-    ("model", "is_in_study", "has_fault"),
-    [("object:Net-0123456789ab", True, True), ("object:Net-0123456789ab", False, False), ("my:Net", True, False)],
+    ("name", "affected", "unaffected"),
+    [
+        ("late_delay", LATE + "virtual_time.stragglers = 0.2", LATE),
+        ("selected_probabilities", SPSA + 'model.output_kind = "auto"', SPSA + 'model.output_kind = "logits"'),
+    ],
+    ids=["late_delay", "selected_probabilities"],
 )
-def test_only_a_study_of_a_scripts_module_may_have_lost_its_hooks(model, is_in_study, has_fault, tmp_path):
-    folder = tmp_path / RUNS / "first"
-    folder.mkdir(parents=True)
-    (folder / "resolved.toml").write_text(f'model.name = "{model}"')
-    (folder / "environment.json").write_text(json.dumps({"format": 2, "fedgen": "0.4.0"}))
-    if is_in_study:
-        (tmp_path / STUDY).touch()
-    assert any("register_hook" in fault for fault in faults_of(folder)) == has_fault
+def test_a_correction_concerns_only_runs_with_its_settings(name, affected, unaffected, tmp_path):
+    (correction,) = (each for each in corrections.CORRECTIONS if each.name == name)
+    for settings in (affected, unaffected):
+        (tmp_path / "resolved.toml").write_text(settings)
+        assert bool(correction.affects(StoredRun(tmp_path))) == (settings == affected)
