@@ -15,12 +15,12 @@ from fedgen.server.study.stress_suite import Split, StressRequest
 from fedgen.server.words import leading_metric
 
 LOWER_IS_BETTER = (
-    r"loss|error|perplexity|\b(err|mae|mape|r?mse|nll|ppl|fid|[cw]er|brier|ece|distance|gap|std|epsilon|asr)\b"
+    r"\bloss|error|perplexity|\b(err|mae|mape|r?mse|nll|ppl|fid|[cw]er|brier|ece|distance|gap|std|epsilon|asr)\b"
 )
 HIGHER_IS_BETTER = (
     r"acc(?!e)|auc|f1|precision|recall|dice|iou|bleu|rouge|r2|\b(auroc|mcc|kappa|psnr|ssim|map|ndcg|reward)\d*\b"
 )
-"""The parts of a name that suggest a direction. The last such word decides, as in "recall_error"."""
+"""The parts of a name that suggest a direction. A name such as "recall_error" has both kinds."""
 
 
 def split_direction(requested: str) -> tuple[str, str]:
@@ -97,14 +97,13 @@ def _known_direction(metric: str, run: Run, request: StressRequest) -> bool | No
 def _guess_direction(metric: str, attack_free: Run) -> bool:
     """Guess whether lower is better: by the name, or else unless training without an attack has raised the metric."""
     without_module = metric.rpartition(":")[2]
-    words = without_module.lower().split("_")
-    if "backdoor" in words:  # its accuracy is the attack's success
+    words = without_module.lower().replace("_", " ")
+    if re.search(r"\b(loss|backdoor)\b", words):  # also "dice_loss", and a backdoor's accuracy, which is its success
         return True
-    for word in reversed(words):
-        if re.search(LOWER_IS_BETTER, word):
-            return True
-        if re.search(HIGHER_IS_BETTER, word):
-            return False
+    suggests_lower = bool(re.search(LOWER_IS_BETTER, words))
+    suggests_higher = bool(re.search(HIGHER_IS_BETTER, words))
+    if suggests_lower != suggests_higher:
+        return suggests_lower
     values = [value for _, value in attack_free.points.get(metric, [])]
     has_risen = bool(values) and values[-1] > values[0]
     return not has_risen
