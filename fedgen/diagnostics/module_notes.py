@@ -17,7 +17,7 @@ from fedgen.engines.reach import parameters_named_by
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.custom_training import load_fit
-from fedgen.federation.head import depends_on_head, is_fedrep, trace_head
+from fedgen.federation.head import depends_on_head, is_fedrep, leaves_no_body, trace_head
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.custom_task import TaskModel
@@ -64,16 +64,17 @@ def _head_note(federation: Federation) -> str:
     try:
         with isolated_rng():
             make_module = build_module_factory(experiment, federation.dataset)
-            used_last = trace_head(experiment, federation.dataset, make_module())
+            module = make_module()
+            used_last = trace_head(experiment, federation.dataset, module)
     except SettingError:
         return ""
     head = federation.learner.model.last_layer
     if not used_last or used_last == head:
         return ""
-    if setting == "auto":
+    if setting == "auto" or (is_fedrep(experiment) and leaves_no_body(module, used_last)):
         return WarningNote(
-            f"the module uses all its layers side by side, so FedRep guesses that {list_names(sorted(head))} are the "
-            "head; name it in model.head"
+            f"the module uses its trained layers side by side, so FedRep guesses that {list_names(sorted(head))} are "
+            "the head; name it in model.head"
         )
     return WarningNote(
         f'model.head = "legacy" takes {list_names(sorted(head))} for the head, as earlier versions did, but '

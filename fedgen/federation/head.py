@@ -53,8 +53,12 @@ def is_fedrep(experiment: Experiment) -> bool:
     """Return whether the method is FedRep or a subclass of it."""
     try:
         return issubclass(registry.declared_class("method", experiment.training.method.name), FedRep)
-    except SettingError:  # a saved model opens without the code of its method
+    except SettingError:  # `unprobed_model` also builds a saved model whose custom method is missing
         return False
+
+
+def leaves_no_body(module: nn.Module, head: set[str]) -> bool:
+    return all(name in head for name, parameter in module.named_parameters() if parameter.requires_grad)
 
 
 def resolve_head(experiment: Experiment, model: Model) -> Experiment:
@@ -91,8 +95,7 @@ def _choose_traced_head(experiment: Experiment, dataset: Dataset, module: nn.Mod
     Under `training.compute_loss`, the output is unknown, so the user has to name the head.
     """
     names = trace_head(experiment, dataset, module)
-    is_whole_module = names == dict(module.named_parameters()).keys()
-    if is_whole_module and is_fedrep(experiment) and not experiment.training.compute_loss:
+    if is_fedrep(experiment) and leaves_no_body(module, names) and not experiment.training.compute_loss:
         return set()
     return names
 

@@ -93,3 +93,15 @@ def test_fedrep_takes_the_layer_used_last_and_warns_if_there_is_none(network: st
     federation = Federation(Experiment(data=data, model=f"{__name__}:{network}", training={"method": method}))
     assert federation.learner.model.last_layer == {"head.weight", "head.bias"}
     assert any("model.head" in note for note in module_notes(federation)) == (network == "SideBySide")
+
+
+def with_frozen_stem() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 64).requires_grad_(False), SideBySide())
+
+
+@pytest.mark.parametrize("head", ["auto", "legacy"])
+def test_a_frozen_layer_is_no_body_for_fedrep(head: str) -> None:
+    model = {"name": f"{__name__}:with_frozen_stem", "head": head}
+    federation = Federation(Experiment(data={"clients": 2}, model=model, training={"method": "fedrep"}))
+    assert federation.learner.model.last_layer == {"2.head.weight", "2.head.bias"}
+    assert any("side by side" in note for note in module_notes(federation))
