@@ -55,6 +55,7 @@ class Traits:
         resolves: The parameters whose value "auto" it replaces when it is built. A run stores what it has chosen.
         default_lr: Given the method's parameters, the module and the number of clients per round, returns the value of
             `training.optimizer.lr = "auto"`.
+        local_head: Its clients keep the model's last layer, and share the layers before it.
     """
 
     alternating: bool = False
@@ -69,6 +70,7 @@ class Traits:
     local: bool = False
     resolves: tuple[str, ...] = ()
     default_lr: Callable[[Mapping[str, Any], nn.Module, int], float] | None = None
+    local_head: bool = False
 
     @property
     def predicts(self) -> bool:

@@ -17,7 +17,7 @@ from fedgen.engines.reach import parameters_named_by
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.custom_training import load_fit
-from fedgen.federation.head import depends_on_head, is_fedrep, leaves_no_body, trace_head
+from fedgen.federation.head import depends_on_head, has_local_head, leaves_no_body, trace_head
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.custom_task import TaskModel
@@ -58,7 +58,7 @@ def _head_note(federation: Federation) -> str:
     """Warn if the head is not what the module uses last: in a stored run, or because FedRep needs a body."""
     experiment = federation.experiment
     setting = experiment.model.head
-    may_differ = setting == "legacy" or (setting == "auto" and is_fedrep(experiment))
+    may_differ = setting == "legacy" or (setting == "auto" and has_local_head(experiment))
     if not (may_differ and depends_on_head(experiment)):
         return ""
     try:
@@ -71,7 +71,7 @@ def _head_note(federation: Federation) -> str:
     head = federation.learner.model.last_layer
     if not used_last or used_last == head:
         return ""
-    if setting == "auto" or (is_fedrep(experiment) and leaves_no_body(module, used_last)):
+    if setting == "auto" or (has_local_head(experiment) and leaves_no_body(module, used_last)):
         return WarningNote(
             f"the module uses its trained layers side by side, so FedRep guesses that {list_names(sorted(head))} are "
             "the head; name it in model.head"

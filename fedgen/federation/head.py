@@ -10,7 +10,6 @@ from functools import partial
 
 from torch import nn
 
-from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.bugs import raise_if_bug
@@ -23,12 +22,12 @@ from fedgen.federation.custom_training import load_function
 from fedgen.federation.task_trial import first_batch_size
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import own_global_generators, seed_global_generators
-from fedgen.methods.fedrep import FedRep
 from fedgen.models.custom_task import CustomTask
 from fedgen.models.head_trace import find_used_last
 from fedgen.models.last_layer import FindLastLayer
 from fedgen.models.model import Model
 from fedgen.models.task_modules import Pretrained
+from fedgen.settings.choice import traits_of
 from fedgen.settings.conditions import may_use_custom_head, uses_custom_head
 from fedgen.settings.experiment import Experiment
 
@@ -46,15 +45,13 @@ def head_finder(experiment: Experiment, dataset: Dataset) -> FindLastLayer | Non
 def depends_on_head(experiment: Experiment) -> bool:
     """Return whether the head of a user's module decides what is trained or sent."""
     tables = experiment.model_dump()
-    return uses_custom_head(tables) or (may_use_custom_head(tables) and is_fedrep(experiment))
+    return uses_custom_head(tables) or (may_use_custom_head(tables) and has_local_head(experiment))
 
 
-def is_fedrep(experiment: Experiment) -> bool:
-    """Return whether the method is FedRep or a subclass of it."""
-    try:
-        return issubclass(registry.declared_class("method", experiment.training.method.name), FedRep)
-    except SettingError:  # `unprobed_model` also builds a saved model whose custom method is missing
-        return False
+def has_local_head(experiment: Experiment) -> bool:
+    """Return whether the method keeps the head with the clients, as FedRep and its subclasses do."""
+    traits = traits_of(experiment.training.method)  # None where a saved model is read without its custom method
+    return traits is not None and bool(traits.local_head)
 
 
 def leaves_no_body(module: nn.Module, head: set[str]) -> bool:
@@ -95,7 +92,7 @@ def _choose_traced_head(experiment: Experiment, dataset: Dataset, module: nn.Mod
     Under `training.compute_loss`, the output is unknown, so the user has to name the head.
     """
     names = trace_head(experiment, dataset, module)
-    if is_fedrep(experiment) and leaves_no_body(module, names) and not experiment.training.compute_loss:
+    if has_local_head(experiment) and leaves_no_body(module, names) and not experiment.training.compute_loss:
         return set()
     return names
 

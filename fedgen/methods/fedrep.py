@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.contracts import Block
+from fedgen.contracts import Block, Traits
 from fedgen.methods.personal import LocalPart
 from fedgen.registry import register
 from fedgen.training.learner import planned_steps
@@ -32,6 +32,7 @@ class FedRep(LocalPart):
     head_epochs: Annotated[int, Field(ge=1, description="local epochs of the head, before the other layers")] = 1
 
     display_name = "FedRep"
+    traits = Traits(local_head=True)
 
     @property
     def step_multiplier(self) -> float:
