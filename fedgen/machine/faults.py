@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
@@ -19,12 +19,17 @@ class MachineFault(FedgenError):
 
 
 _absent_files: Container[str] | None = None
+_driver_path: Callable[[str], str] = str
 
 
-def blame_machine_for_files(absent: Container[str]) -> None:
-    """Treat unreadable files as faults of this machine, except for the `absent` ones, which the coordinator lacks."""
-    global _absent_files
+def blame_machine_for_files(absent: Container[str], driver_path: Callable[[str], str]) -> None:
+    """Treat unreadable files as faults of this machine, except for the `absent` ones, which the coordinator lacks.
+
+    `driver_path` gives the coordinator's name of a file, which differs if this machine has a copy of the project.
+    """
+    global _absent_files, _driver_path
     _absent_files = absent
+    _driver_path = driver_path
 
 
 def check_machine(error: BaseException) -> None:
@@ -34,6 +39,6 @@ def check_machine(error: BaseException) -> None:
             raise cause
         if isinstance(cause, ImportError):
             raise MachineFault(f"{format_exception(cause)}; {INSTALL}") from error
-        file = str(cause.filename or "") if isinstance(cause, OSError) else ""
+        file = _driver_path(str(cause.filename or "")) if isinstance(cause, OSError) else ""
         if file and _absent_files is not None and file not in _absent_files:
             raise MachineFault(format_exception(cause), file) from error

@@ -137,7 +137,7 @@ def fit(model, loader, context):
 
     if os.environ.get("LACKS") == "package":
         import installed_elsewhere
-    open(__file__ + ".txt").close()
+    open(os.path.join(os.path.dirname(__file__), ".hidden.txt")).close()
     optimizer = context.optimizer(model)
     for x, y in loader:
         optimizer.zero_grad()
@@ -157,7 +157,7 @@ def test_nodes_that_lack_a_package_or_a_file_are_avoided(
         folder.mkdir(parents=True)
     (home / "helpers_of_nodes/losses.py").write_text("from torch.nn.functional import cross_entropy as loss_of\n")
     (home / "fit_of_nodes.py").write_text(FIT)
-    (home / "fit_of_nodes.py.txt").touch()
+    (home / ".hidden.txt").touch()  # which does not travel
     with machines(1) as cluster:
         cluster.start(2, prefix=["env", "LACKS=package"])
         cluster.start(3, prefix=with_another(home, empty))
@@ -168,7 +168,7 @@ def test_nodes_that_lack_a_package_or_a_file_are_avoided(
         result, _ = running.is_stopped()
     package, file = sorted((event["reason"] for event in running.events("node_avoided")), key=lambda why: ".txt" in why)
     assert all(fact in package for fact in (f"node {address(2)} ", "'installed_elsewhere'"))
-    assert all(fact in file for fact in (f"node {address(3)} ", "fit_of_nodes.py.txt"))
+    assert all(fact in file for fact in (f"node {address(3)} ", ".hidden.txt"))
     running.file.write_text(running.file.read_text().replace("block = 1", 'block = 1\nfit = "fit_of_nodes:fit"'))
     assert result["sha256"] == serial(running, result["rounds"])
 
