@@ -6,7 +6,7 @@ import pytest
 from torch import Tensor, nn
 from torch.nn.utils import prune
 
-from fedgen import Experiment, registry
+from fedgen import Experiment, SettingError, registry
 from fedgen.diagnostics.module_notes import module_notes
 from fedgen.federation import Federation
 from fedgen.methods.fedrep import FedRep
@@ -105,3 +105,15 @@ def test_a_frozen_layer_is_no_body_for_fedrep(head: str) -> None:
     federation = Federation(Experiment(data={"clients": 2}, model=model, training={"method": "fedrep"}))
     assert federation.learner.model.last_layer == {"2.head.weight", "2.head.bias"}
     assert any("side by side" in note for note in module_notes(federation))
+
+
+def test_with_compute_loss_fedrep_asks_for_the_head_of_layers_side_by_side() -> None:
+    def compute_loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
+        return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    training = {"method": "fedrep", "compute_loss": compute_loss}
+    experiment = Experiment(data={"clients": 2}, model=f"{__name__}:SideBySide", training=training)
+    with pytest.raises(SettingError, match=r"model\.head"):
+        Federation(experiment)
+    named = Federation(experiment.replace(model={"head": "head"}))
+    assert named.learner.model.last_layer == {"head.weight", "head.bias"}
