@@ -13,7 +13,8 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.errors import SettingError
 from fedgen.server.report.exhibits import Shown, read_exhibits
 from fedgen.server.store.costs import Costs
-from fedgen.server.store.file_names import EVENTS, EXHIBITS, EXPERIMENT, NETWORK, PARTITION, USAGE
+from fedgen.server.store.file_names import EXHIBITS, EXPERIMENT, NETWORK, PARTITION, USAGE
+from fedgen.server.store.journal import read_events
 from fedgen.server.store.old_formats import AUGMENTATION, lines_of_format_0
 from fedgen.server.store.stored_run import LARGEST, Record, StoredRun
 from fedgen.server.words import OUTCOMES, after_rounds, finite, format_count, measures, numbers, printable
@@ -145,7 +146,7 @@ class RunFolder(StoredRun):
 
     @lazy_property
     def events(self) -> list[Record]:
-        return self.lines(EVENTS)
+        return read_events(self.folder, self.notices)
 
     @lazy_property
     def exhibits(self) -> list[Shown]:

@@ -14,8 +14,7 @@ import torch
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation import Federation
-from fedgen.server.store.file_names import EVENTS
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.journal import read_events
 from fedgen.server.words import clip_text, format_count, members_of, round_name
 from fedgen.tracking.record import Event, RoundRecord
 
@@ -81,7 +80,7 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
 
 
 def _read_rejections(folder: Path) -> Iterable[Table]:
-    return (event for event in read_lines(folder / EVENTS) if event.get("event") == "rejected")
+    return (event for event in read_events(folder) if event.get("event") == "rejected")
 
 
 def _is_honest(federation: Federation, event: Table) -> bool:

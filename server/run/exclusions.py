@@ -11,8 +11,7 @@ import torch
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation import Federation
-from fedgen.server.store.file_names import EVENTS
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.journal import read_events
 from fedgen.server.words import join_words
 
 TOLERATED_FRACTION = 0.1
@@ -27,7 +26,7 @@ def exclusion_note(federation: Federation, folder: Path) -> str:
     if only_filter and "rare_inputs" not in parts:
         return ""
     rounds, excluded = Counter[str](), Counter[str]()
-    for event in read_lines(folder / EVENTS):
+    for event in read_events(folder):
         if event.get("event") == "aggregated":
             for name, is_excluded in _honest_senders(federation, event, only_filter):
                 rounds[name] += 1

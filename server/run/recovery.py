@@ -20,7 +20,7 @@ from fedgen.server.run.recorded import tries_before, write_privacy
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import ClientStore
-from fedgen.server.store.journal import Journal, read_lines, read_rounds, truncate
+from fedgen.server.store.journal import Journal, read_events, read_rounds, truncate
 
 
 class Recovery:
@@ -76,7 +76,7 @@ class Recovery:
         """Return a checkpoint's run state, or the initial one, and rewind logs, early stopping and the best round."""
         run_state = self.initial_state() if loaded is None else self._to_device(loaded[0])
         recorded_rounds = {record.round for record in read_rounds(self.folder)}
-        for event in read_lines(self.folder / file_names.EVENTS):
+        for event in read_events(self.folder):
             is_failure = event.get("event") == "block_failed"
             if is_failure and event["round"] >= run_state.round and event["round"] in recorded_rounds:
                 self.failed_blocks[event["round"], event["block"]] = event["reason"]

@@ -62,7 +62,7 @@ from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
 from fedgen.server.store.guarantee import with_epsilon
-from fedgen.server.store.journal import Journal, read_lines, read_rounds
+from fedgen.server.store.journal import Journal, read_events, read_rounds
 from fedgen.server.words import format_metric, leading_metric, members_of, round_name
 from fedgen.tracking.record import Event, RoundRecord, final_metrics, strict
 
@@ -225,7 +225,7 @@ class Runner:
     def _judge_run(self, journal: Journal) -> RunEnding:
         """Decide from the logged events whether a run without an error is completed or degraded."""
         journal.flush()
-        events = read_lines(self.folder / file_names.EVENTS)
+        events = read_events(self.folder)
         state, message = verdict(events, members_of(self.federation.experiment.federation.mode))
         return RunEnding(state, message)
 

@@ -43,8 +43,8 @@ from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.undefined import without_undefined
 from fedgen.server.run.raw_check import RawCheck, check_raw_samples, describe_mismatch
 from fedgen.server.run.trained_model import read_preparation, saved_model
-from fedgen.server.store.file_names import EVENTS, MODEL
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.file_names import MODEL
+from fedgen.server.store.journal import read_events
 from fedgen.server.words import format_metric, leading_metric
 from fedgen.tracking.record import Metrics, parse_metrics
 from fedgen.tracking.result import Result
@@ -113,7 +113,7 @@ def evaluate_initial_state(federation: Federation, _: None, part: SampleRange) -
 
 def read_initial_metrics(folder: Path) -> Metrics | None:
     """Return the logged metrics of the initial weights, if there are any."""
-    events = (event for event in read_lines(folder / EVENTS) if event.get("event") == INITIAL_METRICS)
+    events = (event for event in read_events(folder) if event.get("event") == INITIAL_METRICS)
     return parse_metrics(next(events, {}).get("metrics"))
 
 

@@ -191,6 +191,11 @@ def read_lines(path: Path, notices: list[str] | None = None) -> list[Line]:
     return [_record(path, number, line) for number, line in enumerate(lines, 1) if line]
 
 
+def read_events(folder: Path, notices: list[str] | None = None) -> list[Line]:
+    """Read the events of a run, with the current names of their fields."""
+    return [old_formats.event(line) for line in read_lines(folder / EVENTS, notices)]
+
+
 def read_rounds(folder: Path, notices: list[str] | None = None) -> list[RoundRecord]:
     """Read the round records of a run. Raises SettingError for a line that is damaged or has another version."""
     path = folder / METRICS

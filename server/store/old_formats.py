@@ -136,6 +136,13 @@ def metrics_line(contents: Contents) -> Contents:
     return {"version": 1, "evaluated": evaluated, **contents}
 
 
+def event(contents: Table) -> Table:
+    """Migrate a line of events.jsonl. In format 0, `bound_broken` counted the Byzantine updates as `liars`."""
+    if contents.get("event") != "bound_broken":
+        return contents
+    return {"byzantine" if key == "liars" else key: value for key, value in contents.items()}
+
+
 def result(contents: Contents) -> Contents:
     """Migrate result.json. Format 0 has no best round."""
     return {"best": None, **contents}

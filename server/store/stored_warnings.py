@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.server.store import old_formats
 from fedgen.server.store.file_names import EVENTS
 
 
@@ -19,7 +20,7 @@ def events_with(folder: Path, text: bytes) -> list[dict[str, Any]]:
             events = [json.loads(line) for line in file if text in line and line.endswith(b"\n")]
     except (OSError, ValueError):
         return []
-    return [event for event in events if isinstance(event, dict)]
+    return [old_formats.event(event) for event in events if isinstance(event, dict)]
 
 
 def logged_warnings(folder: Path) -> tuple[WarningNote, ...]:

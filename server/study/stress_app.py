@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median_low
 from typing import Any
 
@@ -14,21 +13,16 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.compare.runs import Run
-from fedgen.server.store.file_names import EVENTS
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.journal import read_events
 from fedgen.server.words import format_count
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
 
 
-def _read_events(folder: Path) -> list[Mapping[str, Any]]:
-    return list(read_lines(folder / EVENTS))
-
-
 def find_note_about(subject: str, runs: Sequence[Run]) -> str:
     """Return the last note about `subject`, from the first of these runs that has such a note, or ""."""
     for run in runs:
-        for event in reversed(_read_events(run.folder)):
+        for event in reversed(read_events(run.folder)):
             if event.get("about") == subject:
                 return str(event["reason"])
     return ""
@@ -36,7 +30,7 @@ def find_note_about(subject: str, runs: Sequence[Run]) -> str:
 
 def find_failure_reason(run: Run, kind: str) -> str:
     """Return the reason of a failed run's last event of this kind ("refused" or "failed"), or ""."""
-    events = _read_events(run.folder) if run.state == "failed" else []
+    events = read_events(run.folder) if run.state == "failed" else []
     return next((str(event["reason"]) for event in reversed(events) if event["event"] == kind), "")
 
 
@@ -73,7 +67,7 @@ class CohortSchedule:
         cohorts = {}
         training_events = []
         for run in runs:
-            trained = [event for event in _read_events(run.folder) if _is_training_round(event)]
+            trained = [event for event in read_events(run.folder) if _is_training_round(event)]
             cohorts[run.seed] = {event["round"]: event["clients"] for event in trained}
             training_events += trained
         if not training_events:  # raise the error that any attack on this app would get

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from fedgen.server.store.file_names import EVENTS
+from fedgen.server.store.journal import read_events
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.words import align_columns, join_words
 from fedgen.sites.client.keys import read_certificate
@@ -54,7 +54,7 @@ def _contributions(stored: StoredRun) -> tuple[Mapping[str, int], Mapping[str, s
     """Return each site's number of admitted updates, and the round and the reason of its last failure."""
     counted: Counter[str] = Counter()
     lost = {}
-    for event in stored.lines(EVENTS):
+    for event in read_events(stored.folder, stored.notices):
         if event["event"] == "admitted":
             counted.update(event.get("names", ()))
         elif event["event"] in ("failed", "rejected") and "name" in event:

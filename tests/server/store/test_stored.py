@@ -24,6 +24,9 @@ from fedgen.federation import Federation
 from fedgen.server.cli import main
 from fedgen.server.compare.runs import read_runs
 from fedgen.server.experiment_file import load_experiment
+from fedgen.server.report.header import state_words
+from fedgen.server.report.run_record import RunFolder
+from fedgen.server.run.ending import broken_bound_warnings
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
 from fedgen.server.store.old_formats import FORMAT
@@ -252,3 +255,20 @@ def test_stored_runs_can_be_sampled_and_replayed(tmp_path: Path) -> None:
     model = load_file(folder / "model.safetensors")
     for name, value in load_file(tmp_path / "again.safetensors").items():
         torch.testing.assert_close(value, model[name])
+
+
+def test_events_of_format_0_are_read_with_their_current_fields(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+    attacked = tiny(
+        federation={"rounds": 1, "cohort": 1.0},
+        aggregation={"rule": "trimmed_mean", "f": 1},
+        byzantine={"clients": 2, "attack": "sign_flip"},
+    )
+    events = run(attacked, tmp_path / "run").folder / "events.jsonl"
+    assert '"byzantine": 2' in events.read_text()
+    events.write_text(events.read_text().replace('"byzantine":', '"liars":    '))  # checkpoints record the length
+    (compared,) = read_runs([events.parent])
+    assert compared.outnumbered is not None
+    assert compared.outnumbered.most == 2
+    assert "up to 2" in state_words(RunFolder(events.parent))
+    assert "up to 2" in broken_bound_warnings(events.parent)[0]
+    assert resume(events.parent, rounds=2).state == "completed"
