@@ -10,24 +10,58 @@ from fedgen.basics.json_types import Json
 
 
 class Topic(StrEnum):
-    """The notes that code must recognise, whatever their wording. Run folders store these values."""
+    """What a note is about, whatever its wording. Run folders and logging filters use these values."""
 
+    ARGUMENTS = "arguments"
+    ATTACK = "attack"
     BOUND_BROKEN = "bound_broken"
+    CHANGED_INPUT = "changed_input"
+    CLASSES = "classes"
+    COMBINATION = "combination"
     COMMON = "common"  # information that a study shows once for all its runs
+    COPYING = "copying"
+    CORRECTED = "corrected"
+    DATA_SCALE = "data_scale"
     DEGRADED = "degraded"
     DISARMED = "disarmed"
     DIVERGED = "diverged"
+    DUPLICATES = "duplicates"
     EXCLUDED = "excluded"
+    FAILED = "failed"
+    GAN = "gan"
+    HEAD = "head"
+    IDLE_GPU = "idle_gpu"
+    INITIAL_WEIGHTS = "initial_weights"
+    LEAK = "leak"
+    LEGACY = "legacy"
     LIMITED = "limited"
+    LOST_FILES = "lost_files"
+    METHOD = "method"
+    METRICS = "metrics"
+    MODULE_STATE = "module_state"
     NO_EFFECT = "no_effect"
+    NO_EPSILON = "no_epsilon"
     NOT_LEARNED = "not_learned"
+    NOT_REPEATABLE = "not_repeatable"
+    OTHER = "other"
+    OUTPUT_KIND = "output_kind"
     PROJECT = "project"
-    RANDOM_SPLIT = "random_split"
     REJECTED = "rejected"
+    REPORTING = "reporting"
+    SAVED_MODEL = "saved_model"
+    SMALL_COHORT = "small_cohort"
+    SPLIT = "split"
+    TOPOLOGY = "topology"
     UNCHANGED = "unchanged"
     UNDEFENDED = "undefended"
+    UNTRAINED = "untrained"
+    UNUSED_DATA = "unused_data"
     WAITING = "waiting"
     WEAK_GENERATOR = "weak_generator"
+    RANDOM_SPLIT = "random_split"
+
+    def warning(self, text: str, settings: Iterable[str] = ()) -> WarningNote:
+        return WarningNote(text, self, settings)
 
 
 class Note(str):

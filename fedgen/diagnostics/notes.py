@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.diagnostics import bound_notes, cohort_note, data_notes, robustness_notes, split_notes, training_notes
 from fedgen.diagnostics.finetuning_notes import finetuning_notes
 from fedgen.diagnostics.function_notes import function_notes
@@ -99,9 +99,9 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
 
 def _notes_on_settings(federation: Federation) -> list[str]:
     experiment = federation.experiment
-    poor_combinations = [WarningNote(note) for note in combination_notes(experiment, federation)]
+    poor_combinations = [Topic.COMBINATION.warning(note) for note in combination_notes(experiment, federation)]
     missing_epsilon = [
-        WarningNote(f"the run has noise, but reports no epsilon because of {reason}")
+        Topic.NO_EPSILON.warning(f"the run has noise, but reports no epsilon because of {reason}")
         for reason in federation.why_no_epsilon
     ]
     renamed_keys = experiment.old.notes()

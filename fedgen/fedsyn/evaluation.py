@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts import Broadcast, ReportContext, RunInfo
 from fedgen.contracts.method import CLIENT, EvalData
@@ -79,7 +79,7 @@ class GeneratorEvaluation:
             return []
         note = describe_copying(verdict)
         remedy = "do not publish it, and train on more samples or for fewer rounds"
-        return [WarningNote(f"{note}; {remedy}") if verdict.fails else note]
+        return [Topic.COPYING.warning(f"{note}; {remedy}") if verdict.fails else note]
 
     def build_report(self, generators: Generators, broadcast: Broadcast, context: ReportContext) -> list[ReportItem]:
         """Return an image grid after every evaluation, and the slower tables only after the last."""

@@ -1,4 +1,4 @@
-"""What qualifies a value of a table: missing seeds, early stops and warnings. All formats take them from here."""
+"""What qualifies a value of a table: missing seeds, early stops, privacy and bad outcomes, for all formats."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from string import ascii_lowercase
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.server.compare.labels import without_hashes
+from fedgen.server.compare.run_warnings import PRIVACY_TOPICS
 from fedgen.server.compare.runs import Run
-from fedgen.server.compare.weaknesses import SHARED_WEIGHTS, share_initial_weights
 from fedgen.server.words import format_count, printable
 
 ENDED_EARLY = "a run ended early"
 
 SUMMARIES: dict[str, str] = {
     Topic.BOUND_BROKEN: "some rounds had more attackers than the rule's f, so it gives no guarantee",
+    Topic.CHANGED_INPUT: "runs may have read different versions of their code or data",
+    Topic.CORRECTED: "a run began with a fault that is now corrected",
     Topic.DEGRADED: "a run is degraded",
+    Topic.DISARMED: "the attack did not act in some or all rounds",
     Topic.DIVERGED: "a run diverged",
     Topic.EXCLUDED: "the rule often excluded honest clients",
     Topic.LIMITED: "aggregation.norm_limit rejected attackers before the rule",
@@ -26,7 +29,10 @@ SUMMARIES: dict[str, str] = {
     Topic.UNCHANGED: "training left some tensors unchanged",
     Topic.WEAK_GENERATOR: "a generator is weak",
 }
-"""Short forms of the warnings that quote figures of their run, so that runs can share a footnote."""
+"""Short forms of the warnings that change what a value means, so that runs can share a footnote."""
+
+DECISIVE_SETTINGS = ("aggregation.rule", "byzantine.attack", "privacy.")
+"""A value also means something else if one of these had no effect."""
 
 
 def caveats_of(runs: Sequence[Run], metrics: Sequence[str] = ()) -> tuple[str, ...]:
@@ -40,15 +46,13 @@ def caveats_of(runs: Sequence[Run], metrics: Sequence[str] = ()) -> tuple[str, .
         caveats.append(f"{not_finite} of {seeds} without a finite value")
     if len({(run.seed, run.data) for run in usable}) > len({run.seed for run in usable}):
         caveats.append("runs with the same seed had different data")
-    if share_initial_weights(runs):
-        caveats.append(_summarise(SHARED_WEIGHTS))
     for run in usable:
         caveats += caveats_of_run(run)
     return tuple(dict.fromkeys(caveats))
 
 
 def caveats_of_run(run: Run) -> list[str]:
-    """Return a clause for each warning of a run, and for what older runs show only in their logs."""
+    """Return a clause for each warning or logged fact that changes what the result of a run means."""
     facts = {
         ENDED_EARLY: run.ended_early,
         SUMMARIES[Topic.BOUND_BROKEN]: run.outnumbered,
@@ -56,8 +60,19 @@ def caveats_of_run(run: Run) -> list[str]:
         SUMMARIES[Topic.REJECTED]: run.honest_rejected,
     }
     caveats = [clause for clause, applies in facts.items() if applies]
-    caveats += map(_summarise, run.warnings)
+    caveats += map(_summarise, filter(_changes_meaning, run.warnings))
     return list(dict.fromkeys(caveats))
+
+
+def with_other_warnings(caveats: Sequence[str], runs: Sequence[Run]) -> str:
+    """Join the caveats and the findings of all other warnings of the runs, for a CSV file."""
+    findings = (_summarise(warning) for run in runs for warning in run.warnings)
+    return "; ".join(dict.fromkeys([*caveats, *findings]))
+
+
+def _changes_meaning(warning: WarningNote) -> bool:
+    is_decisive = any(key.startswith(DECISIVE_SETTINGS) for key in warning.settings)
+    return is_decisive or warning.topic in SUMMARIES or warning.topic in PRIVACY_TOPICS
 
 
 def _summarise(warning: WarningNote) -> str:

@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Callable, Mapping
 
 from fedgen.files import delimited
-from fedgen.server.compare.caveats import caveats_of
+from fedgen.server.compare.caveats import caveats_of, with_other_warnings
 from fedgen.server.compare.expanded import with_expanded_settings
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.table import (
@@ -104,7 +104,7 @@ def as_csv(table: RunTable) -> str:
         reasons = dict.fromkeys(filter(None, (reason_of(run) for run in row.runs if run.state != "completed")))
         about = [states_in(row.runs), "; ".join(reasons), SPREADS[table.spread], choice]
         about += ["; ".join(row.auto_rules)] if has_auto else []
-        about.append("; ".join(caveats_of(row.runs, table.metrics)))
+        about.append(with_other_warnings(caveats_of(row.runs, table.metrics), row.runs))
         settings = ["; ".join(dict.fromkeys(labels_by_run[id(run)][key] for run in row.runs)) for key in keys]
         rows.append([*settings, *values, sum(run.is_usable for run in row.runs), row.remark, *about])
     return delimited.as_csv([*head, "auto_rule", "caveats"] if has_auto else [*head, "caveats"], rows)

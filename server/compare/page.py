@@ -125,7 +125,7 @@ def render(folder: Path, title: str, table: RunTable, drawn: Sequence[Chart]) ->
         drawn,
         title=title,
         subtitle=describe_run_counts(table),
-        warnings=describe_warnings(runs),
+        warnings=describe_warnings(runs, table.runs),
         results=_lines(table),
         tried=tried and _lines(tried),
         earlier=earlier and _lines(earlier),

@@ -13,6 +13,7 @@ from fedgen.files.keys import get
 from fedgen.server.compare.caveats import Footnotes, caveats_of, describe_rounds
 from fedgen.server.compare.formats import cell, latex
 from fedgen.server.compare.labels import without_hashes
+from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.scales import NO_SIDES, Axis, Scale, Sides, leading, scales, sort_rows
 from fedgen.server.compare.table import (
@@ -27,12 +28,13 @@ from fedgen.server.compare.table import (
     value_of,
     with_client_columns,
 )
-from fedgen.server.compare.weaknesses import describe_scoring
+from fedgen.server.compare.weaknesses import describe_scoring, share_initial_weights
 from fedgen.server.words import (
     format_count,
     join_words,
     members_of,
     metric_label,
+    printable,
     upper_first,
 )
 from fedgen.settings.choice import name_of
@@ -159,14 +161,15 @@ def _worst(cells: Mapping[CellPlace, PaperCell], *, lower: bool) -> dict[CellPla
 def _lines(
     table: RunTable, cells: Mapping[CellPlace, PaperCell], caption: str, corner: str, across: Scale | None
 ) -> Iterator[str]:
-    """Yield the LaTeX lines. `across` is None if the columns are metrics. Remarks on the selection become comments."""
+    """Yield the LaTeX lines. `across` is None if the columns are metrics. Warnings and remarks become comments."""
     heads = list(dict.fromkeys(place.head for place in cells))
     footnotes = Footnotes([each.caveats(table) for each in cells.values()])
     groups: dict[str, dict[str, None]] = {}
     for place in cells:
         groups.setdefault(place.group, {})[place.name] = None
-    for remark in table.choice.sentences[1:] if table.choice else ():
-        yield f"% {' '.join(remark.split())}"
+    remarks = table.choice.sentences[1:] if table.choice else ()
+    for remark in (*remarks, *(f"Warning: {warning}" for warning in describe_warnings(table.runs))):
+        yield f"% {printable(remark)}"
     environment = "table*" if _width(table, cells, corner, heads) > COLUMN else "table"
     yield rf"\begin{{{environment}}}[t]"
     yield r"\centering"
@@ -215,6 +218,8 @@ def _caption(table: RunTable, cells: Sequence[PaperCell], conditions: Sequence[s
     parts = [f"{upper_first(what)}.", *describe_scoring(table.runs, table.metrics), *_describe_setup(table)]
     parts += [table.choice.sentences[0], *table.choice.weaknesses] if table.choice else []
     parts += [*bound_notes(table), *selection_privacy_notes(table), *direction_notes(table)]
+    if any(share_initial_weights(row.runs) for row in table.rows):
+        parts.append("Seeds share their initial weights, so the spread may be too small.")
     if table.target:
         parts.append(f"The target is {table.target}; a dash means that a run missed it.")
     if any(each.best for each in cells):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedgen.files.keys import get
-from fedgen.server.compare.caveats import caveats_of_run
+from fedgen.server.compare.caveats import caveats_of_run, with_other_warnings
 from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.labels import value_name
 from fedgen.server.compare.runs import Run
@@ -33,6 +33,6 @@ def run_rows(runs: Sequence[Run], selection: RunSelection | None) -> list[dict[s
         method = str(name_of(get(run.config, METHOD, "")))
         row["method_name"] = value_name(METHOD, method, run.config, run.study_labels)
         row["rounds_run"] = run.rounds_run
-        row["caveats"] = "; ".join(caveats_of_run(run))
+        row["caveats"] = with_other_warnings(caveats_of_run(run), [run])
         rows.append(row)
     return rows

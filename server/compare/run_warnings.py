@@ -28,9 +28,12 @@ BAD_OUTCOME_TOPICS = frozenset(
 WITH_CAUSES = frozenset({Topic.DEGRADED, Topic.NOT_LEARNED, Topic.UNCHANGED, Topic.WEAK_GENERATOR})
 """The outcomes whose causes and remedies differ between runs, so that one run cannot stand for the others."""
 
-NUMBER = re.compile(r"\d+([.,]\d+)*(e[-+]\d+)?")
+PRIVACY_TOPICS = frozenset({Topic.COPYING, Topic.NO_EPSILON})
 
-MAX_NAMED_RUNS = 6
+KEPT_FOR_ALL_CANDIDATES = PRIVACY_TOPICS | {Topic.CHANGED_INPUT, Topic.LOST_FILES, Topic.PROJECT}
+"""The topics that matter even in a run that has lost the tuning."""
+
+NUMBER = re.compile(r"\d+([.,]\d+)*(e[-+]\d+)?")
 
 
 @dataclass
@@ -43,18 +46,13 @@ class WarningGroup:
     def first(self) -> WarningNote:
         return next(iter(self.by_run.values()))
 
-    def describe_runs(self, total: int) -> str:
-        """Name the runs, out of `total`."""
-        names = [*self.by_run]
-        if len(names) == total:
-            return "every run"
-        if len(names) > MAX_NAMED_RUNS + 1:
-            names[MAX_NAMED_RUNS:] = [f"and {len(names) - MAX_NAMED_RUNS} others"]
-        return f"{len(self.by_run)} of {total} runs ({'; '.join(names)})"
-
-    def describe(self, total: int) -> WarningNote:
-        example = ", such as the first" if len(set(self.by_run.values())) > 1 else ""
-        text = f"in {self.describe_runs(total)}{example}: {self.first}"
+    def describe(self, total: int, is_final: bool = True) -> WarningNote:
+        """Return the warning, followed by the number of its runs out of `total` and the run that it quotes."""
+        count = len(self.by_run)
+        runs = "every run" if count == total else f"{count} of {total} runs"
+        if count < total or len(set(self.by_run.values())) > 1:
+            runs += f"{', such as' if count > 1 else ':'} {next(iter(self.by_run))}"
+        text = f"{self.first} ({'in' if is_final else 'so far in'} {runs})"
         return WarningNote(text, self.first.topic, self.first.settings)
 
 
@@ -72,23 +70,31 @@ def _group_key(warning: WarningNote) -> str:
     return warning.topic if warning.topic in BAD_OUTCOME_TOPICS else warning
 
 
-def warning_groups(runs: Sequence[Run]) -> dict[str, WarningGroup]:
-    """Group the warnings of stored runs, and that on seeds which share their initial weights."""
+def warning_groups(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> dict[str, WarningGroup]:
+    """Group the warnings of stored runs, and that on seeds which share their initial weights.
+
+    If tuning has `chosen` some of the runs, the outcomes and the settings of the others are no mistakes.
+    """
     has_distinct_names = len({run.folder.name for run in runs}) == len(runs)
     by_settings: dict[tuple[str, ...], list[Run]] = {}
     for run in runs:
         by_settings.setdefault(tuple(run.labels.values()), []).append(run)
-    warnings = [(run, warning) for run in runs for warning in run.warnings]
+    winners = {run.folder for run in (runs if chosen is None else chosen)}
+    shared = {each for run in runs if run.folder in winners for each in run.warnings}
+    shared = {each for each in shared if each.topic not in BAD_OUTCOME_TOPICS}
+    warnings = [
+        (run, each)
+        for run in runs
+        for each in run.warnings
+        if run.folder in winners or each in shared or each.topic in KEPT_FOR_ALL_CANDIDATES
+    ]
     for seeds in filter(share_initial_weights, by_settings.values()):
         warnings += [(run, SHARED_WEIGHTS) for run in seeds]
     return group_warnings((run.folder.name if has_distinct_names else str(run.folder), each) for run, each in warnings)
 
 
-def describe_warnings(runs: Sequence[Run]) -> tuple[WarningNote, ...]:
-    """Return the warnings about the study of these runs, then each of theirs once, after the runs that it concerns."""
-    groups = warning_groups(runs)
+def describe_warnings(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> tuple[WarningNote, ...]:
+    """Return the warnings about the study of these runs, then each of their `warning_groups` once."""
+    groups = warning_groups(runs, chosen)
     of_studies = dict.fromkeys(warning for run in runs for warning in run.study_warnings if warning not in groups)
-    return (
-        *(WarningNote(f"about the study: {warning}") for warning in of_studies),
-        *(group.describe(len(runs)) for group in groups.values()),
-    )
+    return (*map(WarningNote, of_studies), *(group.describe(len(runs)) for group in groups.values()))

@@ -22,7 +22,7 @@ from fedgen.server.compare.table import SPREADS
 from fedgen.server.drawing.chart import PAGE_POINTS, Chart, as_pdf
 from fedgen.server.drawing.panels import Panels, curve_panels
 from fedgen.server.store.file_names import FIGURES
-from fedgen.server.words import is_share, leading_metric, metric_label
+from fedgen.server.words import is_share, leading_metric, metric_label, printable
 
 Runs = Mapping[tuple[str, str], Sequence[Run]]
 """The runs of all seeds for each (column of the matrix, attack)."""
@@ -49,7 +49,8 @@ def write_for_paper(result: StressResult, runs: Runs) -> None:
     """Write the LaTeX tables and the figures, in place of the study's, which do not separate rules from attacks."""
     matrix = result.matrix
     write_text(result.folder / "table.tex", _lines(_tabular(matrix, _notes_below(result))))
-    write_text(result.folder / PAPER_TABLE, _lines(_float(result)))
+    comments = [f"% Warning: {printable(warning)}" for warning in result.warnings]
+    write_text(result.folder / PAPER_TABLE, _lines([*comments, *_float(result)]))
     split = MetricName.of(result.metric).split
     attacks = [*result.attacks, NO_ATTACK]
     targeted = [name for name in result.attacks if any(of[name].backdoor_rates for of in result.scores.values())]

@@ -246,7 +246,7 @@ class StressResult:
         lines.append(["attack", *[f"{head}  " for head in heads] * len(self._columns)])
         lines += [[name, *(f"{cell.text} {cell.mark:1}" for cell in row)] for name, row in self._rows()]
         conclusions = [self.conclusion(rule) for rule in self.scores] + self._limit_notes()
-        notes = [*self._notes(), *(f"Warning {warning}." for warning in self.warnings)]
+        notes = [*self._notes(), *(f"Warning: {warning}." for warning in self.warnings)]
         return "\n".join([self.conditions, "", align_columns(lines, texts=1), "", *notes, "", *conclusions])
 
     @property

@@ -211,7 +211,7 @@ def remarks(table: RunTable) -> list[str]:
         legend_of(table),
         *table_notes(table),
         *missing_result_notes(table),
-        *(f"Warning {printable(warning)}." for warning in describe_warnings(all_runs(table))),
+        *(f"Warning: {printable(warning)}." for warning in describe_warnings(all_runs(table), table.runs)),
     ]
 
 

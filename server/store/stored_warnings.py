@@ -37,11 +37,17 @@ def stored_warnings(folder: Path, result: Mapping[str, Any]) -> tuple[WarningNot
 
 def _parse(records: Iterable[object]) -> tuple[WarningNote, ...]:
     warnings = (
-        WarningNote(str(record.get("reason")), record.get("topic", ""), record.get("settings") or ())
+        WarningNote(str(record.get("reason")), _topic_of(record), record.get("settings") or ())
         for record in records
         if isinstance(record, dict) and record.get("level") == "warning"
     )
     return tuple(dict.fromkeys(warnings))
+
+
+def _topic_of(record: Mapping[str, Any]) -> str:
+    """Return the topic of a stored warning. Version 0.5 stored none for those on privacy."""
+    old_texts = {Topic.NO_EPSILON: "reports no epsilon", Topic.COPYING: "do not publish it"}
+    return record.get("topic") or next((topic for topic, text in old_texts.items() if text in str(record)), "")
 
 
 OLD_MESSAGES = {

@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from textwrap import shorten
 
 from fedgen.basics.notes import Topic, WarningNote
-from fedgen.server.compare.run_warnings import group_warnings, warning_groups
+from fedgen.server.compare.run_warnings import BAD_OUTCOME_TOPICS, group_warnings, warning_groups
 from fedgen.server.compare.runs import Run
 from fedgen.server.screen.view_base import Clock
 from fedgen.server.screen.warning_log import log_warning
@@ -25,16 +24,22 @@ def without_expected(run: Run, is_expected: IsExpected) -> Run:
 
 
 class LiveWarnings:
-    """A short study logs its warnings when it ends. A long one logs them early, and names further runs at its end."""
+    """A short study logs its warnings when it ends, and a long one early.
 
-    def __init__(self, total: int, clock: Clock = time.monotonic) -> None:
+    If the study `is_tuned`, those on outcomes and on f wait until the winners are known.
+    """
+
+    def __init__(self, total: int, is_tuned: bool = False, clock: Clock = time.monotonic) -> None:
         self._total = total
+        self._deferred = BAD_OUTCOME_TOPICS | {Topic.UNDEFENDED} if is_tuned else frozenset()
         self._clock = clock
         self._received: list[tuple[str, WarningNote]] = []
-        self._logged_runs: dict[str, int] = {}
+        self._logged: set[str] = set()
         self._due_at: float | None = None
 
     def add(self, name: str, warning: WarningNote) -> None:
+        if warning.topic in self._deferred:
+            return
         self._received.append((name, warning))
         if self._due_at is None:
             self._due_at = self._clock() + HOLD_S
@@ -44,17 +49,12 @@ class LiveWarnings:
             return
         self._due_at = None
         for key, group in group_warnings(self._received).items():
-            if key not in self._logged_runs:
-                self._logged_runs[key] = len(group.by_run)
-                log_warning(WarningNote(f"so far {group.describe(self._total)}"))
+            if key not in self._logged:
+                self._logged.add(key)
+                log_warning(group.describe(self._total, is_final=False))
 
-    def finish(self, runs: Sequence[Run]) -> None:
+    def finish(self, runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> None:
         """Log what remains, including the warnings of runs that an earlier command has finished."""
-        for key, group in warning_groups(runs).items():
-            if group.first.topic == Topic.PROJECT:  # the view has shown it at once
-                continue
-            if key not in self._logged_runs:
+        for key, group in warning_groups(runs, chosen).items():
+            if key not in self._logged and group.first.topic != Topic.PROJECT:  # the view has shown those at once
                 log_warning(group.describe(len(runs)))
-            elif len(group.by_run) > self._logged_runs[key]:
-                beginning = shorten(group.first, 50, placeholder=" ...")
-                log_warning(WarningNote(f'"{beginning}" above concerns {group.describe_runs(len(runs))}'))

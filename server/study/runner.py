@@ -87,7 +87,7 @@ class StudyRunner:
         self.writes_report_at_end = writes_report_at_end
         self.refused: dict[str, str] = {}
         self.experiments = {run.name: run.experiment for run in runs}
-        self._warnings = LiveWarnings(len(runs))
+        self._warnings = LiveWarnings(len(runs), is_tuned=index.select is not None)
         self._hub_revisions = HubRevisions(index, runs)
 
     @lazy_property
@@ -151,7 +151,7 @@ class StudyRunner:
 
     def log_warnings(self, study: Study) -> None:
         """Log the remaining warnings of this command's runs."""
-        self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked])
+        self._warnings.finish([without_expected(run, self.options.is_expected) for run in study.asked], study.selected)
 
     def _build_job(self, run: PlannedRun) -> RunJob:
         """Fix what must not depend on when and where a run starts: its Hugging Face revisions, GPU and date."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Container
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.scalars import find_direction
@@ -75,10 +75,10 @@ def direction_warnings(metric: str, run: Run, request: StressRequest) -> tuple[W
         return ()
     better = "lower" if _guess_direction(metric, run) else "higher"
     text = (
-        f"about the metric: {metric!r} declares no direction, so all verdicts rest on the guess that {better} values "
+        f"the metric {metric!r} declares no direction, so all verdicts rest on the guess that {better} values "
         f"are better. Give the metric as {metric}:max or {metric}:min"
     )
-    return (WarningNote(text),)
+    return (Topic.METRICS.warning(text),)
 
 
 def _known_direction(metric: str, run: Run, request: StressRequest) -> bool | None:

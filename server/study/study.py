@@ -148,8 +148,8 @@ class Study:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The warnings about the study and its runs. One that several runs have appears once, and names these runs."""
-        return describe_warnings(self._current_runs)
+        """The warnings about the study and its runs. Each appears once, with the number of runs that have it."""
+        return describe_warnings(self._current_runs, self.selected)
 
     @property
     def exit_code(self) -> int:

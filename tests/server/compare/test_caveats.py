@@ -8,7 +8,7 @@ import pytest
 from studies import SMALL, play_here, run_of
 
 import fedgen
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.server.compare.formats import as_csv, as_text
 from fedgen.server.compare.page import render
 from fedgen.server.compare.paper_table import as_paper_table
@@ -35,7 +35,9 @@ def rows_with(mark, paper):
         ({"state": "failed"}, "failed", "b"),
         ({"metrics": {}, "broken": frozenset({"accuracy"})}, "without", "b"),
         ({"has_stop_event": True, "skipped": (False,) * 4}, "ended early", "c"),
-        ({"warnings": (WarningNote("the rate is 0; raise it"),)}, "the rate is 0", "c"),
+        ({"warnings": (Topic.NO_EPSILON.warning("it has no epsilon; add noise"),)}, "it has no epsilon", "c"),
+        ({"warnings": (Topic.DISARMED.warning("the attack did not act; check it"),)}, "the attack did not act", "c"),
+        ({"warnings": (Topic.NO_EFFECT.warning("no defence; use it", ["aggregation.rule"]),)}, "no defence", "c"),
     ],
 )
 def test_a_caveat_is_in_every_format_and_marks_only_its_cell(changes, words, best, tmp_path):
@@ -45,6 +47,14 @@ def test_a_caveat_is_in_every_format_and_marks_only_its_cell(changes, words, bes
         assert words in text
     assert rows_with(r"\textsuperscript{a}", paper) == ["c"]
     assert rows_with(r"\textbf", paper) == [best]
+
+
+def test_advice_is_only_a_comment_in_a_paper():
+    table = table_with(warnings=(Topic.SMALL_COHORT.warning("the cohort\nis small; raise it"),))
+    paper = as_paper_table(table)
+    assert "textsuperscript" not in paper
+    assert [line[:32] for line in paper.splitlines() if "small;" in line] == ["% Warning: the cohort is small; "]
+    assert "the cohort is small" in as_csv(table)
 
 
 @pytest.mark.parametrize("attackers", [2, [3, 7]])

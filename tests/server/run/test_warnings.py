@@ -191,7 +191,7 @@ def test_a_study_shows_each_warning_once_with_its_runs(tmp_path, capsys):
         assert capsys.readouterr() == ("", "".join(f"warning: {warning}\n" for warning in study.warnings))
     for text in ("\n".join(study.warnings), str(study), study.page.read_text().partition("</header>")[0]):
         assert text.count(LEAK) == text.count("has diverged") == 1
-        assert re.search(r"in 2 of 4 runs \(lr=50[^ ]*; lr=50.*has diverged", text)
+        assert re.search(r"has diverged.* \(in 2 of 4 runs, such as lr=50[^ ]*\)", text)
     assert [row.remark.count("2 diverged") for row in study.table().rows] == [0, 1]
 
 
@@ -213,7 +213,19 @@ def test_a_long_study_shows_a_warning_before_it_ends(tmp_path, caplog):
     now += HOLD_S
     live.log_if_due()
     live.finish([Run(tmp_path / name, name, "completed", "", {}, {}, {}, {}, {}, warnings=(warning,)) for name in "ab"])
-    assert caplog.messages == ["so far in 1 of 2 runs (a): a mistake", '"a mistake" above concerns every run']
+    assert caplog.messages == ["a mistake (so far in 1 of 2 runs: a)"]
+
+
+def test_of_a_losing_candidate_only_privacy_and_common_mistakes_are_shown(tmp_path, caplog):
+    leak, diverged, epsilon = Topic.LEAK.warning("leak"), Topic.DIVERGED.warning("up"), Topic.NO_EPSILON.warning("eps")
+    of_runs = {"a": (leak,), "b": (leak, diverged, epsilon, Topic.UNDEFENDED.warning("low f"))}
+    runs = [Run(tmp_path / name, name, "completed", "", {}, {}, {}, {}, {}, warnings=of_runs[name]) for name in "ab"]
+    times = iter([0.0, HOLD_S])
+    live = LiveWarnings(2, is_tuned=True, clock=lambda: next(times))
+    live.add("b", diverged)
+    live.log_if_due()
+    live.finish(runs, chosen=runs[:1])
+    assert caplog.messages == ["leak (in every run)", "eps (in 1 of 2 runs: b)"]
 
 
 def test_a_study_keeps_different_causes_of_an_outcome_apart():

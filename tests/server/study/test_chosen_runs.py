@@ -127,9 +127,8 @@ def test_the_table_shows_the_rounds_that_the_current_command_asks_for(
     new = study(tmp_path / "new", rounds=5)
     assert str(new) == str(after)
     fewer = study(new.folder)
-    table, _, warning = str(fewer).partition("Warning")
-    assert table == str(before).partition("Warning")[0]
-    assert "4 of 6 runs" in warning, "the two runs that went on have learned since"
+    assert str(fewer).partition("Warning")[0] == str(before).partition("Warning")[0]
+    assert fewer.warnings == (), "the two chosen runs have learned since"
     assert lengths(fewer) == lengths(new), "nothing is played again"
 
 
