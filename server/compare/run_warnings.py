@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.files.keys import get
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.weaknesses import SHARED_WEIGHTS, share_initial_weights
 
@@ -27,6 +28,9 @@ BAD_OUTCOME_TOPICS = frozenset(
 
 WITH_CAUSES = frozenset({Topic.DEGRADED, Topic.NOT_LEARNED, Topic.UNCHANGED, Topic.WEAK_GENERATOR})
 """The outcomes whose causes and remedies differ between runs, so that one run cannot stand for the others."""
+
+HARM_TOPICS = frozenset({Topic.DIVERGED, Topic.NOT_LEARNED, Topic.REJECTED})
+"""The outcomes that a successful attack causes."""
 
 PRIVACY_TOPICS = frozenset({Topic.COPYING, Topic.NO_EPSILON})
 
@@ -87,10 +91,17 @@ def warning_groups(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> 
         for run in runs
         for each in run.warnings
         if run.folder in winners or each in shared or each.topic in KEPT_FOR_ALL_CANDIDATES
+        if not (each.topic in HARM_TOPICS and _measures_attack(run))
     ]
     for seeds in filter(share_initial_weights, by_settings.values()):
         warnings += [(run, SHARED_WEIGHTS) for run in seeds]
     return group_warnings((run.folder.name if has_distinct_names else str(run.folder), each) for run, each in warnings)
+
+
+def _measures_attack(run: Run) -> bool:
+    """Return whether a run is attacked in a comparison of rules or attacks, whose table shows the harm."""
+    is_attacked = get(run.config, "byzantine.clients") and get(run.config, "byzantine.attack.name") != "none"
+    return bool(is_attacked) and any(key.startswith(("aggregation.", "byzantine.")) for key in run.settings)
 
 
 def describe_warnings(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> tuple[WarningNote, ...]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from fedgen.basics.notes import Topic, WarningNote
-from fedgen.server.compare.run_warnings import BAD_OUTCOME_TOPICS, group_warnings, warning_groups
+from fedgen.server.compare.run_warnings import BAD_OUTCOME_TOPICS, HARM_TOPICS, group_warnings, warning_groups
 from fedgen.server.compare.runs import Run
 from fedgen.server.screen.view_base import Clock
 from fedgen.server.screen.warning_log import log_warning
@@ -26,12 +26,16 @@ def without_expected(run: Run, is_expected: IsExpected) -> Run:
 class LiveWarnings:
     """A short study logs its warnings when it ends, and a long one early.
 
-    If the study `is_tuned`, those on outcomes and on f wait until the winners are known.
+    If the study `is_tuned`, those on outcomes and on f wait for its end. So does the harm if it `has_attacks`.
     """
 
-    def __init__(self, total: int, is_tuned: bool = False, clock: Clock = time.monotonic) -> None:
+    def __init__(
+        self, total: int, is_tuned: bool = False, has_attacks: bool = False, clock: Clock = time.monotonic
+    ) -> None:
         self._total = total
-        self._deferred = BAD_OUTCOME_TOPICS | {Topic.UNDEFENDED} if is_tuned else frozenset()
+        self._deferred = HARM_TOPICS if has_attacks else frozenset()
+        if is_tuned:
+            self._deferred = BAD_OUTCOME_TOPICS | {Topic.UNDEFENDED}
         self._clock = clock
         self._received: list[tuple[str, WarningNote]] = []
         self._logged: set[str] = set()

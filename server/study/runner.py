@@ -87,7 +87,8 @@ class StudyRunner:
         self.writes_report_at_end = writes_report_at_end
         self.refused: dict[str, str] = {}
         self.experiments = {run.name: run.experiment for run in runs}
-        self._warnings = LiveWarnings(len(runs), is_tuned=index.select is not None)
+        has_attacks = any(run.experiment.byzantine.clients for run in runs)
+        self._warnings = LiveWarnings(len(runs), is_tuned=index.select is not None, has_attacks=has_attacks)
         self._hub_revisions = HubRevisions(index, runs)
 
     @lazy_property
