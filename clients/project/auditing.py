@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -12,7 +13,7 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import Any
 
-from fedgen.clients.project.files import driver_path
+from fedgen.clients.project.files import driver_path, take_written_files
 from fedgen.custom.origin import is_user_code
 
 Listener = Callable[[str, Sequence[Any]], None]
@@ -29,6 +30,9 @@ SAVERS = {"torch.save": (1, "f"), "safetensors.torch.save_file": (1, "filename")
 
 CACHE_NAMES = (".cache", ".nv", ".triton")
 CACHE_VARIABLES = ("FEDGEN_CACHE_DIR", "HF_HOME", "TORCH_HOME", "TORCHINDUCTOR_CACHE_DIR", "XDG_CACHE_HOME")
+
+OWN_CACHE = re.compile(r"cache(s|_?dir)?_*/|/joblib/|[./]cache(\.\w+|-\w+\.arrow)?$", re.IGNORECASE)
+"""Finds the names that programs give to the caches within a project."""
 
 _listeners: list[Listener] = []
 
@@ -97,13 +101,19 @@ def cache_folders() -> list[Path]:
     names += [os.environ[variable] for variable in CACHE_VARIABLES if os.environ.get(variable)]
     folders = [Path(os.path.realpath(name)) for name in names]
     with suppress(FileNotFoundError):  # the working directory has been deleted
-        return [folder for folder in folders if not driver_path(Path.cwd()).is_relative_to(folder)]
+        return [folder for folder in folders if not driver_path(Path.cwd()).is_relative_to(driver_path(folder))]
     return folders
 
 
 def is_cache(path: Path) -> bool:
     """Return whether a resolved path belongs to a library's cache or lock, and so holds no work of the user."""
     return path.suffix == ".lock" or "__pycache__" in path.parts or any(map(path.is_relative_to, cache_folders()))
+
+
+def take_lost_files() -> list[Path]:
+    """Return the driver's names of the files, other than caches, that were written in the copy since the last call."""
+    written = [driver_path(path) for path in take_written_files() if not is_cache(path)]
+    return [path for path in written if not OWN_CACHE.search(f"/{os.path.relpath(path, driver_path(os.getcwd()))}")]
 
 
 def file_being_imported() -> str:

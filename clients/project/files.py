@@ -7,8 +7,9 @@ files that did not travel.
 from __future__ import annotations
 
 import os
+import re
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -23,6 +24,9 @@ from fedgen.clients.project.private_folder import has_private_folder, private_fo
 
 CONFIGURATION = (".cfg", ".conf", ".gin", ".ini", ".json", ".json5", ".jsonnet", ".toml", ".yaml", ".yml")
 """The suffixes of configuration files."""
+
+OUTPUT = re.compile(r"checkpoint|ckpt|^(fig|log|out|plot|result|run|save)", re.IGNORECASE)
+"""The names of output folders, which a node needs even if their files stay behind."""
 
 Name = TypeVar("Name", str, PurePath, Path)
 
@@ -96,15 +100,15 @@ def remove_copy() -> None:
 
 
 def take_written_files() -> list[Path]:
-    """Return the driver's names of the files that were written in the copy since the last call."""
+    """Return the files that were written in the copy since the last call."""
     written = []
     for folder, _, names in os.walk(copy_of(Path("/"))) if _unpacked else ():
         for path in (Path(folder, name) for name in names):
             with suppress(FileNotFoundError):
-                is_output = not path.is_symlink() and path.suffix != ".pyc" and path.stat().st_size > 0
+                is_output = not path.is_symlink() and path.stat().st_size > 0
                 if is_output and _written_ns.get(path) != path.stat().st_mtime_ns:
                     _written_ns[path] = path.stat().st_mtime_ns
-                    written.append(driver_path(path))
+                    written.append(path)
     return written
 
 
@@ -119,9 +123,34 @@ def add_folders_and_links(folders: Iterable[Path], links: Mapping[Path, Path]) -
             relocate(folder).mkdir(parents=True)
 
 
-def differing_files(files: Mapping[Path, ProjectFile], folder: Path) -> list[Path]:
-    """Return the files below a folder that this machine lacks or has otherwise."""
-    return [path for path, file in files.items() if path.is_relative_to(folder) and _differs(path, file)]
+def changed_inputs(files: Mapping[Path, ProjectFile]) -> list[Path]:
+    """Return the files that this machine lacks or has otherwise, except for code and those in output folders."""
+    inputs = (path for path in files if path.suffix != ".py" and not OUTPUT.search(path.parent.name))
+    return [path for path in inputs if _differs(path, files[path])]
+
+
+def lacking_files(files: Mapping[Path, ProjectFile], inodes: Mapping[Path, int]) -> set[Path]:
+    """Return the files that this machine lacks or has otherwise, unless they have changed since the snapshot."""
+    return {path for path, file in files.items() if _differs(path, file) and not _is_newer(path, file, inodes)}
+
+
+def _is_newer(path: Path, file: ProjectFile, inodes: Mapping[Path, int]) -> bool:
+    """Return whether a file was rewritten after it was read, or was replaced or deleted on the driver's own disk."""
+    place = next(filter(os.path.exists, [path, *path.parents]))
+    if place == path:
+        is_shared = _is_shared(path.parent, inodes)
+        return (place.stat().st_ctime_ns if is_shared else place.stat().st_mtime_ns) > file.read_ns
+    return _is_shared(place, inodes) and place.stat().st_mtime_ns > file.read_ns
+
+
+def _is_shared(folder: Path, inodes: Mapping[Path, int]) -> bool:
+    return os.path.isdir(folder) and folder.stat().st_ino == inodes.get(folder)
+
+
+def shared_data_folders(files: Iterable[Path], inodes: Mapping[Path, int], lacking: Collection[Path]) -> set[Path]:
+    """Return the folders without code that this machine shares with the driver, such as a mount within the project."""
+    copied = {folder for path in files if path.suffix == ".py" or path in lacking for folder in path.parents}
+    return {folder for folder in inodes.keys() - copied if _is_shared(folder, inodes)}
 
 
 def _differs(path: Path, file: ProjectFile) -> bool:

@@ -27,7 +27,16 @@ from fedgen.custom.origin import is_user_code
 from fedgen.errors import FedgenError
 
 OPENERS = ("builtins.open", "io.open", "tarfile.bltn_open")
-DELETERS = ("os.remove", "os.unlink", "os.rename", "os.replace", "os.system", "shutil.rmtree")
+DELETERS = (
+    "os.remove",
+    "os.unlink",
+    "os.rename",
+    "os.replace",
+    "os.rmdir",
+    "os.truncate",
+    "os.system",
+    "shutil.rmtree",
+)
 
 REDIRECTION = re.compile(r"(?<!>)>\s*([^\s;&|>]+)")
 SHELL_STEP = re.compile(rf"(?:^|[\s;&|(/])(cd|rm|mv|find)\s+([^;&|>\n]+)|{REDIRECTION.pattern}")
@@ -35,7 +44,7 @@ SHELL_STEP = re.compile(rf"(?:^|[\s;&|(/])(cd|rm|mv|find)\s+([^;&|>\n]+)|{REDIRE
 
 
 class _Harm(BaseException):
-    """Stops an import. It passes `ignore_errors=True` and `except Exception`."""
+    """Skips a deletion, or else stops the import. It passes `ignore_errors=True` and `except Exception`."""
 
 
 class ImportGuard:
@@ -43,24 +52,21 @@ class ImportGuard:
 
     Args:
         folders: The user's folders, in which the driver's import has already appended to its logs.
-        skips_writes: Whether to skip deletions instead of stopping, and to remove what the import adds to the folders.
     """
 
-    def __init__(self, folders: Sequence[Path], skips_writes: bool) -> None:
+    def __init__(self, folders: Sequence[Path]) -> None:
         self._folders = [folder.resolve() for folder in folders]
-        self._skips_writes = skips_writes
         self._created: set[Path] = set()
         self._diverted: list[tuple[Any, Path]] = []
         self._is_diverting = False
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Guard the block. Raises FedgenError before it would delete one of the user's files."""
+        """Skip what would destroy a file of the user in the block, or raise FedgenError before it if that fails."""
         handlers: dict[str, Callable[..., Any]] = dict.fromkeys(OPENERS, self._open)
         handlers |= {name: partial(self._save, name) for name in auditing.SAVERS}
         handlers["os.mkdir"] = _make_folder
-        if self._skips_writes:
-            handlers |= dict.fromkeys(DELETERS, _skip_if_harmful)
+        handlers |= dict.fromkeys(DELETERS, _skip_if_harmful)
         try:
             with ExitStack() as stack:
                 for name, handler in handlers.items():
@@ -72,8 +78,6 @@ class ImportGuard:
             raise FedgenError(str(harm)) from None
         finally:
             self._reconnect_logs()
-            if self._skips_writes:
-                self._remove_created()
 
     def _is_protected(self, path: Path) -> bool:
         is_new = not self._created.isdisjoint([path, *path.parents])
@@ -92,10 +96,7 @@ class ImportGuard:
                     f"{auditing.current_user_line()} would delete or overwrite {lost} when another process imports it; "
                     'move that line into a function that your script calls, or under if __name__ == "__main__"'
                 )
-        if event in ("open", "os.mkdir", "os.rename"):
-            target = real_path(arguments[1] if event == "os.rename" else arguments[0])
-            if target is not None and not os.path.exists(target):
-                self._created.add(target)
+        self._created.update(path for path in _paths_written_by(event, arguments) if not os.path.exists(path))
 
     def _open(self, open_file: Callable[..., Any], /, file: Any, mode: str = "r", *others: Any, **options: Any) -> Any:
         """Open a scratch file in place of an existing one that the import would write."""
@@ -142,14 +143,6 @@ class ImportGuard:
                     with path.open("a+b") as log:
                         os.dup2(log.fileno(), stream.fileno(), inheritable=False)
 
-    def _remove_created(self) -> None:
-        for path in sorted(filter(self._is_in_project, self._created), reverse=True):
-            with suppress(OSError):  # the import has removed it, or another process has filled the folder
-                if path.is_dir():
-                    path.rmdir()
-                else:
-                    path.unlink()
-
 
 def _is_importing_user_code() -> bool:
     file = auditing.file_being_imported()
@@ -183,26 +176,40 @@ def _paths_destroyed_by(event: str, arguments: Sequence[Any]) -> list[Path]:
     match event, arguments:
         case "open", (name, _, flags) if flags & os.O_TRUNC and os.path.isfile(name):
             names = [name]
-        case "os.truncate" | "shutil.rmtree", (name, *_):
+        case ("os.truncate" | "shutil.rmtree", (name, *_)) | ("os.rmdir", (name, -1)):
             names = [name]
         case "os.remove", (name, -1) if not os.path.islink(name):  # `rmtree` passes its folder's descriptor instead
             names = [name]
         case "os.rename", (source, target, *_):
             names = [source] if _are_equal_files(source, target) else [source, target]
             names = [name for name in names if not os.path.islink(name)]
-        case "os.system", (command,):
-            names = _operands_of(os.fsdecode(command))
-        case "subprocess.Popen", (_, words, folder, _):
-            words = [os.fsdecode(word) for word in words]
-            names = _operands_of(words[-1] if "-c" in words else shlex.join(words), os.fsdecode(folder or ""))
+        case "os.system" | "subprocess.Popen", _:
+            names = _operands_of(*_command_of(event, arguments))
     return list(filter(None, map(real_path, names)))
+
+
+def _paths_written_by(event: str, arguments: Sequence[Any]) -> Iterator[Path]:
+    """Yield the files and folders that an audit event may create. For a command, these are all of its words."""
+    names = {"open": arguments[:1], "os.mkdir": arguments[:1], "os.rename": arguments[1:2]}.get(event, ())
+    if event in auditing.COMMANDS:
+        command, folder = _command_of(event, arguments)
+        names = [os.path.join(folder, word) for word in re.findall(r"[\w./-]+", command)]
+    return filter(None, map(real_path, names))
+
+
+def _command_of(event: str, arguments: Sequence[Any]) -> tuple[str, str]:
+    """Return the shell command of an audit event, and the folder in which it runs."""
+    if event == "os.system":
+        return os.fsdecode(arguments[0]), ""
+    words = [os.fsdecode(word) for word in arguments[1]]
+    return words[-1] if "-c" in words else shlex.join(words), os.fsdecode(arguments[2] or "")
 
 
 def _are_equal_files(first: Any, second: Any) -> bool:
     return os.path.isfile(first) and os.path.isfile(second) and filecmp.cmp(first, second, shallow=False)
 
 
-def _operands_of(command: str, folder: str = "") -> list[str]:
+def _operands_of(command: str, folder: str) -> list[str]:
     """Return the files and folders that a shell command may destroy."""
     names = []
     for program, operands, target in SHELL_STEP.findall(command):

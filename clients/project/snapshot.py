@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import pickle
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -17,7 +18,7 @@ from fedgen import registry
 from fedgen.basics.notes import Note, Topic, WarningNote
 from fedgen.clients.project import files
 from fedgen.clients.project.adoption import adopt_variables, forget_variables
-from fedgen.clients.project.files import InputFile, ProjectFile, differing_files, relocate
+from fedgen.clients.project.files import InputFile, ProjectFile, changed_inputs, relocate
 from fedgen.clients.project.import_guard import ImportGuard
 from fedgen.clients.project.imports import has_other_code, import_folder_of, serve_modules
 from fedgen.clients.project.node_values import NodeValues, names_derived_from_gpus
@@ -25,6 +26,7 @@ from fedgen.clients.project.private_folder import remove_abandoned_folders
 from fedgen.clients.project.variables import Variable
 from fedgen.custom import objects
 from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.origin import is_user_code
 from fedgen.custom.reach import find_reach
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.errors import FedgenError
@@ -35,6 +37,8 @@ NOTE_PREFIX = "snapshot of the project: "
 """The beginning of notes that hold for all runs of a study."""
 
 MAX_NAMES = 8
+
+MISSING_FILE = re.compile(r"FileNotFoundError|No such file|not found|does not exist")
 
 
 @dataclass(frozen=True)
@@ -51,6 +55,7 @@ class ProjectSnapshot:
         unused: Those that the experiment seems not to need. Their variables do not travel.
         edited: Those whose files were edited after the driver had imported them.
         files: The code, the configuration files that it names, and for a cluster its other small files.
+        inodes: Those of the folders above the `files`, by which a node recognises a shared disk.
         output_folders, links: The folders and {symbolic link: target} that a node gets without their contents.
         missed: Those of the `left_out` that the code names.
         left_out: The reason for each file, folder or environment variable (without a slash) that does not travel.
@@ -59,7 +64,6 @@ class ProjectSnapshot:
         objects: The pickled Python objects of the experiment.
         is_remote: Whether the receiver may be on another machine.
         is_for_forks: Whether it has no variables, as its receivers have inherited them.
-        is_for_study: Whether the receiver is the process of a study's run, whose imports must write nothing.
         device_type, driver_paths: See `NodeValues`.
         gpus: The number of GPUs that the driver sees.
     """
@@ -75,6 +79,7 @@ class ProjectSnapshot:
     unused: tuple[str, ...] = ()
     edited: tuple[str, ...] = ()
     files: Mapping[Path, ProjectFile] = field(default_factory=dict)
+    inodes: Mapping[Path, int] = field(default_factory=dict)
     output_folders: Sequence[Path] = ()
     links: Mapping[Path, Path] = field(default_factory=dict)
     missed: Sequence[str] = ()
@@ -86,7 +91,6 @@ class ProjectSnapshot:
     objects: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     is_remote: bool = False
     is_for_forks: bool = False
-    is_for_study: bool = False
     device_type: str = ""
     driver_paths: Sequence[str] = ()
     gpus: int = 0
@@ -117,7 +121,7 @@ class ProjectSnapshot:
     def _importing(self, name: str) -> Iterator[None]:
         """Guard the import of one of the user's modules. If the running code makes it, set its variables afterwards."""
         folders = [*self.roots, *filter(None, [self.working_directory])] if name in self.modules else []
-        with ImportGuard(folders, skips_writes=self.is_for_study).watching():
+        with ImportGuard(folders).watching():
             yield
         if not _state.is_adopting:
             self._check_code()
@@ -152,13 +156,20 @@ class ProjectSnapshot:
 
     def _unpack(self) -> None:
         """Copy the folders that this machine lacks or has otherwise, and enter the working directory."""
-        folders = {root: self._versions_of(root) for root in self.roots if differing_files(self.files, root)}
+        lacking = files.lacking_files(self.files, self.inodes)
+        folders = {
+            root: self._versions_of(root) for root in self.roots if any(root in path.parents for path in lacking)
+        }
         here = self.working_directory
-        is_kept = here is not None and self._can_work_in(here)
+        lacks_data = any(here in path.parents and path.suffix != ".py" for path in lacking)
+        is_kept = here is not None and here.is_dir() and not lacks_data
         if here is not None and not is_kept and self.files:
             folders[here] = [*folders.get(here, ()), *_state.provided]
-        if folders:
-            files.unpack(self.files, folders)
+        mounts = files.shared_data_folders(self.files, self.inodes, lacking)
+        files.unpack({path: file for path, file in self.files.items() if mounts.isdisjoint(path.parents)}, folders)
+        for path in changed_inputs(self.files):
+            if path not in lacking and relocate(path) == path:
+                _state.notes.append(f"{path} has changed since the start, and workers may read either version")
         if here is not None and (is_kept or self.files):
             os.chdir(here if is_kept else files.copy_of(here))
 
@@ -167,19 +178,7 @@ class ProjectSnapshot:
         tops = {name.partition(".")[0] for name in self.used if import_folder_of(name, self.modules[name]) == root}
         specs = filter(None, (PathFinder.find_spec(top, _state.import_path) for top in sorted(tops)))
         places = (next(iter(spec.submodule_search_locations or [spec.origin or ""])) for spec in specs)
-        return [*dict.fromkeys(Path(place).resolve().parent for place in places)]
-
-    def _can_work_in(self, folder: Path) -> bool:
-        """Return whether this machine has the driver's folder, rather than an older or empty one of that name."""
-        if not folder.is_dir():
-            return False
-        differing = [path for path in differing_files(self.files, folder) if path.suffix != ".py"]
-        if not all(path.is_file() and path.stat().st_mtime_ns > self.files[path].read_ns for path in differing):
-            return False
-        _state.notes += [
-            f"{path} has changed since the start, and workers may read either version" for path in differing
-        ]
-        return True
+        return [*dict.fromkeys(Path(place).resolve().parent for place in places if is_user_code(place))]
 
     def _import_modules(self, names: Iterable[str]) -> dict[str, str]:
         """Import modules, and return the error of each that fails. Raises FedgenError if one exits."""
@@ -255,6 +254,8 @@ class ProjectSnapshot:
         names = {name: Path(name).name.removesuffix(".py") for name in self.left_out}
         named = [name for name, short in names.items() if any(f"{mark}{short}" in failure for mark in "'/")]
         reasons = [*map(self._why_unsent, named[:3])]
+        if self.is_remote and not reasons and MISSING_FILE.search(failure):
+            reasons = ["put a missing file on every node at the same path, or name it in runtime.send"]
         return "; ".join([failure, *(reasons or self._unused_modules())])
 
     def suspects(self) -> list[str]:

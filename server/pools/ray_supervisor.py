@@ -133,6 +133,7 @@ class RaySupervisor:
         runtime = federation.experiment.runtime
         self._on_event, self._interrupt = on_event, interrupt
         self._notes: set[str] = set()
+        self._lost_files: set[str] = set()
         self._warnings: set[Warned] = set()
         self._block_timeout_s = runtime.block_timeout_s
         self._worker_timeout_s = WORKER_TIMEOUT_S if runtime.worker_timeout_s == "auto" else runtime.worker_timeout_s
@@ -482,21 +483,22 @@ class RaySupervisor:
             if node["NodeID"] in workers and not self._connection.own
         ]
 
-    def _note_lost_files(self) -> None:
-        """Name the files that the user's code has written into the workers' copies of the project."""
+    def note_lost_files(self) -> None:
+        """Name the new files that the user's code has written into the workers' copies of the project."""
+        if not (self._running() and self._setup.project.is_remote and self._setup.project.files):
+            return
         asked = [slot.actor.list_written_files.remote() for slot in self._slots if slot.greeted]
         written: set[Path] = set()
         for answer in self._ray.wait(asked, num_returns=len(asked), timeout=OUTPUT_S)[0]:
             with suppress(self._ray.exceptions.RayError):  # it has died
                 written.update(self._ray.get(answer))
-        self._note_once(lost_files_warning(written))
+        self._note_once(lost_files_warning(written, self._lost_files))
 
     def close(self) -> None:
         """End the workers, and the connection to Ray if it was made for runs."""
         self._data_of_nodes.clear()
         if self._ray.is_initialized():
-            if self._running() and self._setup.project.is_remote and self._setup.project.files:
-                self._note_lost_files()
+            self.note_lost_files()
             for slot in self._slots:
                 if not slot.greeted or slot.running or not keep_worker(self._room.taken, slot.actor):
                     self._ray.kill(slot.actor)

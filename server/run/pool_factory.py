@@ -32,6 +32,7 @@ class PoolFactory:
         nodes: The nodes of a cluster that the run has joined.
         has_all_workers: Whether these nodes have started all workers that the run asks for.
         free_bytes: The memory that the workers have for client state, or None if the coordinator keeps that state.
+        note_lost_files: Warns of the new files that the user's code has written where a node will lose them.
     """
 
     federation: Federation
@@ -45,6 +46,7 @@ class PoolFactory:
     nodes: list[Node] = field(default_factory=list)
     has_all_workers: bool = True
     free_bytes: int | None = None
+    note_lost_files: Callable[[], None] = lambda: None
 
     def start(self, backend: Backend, log_event: LogEvent) -> Pool:
         """Connect to the sites of a cross-silo run, or else start the pool of this backend."""
@@ -86,6 +88,7 @@ class PoolFactory:
         pool_class = RayGroup if runtime.is_collective else RayPool
         pool = pool_class(self.federation, runtime.workers, self.interrupt, self.search_path, log_event, self.usage)
         self.nodes = pool.cluster
+        self.note_lost_files = pool.note_lost_files
         self.free_bytes = pool.room_bytes(self.nodes)
         running, wanted = pool.workers
         self.has_all_workers = running == wanted

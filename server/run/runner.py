@@ -475,7 +475,10 @@ class Runner:
     def _save_if_due(self, session: Session, must_save: bool) -> None:
         run_state = session.run_state
         must_save = must_save or self.loop.saves_every_round(session) or not self._count_rounds_left(run_state)
-        if must_save or self.recovery.schedule.due(run_state.round, run_state.size_bytes):
+        is_due = must_save or self.recovery.schedule.due(run_state.round, run_state.size_bytes)
+        if is_due or self._last_reported_round in (None, -1):  # the first round, also after any setup exchanges
+            self._pool_factory.note_lost_files()
+        if is_due:
             if run_state.clients.has_pages:
                 session.buffers.clear()  # frees the reusable buffers, as the checkpoint fetches the client state
             self.recovery.save(run_state, session.journal)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
-from fedgen.clients.project.files import CONFIGURATION
+from fedgen.clients.project.files import CONFIGURATION, OUTPUT
 from fedgen.custom.origin import is_user_code
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.layout import ProjectLayout, is_general_folder
@@ -38,9 +38,6 @@ MAX_NAMED_MODULES = 100
 LISTS = (*CONFIGURATION, ".csv", ".txt")
 MAX_LIST_BYTES = 256 << 10
 """Files with these suffixes, and up to this size, may name further files."""
-
-OUTPUT = re.compile(r"checkpoint|ckpt|^(fig|log|out|plot|result|run|save)", re.IGNORECASE)
-"""The names of output folders, which a node needs even if their files stay behind."""
 
 CONFIGURATION_FOLDER = re.compile(r"cfg|conf(?!id)|experiment|option|param|preset|recipe|setting", re.IGNORECASE)
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Iterator
+import re
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from fedgen.basics.notes import Note, Topic, WarningNote
-from fedgen.clients.project.files import differing_files
+from fedgen.clients.project.files import changed_inputs
 from fedgen.clients.project.snapshot import NOTE_PREFIX, ProjectSnapshot
-from fedgen.server.pools.project.files import OUTPUT, TOO_LARGE
+from fedgen.server.pools.project.files import TOO_LARGE
 from fedgen.server.words import clip_text, format_count, join_words
 
 SENT_FILES = "files that travel"
@@ -58,19 +59,22 @@ def sending_notes(snapshot: ProjectSnapshot) -> Iterator[str]:
 
 def changed_file_warnings(snapshot: ProjectSnapshot) -> Iterator[WarningNote]:
     """On the driver's machine, name the input files that differ from a study's snapshot."""
-    for path in differing_files(snapshot.files, Path("/")):
-        if path.suffix != ".py" and not OUTPUT.search(path.parent.name):
-            yield WarningNote(
-                f"{_listed([path])} has changed since the study began, so its runs may have read different versions; "
-                "if they read it, repeat the study in a new folder"
-            )
+    for path in changed_inputs(snapshot.files):
+        yield WarningNote(
+            f"{_listed([path])} has changed since the study began, so its runs may have read different versions; "
+            "if they read it, repeat the study in a new folder"
+        )
 
 
-def lost_files_warning(paths: Collection[Path]) -> str:
+def lost_files_warning(written: Iterable[Path], named: set[str]) -> str:
+    """Name the files that differ from those `named` before in more than their numbers, and add them to that set."""
+    patterns = {path: re.sub(r"\d+", "0", str(path)) for path in written}
+    paths = [path for path, pattern in patterns.items() if pattern not in named]
+    named.update(patterns.values())
     if not paths:
         return ""
     return WarningNote(
-        f"workers wrote {_listed(paths)} into a temporary copy of your project, so these files will be lost; write "
+        f"workers wrote {_listed(paths)} into a temporary copy of your project, so all such files will be lost; write "
         "to an absolute path on a disk that the nodes share"
     )
 

@@ -49,7 +49,7 @@ _OF_RUN: ContextVar[Callable[[], ProjectSnapshot] | None] = ContextVar("project_
 
 def install_for_next_run(snapshot: ProjectSnapshot) -> None:
     """Install the snapshot of a study in one of its processes, whose next run then uses it."""
-    notes = replace(snapshot, is_for_study=True).install()
+    notes = snapshot.install()
     _OF_STUDY.set((snapshot, [*notes, *changed_file_warnings(snapshot)]))
 
 
@@ -171,9 +171,12 @@ def _with_named_files(
     selection.add_project(layout, mentions)
     selection.add_requested([Path.cwd(), *layout.import_folders, layout.root])
     environment, unsent = read_variables(mentions.sources, mentions.strings, selection.send)
+    parents = {folder for path in selection.files for folder in path.parents}
+    folders = (folder for folder in parents if any(map(folder.is_relative_to, [Path.cwd(), *snapshot.roots])))
     return replace(
         snapshot,
         environment=environment,
+        inodes={folder: folder.stat().st_ino for folder in folders if os.path.isdir(folder)},
         output_folders=selection.output_folders,
         links=selection.links,
         left_out={str(path): reason for path, reason in selection.left_out.items()} | unsent,

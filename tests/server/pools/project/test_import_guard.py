@@ -12,24 +12,32 @@ DELETIONS = [
     "pathlib.Path('output/result.txt').unlink(missing_ok=True)",
     "os.path.exists('output') and os.rename('output', 'old')",
     "os.system('rm -rf output/*')",
-    "subprocess.run(['rm', '-rf', 'output'])",
+    "for name in os.listdir('output'): os.remove(f'output/{name}')\nos.rmdir('output')",
+    "os.truncate('output/result.txt', 0)",
     "os.system('cd output && rm -f *.txt')",
     "os.system('find output -type f -delete')",
     "os.environ['TORCH_HOME'] = '.'; shutil.rmtree('output', ignore_errors=True)",
 ]
+SUBPROCESS = "subprocess.run(['rm', '-rf', 'output'])"
 
 
 @pytest.mark.parametrize(("line", "shares_disk"), [*((line, True) for line in DELETIONS), (DELETIONS[1], False)])
-def test_a_deletion_is_stopped_and_named(transfer, line, shares_disk):
-    transfer.take({"mine.py": IMPORTS + line + FIT})
-    value, (message,) = transfer.install(on_node=RESULT, shares_disk=shares_disk)
+def test_a_deletion_is_skipped(transfer, line, shares_disk):
+    transfer.take({"mine.py": IMPORTS + line + FIT, "output/result.txt": "earlier"})
+    assert transfer.install(on_node=RESULT, shares_disk=shares_disk) == [1, []]
+    assert (transfer.project / "output/result.txt").read_text() == "kept"
+
+
+def test_a_deletion_by_a_subprocess_is_stopped_and_named(transfer):
+    transfer.take({"mine.py": IMPORTS + SUBPROCESS + FIT})
+    value, (message,) = transfer.install(on_node=RESULT, shares_disk=True)
     assert value == "refused"
     assert all(fact in message for fact in (f"{transfer.project}/mine.py:2", "result.txt", "__main__"))
     assert (transfer.project / "output/result.txt").read_text() == "kept"
 
 
 def test_a_late_import_is_guarded_and_nothing_imports_it_for_inspection(transfer):
-    transfer.take({"mine.py": "def fit(*_): import late", "late.py": IMPORTS + DELETIONS[0], **RESULT})
+    transfer.take({"mine.py": "def fit(*_): import late", "late.py": IMPORTS + SUBPROCESS, **RESULT})
     assert transfer.install("'late' in sys.modules", shares_disk=True) == [False, []]
     assert transfer.install(shares_disk=True)[0] == "refused"
     assert (transfer.project / "output/result.txt").read_text() == "kept"
@@ -63,23 +71,23 @@ def fit(*_):
     assert [(transfer.project / name).read_text() for name in names] == ["kept and more", *["kept"] * 4]
 
 
-def test_the_process_of_a_study_repeats_no_write(transfer):
-    writes = "os.mkdir('output')\npathlib.Path(f'output/{os.getpid()}.log').write_text('begun')"
-    transfer.take({"mine.py": f"{IMPORTS}{DELETIONS[0]}\n{writes}{FIT}"})
+def test_the_files_that_an_import_adds_stay(transfer):
+    writes = "os.mkdir('output')\nLOG = open(f'output/{os.getpid()}.log', 'w')\ntorch.save(1, f'output/{os.getpid()}')"
+    transfer.take({"mine.py": f"{IMPORTS}{DELETIONS[0]}\n{writes}\ndef fit(*_): print('line', file=LOG, flush=True)"})
     write_files(transfer.project, RESULT)
-    files = set(transfer.project.rglob("*"))
-    assert transfer.install(before="snapshot = replace(snapshot, is_for_study=True)", shares_disk=True) == [1, []]
-    assert set(transfer.project.rglob("*")) == files
+    assert transfer.install(shares_disk=True) == [None, []]
+    assert sorted(path.read_text() for path in transfer.project.glob("output/*.log")) == ["", "line\n"]
+    assert len([*transfer.project.glob("output/*")]) == 5
+
+
+@pytest.mark.parametrize("removal", ["os.remove('tmp')", "subprocess.run(['rm', 'tmp'])"])
+def test_an_import_removes_the_scratch_file_of_its_own_command(transfer, removal):
+    transfer.take({"mine.py": f"{IMPORTS}os.system('echo 1 > tmp')\n{removal}{FIT}"})
+    assert transfer.install(shares_disk=True) == [1, []]
+    assert not (transfer.project / "tmp").exists()
 
 
 def test_the_target_of_a_redirection_keeps_its_contents(transfer):
     transfer.take({"mine.py": f"{IMPORTS}os.system('echo new > output/result.txt 2>&1'){FIT}", **RESULT})
     assert transfer.install(on_node=RESULT, shares_disk=True)[0] == 1
     assert (transfer.project / "output/result.txt").read_text() == "kept"
-
-
-def test_the_process_of_a_study_leaves_no_saved_tensor(transfer):
-    transfer.take({"mine.py": f"{IMPORTS}torch.save(1, str(os.getpid())){FIT}"})
-    files = set(transfer.project.iterdir())
-    assert transfer.install(before="snapshot = replace(snapshot, is_for_study=True)", shares_disk=True) == [1, []]
-    assert set(transfer.project.iterdir()) == files

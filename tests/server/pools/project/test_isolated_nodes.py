@@ -1,6 +1,7 @@
 """A project of several files on nodes that do not see them."""
 
 import json
+import re
 from collections import Counter
 from time import sleep
 
@@ -87,6 +88,30 @@ def test_a_sweep_fills_the_joined_cluster_and_keeps_its_code_and_data(isolated):
     loads = Counter(load for load in lines_of(isolated.shared / "loads") if load[0] != "head")
     assert {node for node, _ in loads} == {"2", "3"}
     assert set(loads.values()) == {1}
+
+
+def test_lost_files_are_named_once_and_when_they_appear(isolated):
+    files = {
+        "saving.py": """
+            import pathlib
+
+            def fit(model, loader, context):
+                pathlib.Path("best.pt" if context.round == 2 else f"round{context.round}.pt").write_text("weights")
+                print("fit of round", context.round)
+        """,
+        "saving.toml": """
+            training.fit = "saving:fit"
+            data.clients = 1
+            federation.rounds = 4
+            runtime = { verify = false, checkpoint_every = 3, workers = 1 }
+            tracking.report = false
+        """,
+    }
+    write_files(isolated.private / "saving", files)
+    with isolated.machines.run("run", "private/saving/saving.toml", "--address", HEAD, PYTHONUNBUFFERED="1") as run:
+        output = run.stdout.read()
+    assert re.search(r"(?s)wrote \S*round0.pt.*fit of round 1.*wrote \S*best.pt into.*fit of round 3", output), output
+    assert not re.search(r"round[13].pt", output)
 
 
 def test_the_check_names_what_travels_and_what_each_node_lacks(isolated):

@@ -2,11 +2,13 @@
 
 import os
 import time
+from pathlib import Path
 
 import forked
+import pytest
 
 from fedgen.clients.project.private_folder import LOCK, PREFIX, remove_abandoned_folders
-from fedgen.server.pools.project.notes import changed_file_warnings, sending_notes
+from fedgen.server.pools.project.notes import changed_file_warnings, lost_files_warning, sending_notes
 
 
 def test_the_roots_code_and_named_configuration_travel_with_their_variables(transfer):
@@ -45,6 +47,8 @@ def test_files_with_computed_names_travel(transfer):
     snapshot = transfer.take({**files, "patients.csv": "", "diary.txt": ""}, "import mine; mine.NAME = 'set.bin'")
     assert transfer.names(snapshot.files) == set(files)
     assert "runtime.send" in snapshot.explain("No such file: 'patients.csv'")
+    assert "runtime.send" in snapshot.explain("FileNotFoundError: '../elsewhere/x.npy'")
+    assert "runtime.send" not in snapshot.explain("the GPU is lost")
 
 
 def test_from_a_home_folder_only_imported_code_and_named_files_travel(transfer):
@@ -54,12 +58,70 @@ def test_from_a_home_folder_only_imported_code_and_named_files_travel(transfer):
     assert transfer.names(snapshot.files) == set(files)
 
 
-def test_output_folders_exist_and_written_files_are_named_once(transfer):
-    mine = "import pathlib\ndef fit(*_): [pathlib.Path(name).write_text('x') for name in ('empty/a/b', 'logs/c')]"
+def test_output_folders_exist_and_written_files_other_than_caches_are_named_once(transfer):
+    mine = """
+        import os, pathlib
+        def fit(*_):
+            os.environ["TORCH_HOME"] = "."
+            for name in ("__pycache__/f.nbi", "feature_cache/0", "labels.cache"):
+                pathlib.Path(name).parent.mkdir(exist_ok=True)
+                pathlib.Path(name).write_text("x")
+            for name in ("empty/a/b", "logs/cache_size=2.csv"):
+                pathlib.Path(name).write_text("x")
+    """
     transfer.take({"mine.py": mine, ".gitignore": "logs/", "logs/old": ""}, "os.makedirs('empty/a')")
-    before = "from fedgen.clients.project.files import take_written_files as take"
+    before = "from fedgen.clients.project.auditing import take_lost_files as take"
     (_, written, again), _ = transfer.install("[mine.fit(), [*map(str, take())], take()]", before=before)
-    assert (transfer.names(written), again) == ({"empty/a/b", "logs/c"}, [])
+    assert (transfer.names(written), again) == ({"empty/a/b", "logs/cache_size=2.csv"}, [])
+
+
+def test_lost_files_that_differ_only_in_their_numbers_are_named_once():
+    named = set()
+    assert "round1.pt" in lost_files_warning([Path("round1.pt")], named)
+    assert not lost_files_warning([Path("round1.pt"), Path("round20.pt")], named)
+    assert "wrote best.pt into" in lost_files_warning([Path("round21.pt"), Path("best.pt")], named)
+
+
+SAVES = """
+    import pathlib
+    OUT = pathlib.Path(__file__).parent / "checkpoints"
+    def fit(*_): return (OUT / "client.pt").write_text("x"), "last.txt", "own.yaml"
+"""
+
+
+@pytest.mark.parametrize("change", ["rewritten", "deleted", "replaced by an older file", "only the output is shared"])
+def test_an_absolute_path_on_a_shared_disk_is_written_where_it_points(transfer, change):
+    snapshot = transfer.take({"mine.py": SAVES, "checkpoints/last.txt": "1", "own.yaml": "", "../older": "2"})
+    last = transfer.project / "checkpoints/last.txt"
+    assert last in snapshot.files
+    if change == "rewritten":
+        last.write_text("2")
+    elif change == "deleted":
+        last.unlink()
+    elif change == "replaced by an older file":
+        (transfer.folder / "older").replace(last)
+    else:
+        transfer.project.rename(transfer.folder / "moved")
+        transfer.project.mkdir()
+        (transfer.folder / "moved/checkpoints").rename(last.parent)
+    assert transfer.install(shares_disk=True)[1] == []
+    assert last.with_name("client.pt").read_text() == "x"
+
+
+def test_a_newer_checkout_that_lacks_a_file_is_no_shared_disk(transfer):
+    mine = {"mine.py": "import pathlib\ndef fit(*_): return pathlib.Path('split.json').read_text()"}
+    transfer.take({**mine, "split.json": "[1]"})
+    assert transfer.install(on_node=mine) == ["[1]", []]
+
+
+def test_a_library_with_the_name_of_the_users_package_is_no_version_of_it(transfer):
+    files = {
+        "mine.py": "import tqdm\ndef fit(*_): return tqdm.Options.rate",
+        "tqdm/__init__.py": "class Options: rate = 1",
+    }
+    forget = "[sys.modules.pop(name) for name in [*sys.modules] if name.partition('.')[0] == 'tqdm']"
+    transfer.take(files, f"{forget}\nimport tqdm\ntqdm.Options.rate = 2")
+    assert transfer.install(before=forget) == [2, []]
 
 
 def test_a_changed_configuration_is_named_and_a_longer_log_is_not(transfer):
