@@ -33,6 +33,9 @@ STATE_COPIES = 4
 USABLE_MEMORY_SHARE = 0.8
 """The fraction of the free memory that the runs may fill."""
 
+MAX_REQUESTED_RUNS = 16
+"""The number of runs for which room is requested at a time, as every poll asks Ray about each of them."""
+
 
 @dataclass(frozen=True)
 class RunSize:
@@ -52,6 +55,11 @@ class RunSize:
     workers_per_gpu: int
     bytes_on_nodes: int
     max_runs_on_head: int
+
+    @property
+    def bundle(self) -> dict[str, float]:
+        """The resources of one worker."""
+        return {"CPU": self.cpus, "GPU": 1 / self.workers_per_gpu} if self.workers_per_gpu else {"CPU": self.cpus}
 
 
 def measure_run(experiment: Experiment) -> RunSize | None:
@@ -109,16 +117,24 @@ def follow_cluster(size: RunSize, unfinished: int) -> Capacity:
         ray = connection.ray
         # `workers` is only the answer for workers that need no CPU.
         fitting_workers = WorkerPlaces(ray, size.cpus, size.workers_per_gpu).places(workers=0)
+        # Until the runs' workers have started, the groups would take their resources.
+        are_workers_starting = fitting_workers - _count_taken_places(ray, size) >= size.workers
         limit_by_workers = max(1, fitting_workers // size.workers)
         cluster_bytes = sum(node.memory_bytes + node.store_bytes for node in _worker_nodes(ray))
         limit_by_memory = max(1, int(USABLE_MEMORY_SHARE * cluster_bytes / size.bytes_on_nodes))
         wanted = min(unfinished, size.max_runs_on_head)
         is_short_of_memory = limit_by_memory < limit_by_workers  # then some workers are idle already
-        requested = 0 if is_short_of_memory else max(0, wanted - limit_by_workers)
-        _request_room(ray, size, requested)
-        return Capacity(fitting=min(wanted, limit_by_workers, limit_by_memory), requested=requested)
+        requested = 0 if is_short_of_memory or are_workers_starting else max(0, wanted - limit_by_workers)
+        _request_room(ray, size, min(requested, MAX_REQUESTED_RUNS))
+        return Capacity(fitting=min(wanted, limit_by_workers, limit_by_memory), requested=len(_PLACEMENT_GROUPS))
     finally:
         disconnect(connection)
+
+
+def _count_taken_places(ray: ModuleType, size: RunSize) -> float:
+    """Return the number of workers whose resources are in use."""
+    total, free = ray.cluster_resources(), ray.available_resources()
+    return float(max((total.get(name, 0) - free.get(name, 0)) / amount for name, amount in size.bundle.items()))
 
 
 def _request_room(ray: ModuleType, size: RunSize, runs: int) -> None:
@@ -129,9 +145,8 @@ def _request_room(ray: ModuleType, size: RunSize, runs: int) -> None:
     count = 0 if granted else runs
     while len(_PLACEMENT_GROUPS) > count:
         ray.util.remove_placement_group(_PLACEMENT_GROUPS.pop())
-    bundle = {"CPU": size.cpus, "GPU": 1 / size.workers_per_gpu} if size.workers_per_gpu else {"CPU": size.cpus}
     while len(_PLACEMENT_GROUPS) < count:
-        _PLACEMENT_GROUPS.append(ray.util.placement_group([bundle] * size.workers))
+        _PLACEMENT_GROUPS.append(ray.util.placement_group([size.bundle] * size.workers))
 
 
 def _worker_nodes(ray: ModuleType) -> list[Node]:

@@ -29,3 +29,19 @@ def test_a_run_takes_memory_for_each_of_its_workers_and_nodes(
     size = capacity.measure_run(Experiment(data=data, model={"name": "logistic"}, runtime={"workers": workers}))
     assert size is not None
     assert size.bytes_on_nodes == expected_bytes
+
+
+@pytest.mark.parametrize(("free_cpus", "groups"), [(4, 0), (3, 0), (1, capacity.MAX_REQUESTED_RUNS)])
+def test_few_placement_groups_are_held_and_none_until_the_workers_have_started(
+    free_cpus: int, groups: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ray = Mock()
+    resources = {"CPU": 5, "memory": 10**9}
+    ray.nodes.return_value = [{"NodeID": "", "NodeManagerAddress": "", "Alive": True, "Resources": resources}]
+    ray.cluster_resources.return_value, ray.available_resources.return_value = resources, {"CPU": free_cpus}
+    monkeypatch.setattr(capacity, "connect", Mock(return_value=Mock(ray=ray)))
+    monkeypatch.setattr(capacity, "disconnect", Mock())
+    monkeypatch.setattr(capacity, "_PLACEMENT_GROUPS", [])
+    size = capacity.RunSize(None, workers=2, cpus=1, workers_per_gpu=0, bytes_on_nodes=1, max_runs_on_head=500)
+    assert capacity.follow_cluster(size, unfinished=200) == capacity.Capacity(fitting=2, requested=groups)
+    assert ray.util.placement_group.call_count == groups
