@@ -48,6 +48,7 @@ from fedgen.server.pools.process_worker import Done, MapCall, serve, tensor_byte
 from fedgen.server.pools.shared_memory import Window, is_in_shared_memory
 from fedgen.server.pools.shared_messages import SharedMessage, receive, send
 from fedgen.server.pools.verification.comparison import Verification, WorkerDiffers, code_to_verify, trial_on_worker
+from fedgen.server.pools.verification.verdicts import verify_once
 from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, SHARED_DATA_BYTES, MapJob, setup_of
 from fedgen.server.words import format_count
 
@@ -243,13 +244,17 @@ class ProcessPool:
     def _verify_spawned_worker(self) -> None:
         """Compare a first worker with this process. Raises WorkerDiffers if the user has asked for such workers."""
         self._needs_verification = False
-        if not code_to_verify(self._federation.experiment):
+        if not (code := code_to_verify(self._federation.experiment)):
             return
         project = self._setup[0].project
         self._end_all()  # so that no earlier fork takes the trial
-        verification = Verification(self._federation, self._interrupt)
+
+        def verify() -> str:
+            verification = Verification(self._federation, self._interrupt)
+            return verification.compare(trial_on_worker(self._map_on_workers), project)
+
         try:
-            if note := verification.compare(trial_on_worker(self._map_on_workers), project):
+            if note := verify_once(f"processes {code}", verify, self._interrupt):
                 self._on_event("note", note)
         except WorkerDiffers as error:
             if not self._are_workers_optional:

@@ -6,6 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from time import monotonic, sleep, thread_time
 from typing import Any, Literal
@@ -30,13 +31,9 @@ from fedgen.server.pools.pool import (
 )
 from fedgen.server.pools.ray_broadcast import Broadcasts, Ref, SharedInput
 from fedgen.server.pools.ray_supervisor import OUTPUT_S, RaySupervisor, SentBlock, WorkerSlot
-from fedgen.server.pools.ray_workers import (
-    TaskResult,
-    cause_of,
-    fitting_workers,
-    lost,
-)
+from fedgen.server.pools.ray_workers import TaskResult, cause_of, end_idle_workers, fitting_workers, lost
 from fedgen.server.pools.verification.comparison import Verification, code_to_verify, trial_on_worker
+from fedgen.server.pools.verification.verdicts import verify_once
 from fedgen.server.pools.worker_output import show_output
 from fedgen.server.pools.worker_records import DEATHS, IN_FLIGHT, MapJob
 
@@ -48,9 +45,6 @@ STEAL_S = 2.0
 
 Readers = list[tuple[RemoteRef[Any], str]]
 """The values that one item has left on its node, each with a node that will read it."""
-
-_VERIFIED: set[tuple[str, str]] = set()
-"""The (snapshot id, custom code) that this process has compared with a worker. The runs of a study share them."""
 
 
 class RayPool(RaySupervisor):
@@ -83,19 +77,26 @@ class RayPool(RaySupervisor):
         self._wave = list[Readers]()  # of the results since the last request to prefetch
         try:
             self._prepare(federation, search_path)
-            project, code = self._setup.project, code_to_verify(federation.experiment)
-            needs_verification = code and not is_trial and (project.id, code) not in _VERIFIED
-            verification = Verification(federation, interrupt) if needs_verification else None
-            if self._per_gpu and federation.experiment.runtime.workers_per_gpu == "auto":
-                self._share_gpus()
-            fills_the_room = self._grows or (self._per_gpu and workers == "auto")
-            self._start(max(1, self._places()) if fills_the_room else self._local_workers)
-            if verification is not None:
-                self._note_once(verification.compare(trial_on_worker(self.map), project))
-                _VERIFIED.add((project.id, code))
+            if not is_trial and (code := code_to_verify(federation.experiment)):
+                verify = partial(self._start_and_verify, federation, workers)
+                free_resources = partial(end_idle_workers, self._ray)  # the run that verifies may need them
+                self._note_once(verify_once(f"ray {code}", verify, interrupt, on_wait=free_resources))
+            if not self._slots:
+                self._start_all(federation, workers)
         except BaseException:
             self.close()
             raise
+
+    def _start_and_verify(self, federation: Federation, workers: int | Literal["auto"]) -> str:
+        verification = Verification(federation, self._interrupt)
+        self._start_all(federation, workers)
+        return verification.compare(trial_on_worker(self.map), self._setup.project)
+
+    def _start_all(self, federation: Federation, workers: int | Literal["auto"]) -> None:
+        if self._per_gpu and federation.experiment.runtime.workers_per_gpu == "auto":
+            self._share_gpus()
+        fills_the_room = self._grows or (self._per_gpu and workers == "auto")
+        self._start(max(1, self._places()) if fills_the_room else self._local_workers)
 
     def _share_gpus(self) -> None:
         """Resolve `runtime.workers_per_gpu = "auto"` by letting one worker with a whole GPU measure how many fit."""

@@ -8,7 +8,7 @@ from functools import partial
 
 from fedgen.errors import StopRequested
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.verification.comparison import try_here
+from fedgen.server.pools.verification.comparison import code_to_verify, try_here
 from fedgen.server.pools.verification.trial import TrialRequest, TrialResult
 from fedgen.server.study.pool_process import PoolProcess
 from fedgen.server.study.processes import ProcessCall, RunJob
@@ -31,7 +31,8 @@ def with_snapshot(job: RunJob, process: PoolProcess) -> RunJob:
         return job
     inherits_variables = process.is_direct_fork and not may_use_ray(job)  # Ray workers inherit nothing
     snapshot = job.study_project.snapshot_for(job.experiment, inherits_variables)
-    return replace(job, snapshot=snapshot, study_project=None)
+    verdict_folder = job.study_project.verdict_folder if code_to_verify(job.experiment) else None
+    return replace(job, snapshot=snapshot, verdict_folder=verdict_folder, study_project=None)
 
 
 def verify_custom_code(project: StudyProject, process: PoolProcess, job: RunJob, interrupt: Interrupt) -> str:

@@ -28,6 +28,7 @@ from fedgen.server.pools.pool import SHARE, Share
 from fedgen.server.pools.project.snapshot import install_for_next_run
 from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.pools.ray_workers import workers_kept
+from fedgen.server.pools.verification.verdicts import VERDICT_FOLDER
 from fedgen.server.pools.worker_output import copying_output
 from fedgen.server.screen.warning_log import sending_warnings_to
 from fedgen.server.store import own_sources
@@ -54,6 +55,7 @@ class RunJob:
         hides_test_metrics: Whether test metrics are kept out of the progress messages.
         sources, variables: The hashes of the user's files and variables, for the run to record.
         gpus: The number of this machine's GPUs, of which the run may get one.
+        verdict_folder: Where the study's processes share their comparisons with workers. It is added with the snapshot.
         study_project: Makes the `snapshot`. It is removed when the job is sent.
     """
 
@@ -69,6 +71,7 @@ class RunJob:
     sources: Mapping[Path, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
     gpus: int = 0
+    verdict_folder: Path | None = None
     study_project: StudyProject | None = None
 
 
@@ -85,6 +88,7 @@ def _prepare(job: RunJob) -> None:
     if job.cluster is not None:
         job.cluster.adopt()  # so that its runs connect to the same cluster
     own_sources.HASHES_AT_STUDY_START.update(job.sources)
+    VERDICT_FOLDER.set(job.verdict_folder)
     if job.snapshot is not None:
         install_for_next_run(job.snapshot)
 

@@ -7,8 +7,12 @@ worker needs the variables too. These may be large, so they are collected only w
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+import weakref
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from fedgen.basics.lazy import lazy_property
 from fedgen.clients.project.snapshot import ProjectSnapshot
@@ -48,6 +52,13 @@ class StudyProject:
             return initial
         current = take_snapshot(self._experiments, self._search_path, for_cluster=False)
         return replace(current, files={**current.files, **initial.files}, inputs=initial.inputs)
+
+    @lazy_property
+    def verdict_folder(self) -> Path:
+        """A private folder for the results of the runs' comparisons with workers, which is removed with this object."""
+        folder = tempfile.mkdtemp(prefix="fedgen-verdicts-")
+        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
+        return Path(folder)
 
     def pickle_objects(self, experiments: Sequence[Experiment]) -> None:
         """Pickle the objects of these runs, each of which gets its own copy. Raises SettingError if that fails."""

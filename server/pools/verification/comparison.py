@@ -12,7 +12,7 @@ import numpy as np
 
 from fedgen import registry
 from fedgen.basics.arrays import Array
-from fedgen.basics.notes import Note, Topic
+from fedgen.basics.notes import Note, Topic, WarningNote, reworded
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import place_of
@@ -24,6 +24,7 @@ from fedgen.server.pools.pool import BlockFailure, Interrupt
 from fedgen.server.pools.project.usage import custom_names, reach_of
 from fedgen.server.pools.verification.isolation import GivenUp, run_isolated
 from fedgen.server.pools.verification.trial import TrialRequest, TrialResult, compute_trial
+from fedgen.server.words import join_words
 from fedgen.settings.experiment import Experiment
 
 REPEATS = 8
@@ -31,6 +32,9 @@ REPEATS = 8
 
 TOLERANCE, TOLERANCE_BETWEEN_MACHINES = 1e-3, 5e-2
 """The relative difference that is put down to rounding."""
+
+BEYOND_CHANCE = {"loss": 1.3, "update": 4.0, "size of the update": 4.0, "gradient": 4.0}
+"""The ratio of two sizes that other random draws do not explain. Custom code may draw from seeds of its own."""
 
 TIMEOUT_S = 120.0
 
@@ -117,8 +121,12 @@ class Verification:
         self._first = self._try_here(TrialRequest())
 
     def compare(self, try_there: Trial, project: ProjectSnapshot) -> str:
-        """Return "" if both agree, or a note if they cannot be compared. Raises WorkerDiffers."""
-        return Note(self._judge(try_there, project), Topic.COMMON)
+        """Return "" if both agree, or a note on what could not be compared. Raises WorkerDiffers."""
+        verdict = self._judge(try_there, project)
+        if self._first.omitted and not verdict.startswith(UNVERIFIED):
+            omission = f"not compared between your program and a worker: {join_words(self._first.omitted)}"
+            verdict = reworded(verdict, "; ".join(filter(None, [verdict, omission])))
+        return verdict if isinstance(verdict, WarningNote) else Note(verdict, Topic.COMMON)
 
     def _judge(self, try_there: Trial, project: ProjectSnapshot) -> str:
         here = self._first
@@ -140,9 +148,23 @@ class Verification:
         differences = find_differences(here, there)
         if "seed" in differences and "loss" not in differences:  # the loss is measured before `fit`
             return f"{UNVERIFIED}: your code seeds torch differently in each process"
+        if differences and here.machine != there.machine and _may_be_chance(here, there, differences):
+            return WarningNote(
+                f"a worker's {differences[0]} differs from your program's, perhaps only as its machine draws other "
+                'random numbers; if the results look wrong, compare them with runtime.backend = "serial"',
+                Topic.PROJECT,
+            )
         if differences:
             raise _refusal(f"its {differences[0]} differs", project)
         return "a worker agrees with your program only up to rounding or unseeded randomness, so the hash may differ"
+
+
+def _may_be_chance(here: TrialResult, there: TrialResult, differences: Sequence[str]) -> bool:
+    for name in BEYOND_CHANCE.keys() & differences:
+        sizes = [np.mean([np.linalg.norm(measures[name]) for measures in side.repeats]) for side in (here, there)]
+        if max(sizes) > BEYOND_CHANCE[name] * min(sizes):
+            return False
+    return True
 
 
 def _describe_unverified(result: TrialResult) -> str:

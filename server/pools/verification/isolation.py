@@ -1,14 +1,13 @@
-"""Runs custom code without effects: it writes no file, opens no connection, prints nothing, and changes no variable.
+"""Runs custom code without effects: it writes no file, opens no connection, logs nothing, and changes no variable.
 
 The code runs in a fork that is then discarded. Where a fork could not compute, as after the use of a GPU, it runs in
-this process, whose variables are then restored.
+this process, whose variables are then restored. What it prints there is shown, as a new log handler would keep a
+redirected stream.
 """
 
 from __future__ import annotations
 
 import fcntl
-import io
-import logging
 import os
 import pickle
 import signal
@@ -16,7 +15,7 @@ import stat
 import tempfile
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
@@ -32,7 +31,7 @@ from fedgen.custom.tracebacks import sendable
 from fedgen.machine.linux import cpu_time_s, forbid_writing
 from fedgen.server.pools.forks import detach_descriptors, fork, why_no_fork
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.verification.user_state import find_irreversible, is_shared_memory, restoring
+from fedgen.server.pools.verification.user_state import find_irreversible, is_shared_memory, restoring, without_logging
 
 Result = TypeVar("Result")
 
@@ -106,18 +105,11 @@ def _run_and_restore(work: Callable[[], Result], reach: Reach) -> Result:
         raise GivenUp(f"your code uses {irreversible}, whose state cannot be restored")
     if reach.unimported:
         raise GivenUp(f"your code may import {min(reach.unimported)}, which cannot be undone")
-    used, disabled_level = used_settings(), logging.root.manager.disable
-    logging.disable()
+    used = used_settings()
     try:
-        with (
-            restoring(reach.objects),
-            redirect_stdout(io.StringIO()),
-            redirect_stderr(io.StringIO()),
-            _without_effects(),
-        ):
+        with without_logging(), restoring(reach.objects), _without_effects():
             return work()
     finally:
-        logging.disable(disabled_level)
         forget_used()
         mark_used(*used)
 

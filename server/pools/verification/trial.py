@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
+import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import count, islice
+from itertools import count, islice, takewhile
+from pathlib import Path
+from textwrap import dedent
+from traceback import walk_stack
 from typing import Any
 
 import numpy as np
@@ -17,6 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from fedgen.basics.arrays import Array
 from fedgen.basics.sample_loading import Readers
 from fedgen.contracts import Block
+from fedgen.custom.origin import is_user_code
 from fedgen.federation import Federation
 from fedgen.federation.custom_parts import custom_parts
 from fedgen.machine.device import HOST, gpu_model
@@ -36,6 +44,9 @@ SKETCH_SIZE = 4099
 
 ROUNDING = 1e-6
 """The relative noise on the weights of repeated trials, whose spread then shows how much rounding matters."""
+
+ONLY_REPORTS = re.compile(r"\b(return|print|log|logger|logging|save\w*|write\w*|dump|open|close)\b")
+"""Finds the statements at the end of `fit` that presumably leave the training as it is."""
 
 Measures = dict[str, Array]
 """What was measured, in words -> float64[k]."""
@@ -57,6 +68,7 @@ class TrialResult:
     Attributes:
         machine: Equal for processes that round alike, and draw the same numbers from a seed.
         start: The initial weights [d], if the request had none.
+        omitted: The custom code of a worker that the measures do not cover, in words.
     """
 
     repeats: list[Measures] = field(default_factory=list)
@@ -64,6 +76,7 @@ class TrialResult:
     start: Array | None = None
     given_up: str = ""
     error: str = ""
+    omitted: tuple[str, ...] = ()
 
 
 def compute_trial(federation: Federation, request: TrialRequest) -> TrialResult:
@@ -76,8 +89,10 @@ def compute_trial(federation: Federation, request: TrialRequest) -> TrialResult:
     with Readers().serving():  # reads in this process
         for repeat in range(request.repeats):
             weights = _with_rounding_noise(start, repeat) if repeat else start
-            repeats.append(_measure(federation, weights, repeat if request.varies_seed else 0))
-    return TrialResult(repeats, _describe_machine(federation), start.numpy() if request.start is None else None)
+            measures, omitted = _measure(federation, weights, repeat if request.varies_seed else 0)
+            repeats.append(measures)
+    initial = start.numpy() if request.start is None else None
+    return TrialResult(repeats, _describe_machine(federation), initial, omitted=omitted)
 
 
 def _with_rounding_noise(weights: Tensor, seed: int) -> Tensor:
@@ -92,8 +107,14 @@ def _describe_machine(federation: Federation) -> str:
     return repr((processor_name(), gpu_model(federation.experiment.training.device), torch.__version__, mask.tolist()))
 
 
-def _measure(federation: Federation, start: Tensor, seed: int) -> Measures:
-    trainer = federation.learner.trainer
+def _measure(federation: Federation, start: Tensor, seed: int) -> tuple[Measures, tuple[str, ...]]:
+    """Return the measures of one repeat, and the custom code that they omit."""
+    trainer, experiment = federation.learner.trainer, federation.experiment
+    method_keys = sorted(custom_parts(experiment).keys() & {"training.method", "training.wrappers"})
+    has_plain_rounds = experiment.federation.mode == "star" and not federation.method.setup_rounds
+    tries_method = bool(method_keys) and has_plain_rounds and not isinstance(trainer.fit, Fit)
+    omitted = [] if tries_method else method_keys
+    omitted += [f"training.{key}" for key in ("evaluate", "personalise") if getattr(experiment.training, key)]
     block = _choose_block(federation, start)
     values = {}
     if federation.method_traits.predicts and not trainer.model.alternates and federation.custom_evaluation is None:
@@ -105,12 +126,15 @@ def _measure(federation: Federation, start: Tensor, seed: int) -> Measures:
         with suppress(_EndOfFit):
             replace(trainer.fit, function=shortened)(trainer, block)
         values |= shortened.values
+        omitted += shortened.omitted
     else:
-        values |= _train_on_one_batch(federation, block, seed)
+        values |= _train_on_one_batch(federation, block, seed, tries_method)
     measures = {name: sketch(value) for name, value in values.items()}
     if "update" in measures:  # its length varies less with random draws than its direction does
         measures["size of the update"] = np.linalg.norm(measures["update"], axis=0, keepdims=True)
-    return measures
+        if not any(measures[name].any() for name in measures.keys() & {"update", "gradient"}):
+            omitted.append("the training, which had not yet changed the model")
+    return measures, tuple(omitted)
 
 
 def _choose_block(federation: Federation, start: Tensor) -> Block:
@@ -122,14 +146,13 @@ def _choose_block(federation: Federation, start: Tensor) -> Block:
     return federation.block(counts.argmax()[None], start, {}, 0)
 
 
-def _train_on_one_batch(federation: Federation, block: Block, seed: int) -> dict[str, Tensor]:
+def _train_on_one_batch(federation: Federation, block: Block, seed: int, tries_method: bool) -> dict[str, Tensor]:
     """Take all steps on the same samples, so that another seed changes only dropout and augmentation."""
-    trainer, method, experiment = federation.learner.trainer, federation.method, federation.experiment
+    trainer, method = federation.learner.trainer, federation.method
     samples = replace(block.samples, index=block.samples.index[:, : trainer.batch_size])
     block = replace(block, samples=samples, counts=block.counts.clamp(max=trainer.batch_size), streams=Streams(seed))
-    has_custom_method = not custom_parts(experiment).keys().isdisjoint({"training.method", "training.wrappers"})
     with _taking_few_steps(trainer):
-        if has_custom_method and experiment.federation.mode == "star" and not method.setup_rounds:
+        if tries_method:
             broadcast = method.broadcast({**method.initial_state(0), "model": block.start[0]}, 0)
             return {"update": method.client_update(broadcast, replace(block, start=broadcast.start[None])).rows}
         if federation.method_traits.gradients:
@@ -163,11 +186,12 @@ class _EndOfFit(BaseException):
 class ShortenedFit:
     """Calls `fit` with short passes, and ends it in the first pass that trains, before it saves anything.
 
-    Afterwards, `values` has the update and the last gradient.
+    Afterwards, `values` has the update and the last gradient, and `omitted` says where the function was cut short.
     """
 
     def __init__(self, function: Callable[..., object], seed: int) -> None:
         self.values: dict[str, Tensor] = {}
+        self.omitted: list[str] = []
         self._function = function
         self._seed = seed
         self._passes = 0
@@ -180,7 +204,7 @@ class ShortenedFit:
         steps = count(1)
 
         def end_own_loader(*_: object) -> None:  # the function may iterate over `loader.dataset` or a list instead
-            if not self._is_in_pass and next(steps) >= min(BATCHES, len(loader)):
+            if not self._is_in_pass and next(steps) % max(1, min(BATCHES, len(loader))) == 0 and self._has_trained():
                 self._end()
 
         if self._seed:
@@ -198,8 +222,11 @@ class ShortenedFit:
             yield from islice(draw(number), BATCHES)
         finally:
             self._is_in_pass = False
-        if any(value.any() for value in self._progress().values()):
+        if self._has_trained():
             self._end()
+
+    def _has_trained(self) -> bool:
+        return any(value.any() for value in self._progress().values())
 
     def _progress(self) -> dict[str, Tensor]:
         update, gradient = np.zeros((2, SKETCH_SIZE))
@@ -212,4 +239,17 @@ class ShortenedFit:
     def _end(self) -> None:
         seed_bits = [torch.initial_seed() >> bit & 1 for bit in range(64)]
         self.values = self.values or {**self._progress(), "seed": torch.tensor(seed_bits)}
+        self.omitted = self.omitted or [f"training.fit from {place}" for place in islice(_code_after_loops(), 1)]
         raise _EndOfFit
+
+
+def _code_after_loops() -> Iterator[str]:
+    """Yield the places of the statements, other than reports, that follow the running loops of the user's `fit`."""
+    stack = takewhile(lambda entry: entry[0].f_code is not ShortenedFit.__call__.__code__, walk_stack(sys._getframe()))
+    for code, line in ((frame.f_code, line) for frame, line in stack if is_user_code(frame.f_code.co_filename)):
+        with suppress(OSError, SyntaxError):  # it has no source, or is a lambda
+            lines, first = inspect.getsourcelines(code)
+            for statement in getattr(ast.parse(dedent("".join(lines))).body[0], "body", ()):
+                number = first + statement.lineno - 1
+                if number > line and not ONLY_REPORTS.search(lines[statement.lineno - 1]):
+                    yield f"{Path(code.co_filename).name}:{number}"

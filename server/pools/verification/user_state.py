@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import io
+import logging
 import socket
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from functools import partial
 from multiprocessing.sharedctypes import SynchronizedBase
 from queue import Queue, SimpleQueue
@@ -47,6 +49,28 @@ def find_irreversible(objects: Iterable[object]) -> str:
         if module.partition(".")[0] in TRACKERS:
             return module
     return ""
+
+
+@contextmanager
+def without_logging() -> Iterator[None]:
+    """Disable logging in the block, and then undo its configuration, except for the loggers of new libraries."""
+    manager, names = logging.root.manager, ("handlers", "filters", "level", "propagate", "disabled")
+    saved = {logger: {name: copy(getattr(logger, name)) for name in names} for logger in _loggers()}
+    disabled_level = manager.disable
+    logging.disable()
+    try:
+        yield
+    finally:
+        for logger in _loggers():
+            package = sys.modules.get(logger.name.partition(".")[0])
+            is_own = package is None or is_user_module(package)
+            vars(logger).update(saved.get(logger, {"handlers": []} if is_own else {}))
+        logging.disable(disabled_level)  # this also clears the loggers' cached levels
+
+
+def _loggers() -> list[logging.Logger]:
+    named = [*logging.root.manager.loggerDict.values()]
+    return [logging.root, *(each for each in named if isinstance(each, logging.Logger))]
 
 
 @contextmanager

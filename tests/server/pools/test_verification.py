@@ -2,6 +2,8 @@
 
 import importlib
 import json
+import logging
+import re
 from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
@@ -11,6 +13,7 @@ import pytest
 import torch
 from isolated_cluster import write_files
 
+from fedgen.basics.notes import WarningNote
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt
@@ -18,7 +21,7 @@ from fedgen.server.pools.verification.comparison import Verification, WorkerDiff
 from fedgen.server.pools.verification.trial import TrialRequest
 
 MODULE = """
-import socket, numpy, torch
+import copy, logging, socket, numpy, torch
 from torch import nn
 
 SCALE, DRAWS, CALLS, LOSSES, LOG = 1.0, 0, 0, [], None
@@ -53,6 +56,29 @@ def listed(model, loader, context):
     fit(model, list(loader), context)
     torch.save(model, "model.pt")
 
+def trains_a_copy(model, loader, context):
+    local = copy.deepcopy(model)
+    for _ in range(3):
+        fit(local, torch.utils.data.DataLoader(loader.dataset, 8), context)
+    model.load_state_dict(local.state_dict())
+
+def adds_noise(model, loader, context):
+    fit(model, loader, context)
+    for parameter in model.parameters(): parameter.data += torch.randn_like(parameter)
+
+def idle(model, loader, context): pass
+
+def seeded(model, loader, context):
+    torch.manual_seed(1)
+    fit(model, loader, context)
+
+def evaluate(model, loader, context): return {"accuracy": 1.0}
+
+def logs(model, loader, context):
+    logging.basicConfig(level=logging.CRITICAL)
+    logging.getLogger("verified").addHandler(logging.StreamHandler())
+    fit(model, loader, context)
+
 def stateful(model, loader, context):
     global CALLS
     CALLS += 1
@@ -84,8 +110,8 @@ def isolation(request, monkeypatch):
 
 @pytest.fixture
 def build(mine, tiny):
-    def federation(name):
-        training = {"compute_loss" if name == "loss" else "fit": f"verified:{name}", "steps": 5}
+    def federation(name, **others):
+        training = {"compute_loss" if name == "loss" else "fit": f"verified:{name}", "steps": 5, **others}
         return Federation(tiny(model={"name": "verified:net"}, training=training))
 
     return federation
@@ -100,7 +126,7 @@ def compare(federation, mine, machine="", **variables):
     return Verification(federation, Interrupt()).compare(try_there, ProjectSnapshot(unused=("patches",)))
 
 
-@pytest.mark.parametrize("name", ["loss", "fit", "counts_first", "own_loader", "listed"])
+@pytest.mark.parametrize("name", ["loss", "fit", "counts_first", "own_loader", "listed", "trains_a_copy"])
 def test_only_another_computation_is_refused(build, mine, name):
     assert compare(build(name), mine) == ""
     with pytest.raises(WorkerDiffers, match=r"(?s)patches.*runtime\.send.*runtime\.verify") as error:
@@ -121,11 +147,32 @@ def test_other_random_numbers_are_accepted_but_hide_no_large_difference(build, m
         attempt(SCALE=0.01)
 
 
-def test_a_trial_changes_and_prints_nothing(build, mine, isolation, tmp_path, capfd):
+def test_the_trial_says_what_it_could_not_compare(build, mine):
+    assert re.match("not compared.*training.evaluate", compare(build("fit", evaluate="verified:evaluate"), mine))
+    assert re.match(r"not compared.*training.fit from verified.py:\d", compare(build("adds_noise"), mine))
+    assert re.match("not compared.*the training", compare(build("idle"), mine))
+
+
+def test_on_another_machine_the_draws_from_a_seed_of_the_users_only_warn(build, mine):
+    assert isinstance(compare(build("seeded"), mine, "other", DRAWS=5), WarningNote)
+    for machine, variables in (("", {"DRAWS": 5}), ("other", {"SCALE": 0.01})):
+        with pytest.raises(WorkerDiffers):
+            compare(build("seeded"), mine, machine, **variables)
+
+
+def test_logging_works_after_a_trial_as_before(build, isolation, monkeypatch):
+    federation = build("logs")
+    monkeypatch.setattr(logging.root, "handlers", [])
+    assert try_here(federation, TrialRequest()).repeats
+    assert logging.root.handlers == logging.getLogger("verified").handlers == []
+    assert logging.root.isEnabledFor(logging.WARNING)
+
+
+def test_a_trial_changes_nothing(build, mine, isolation, tmp_path):
     federation = build("stateful")
     states = mine.GENERATOR.bit_generator.state, torch.get_rng_state().tolist()
     assert try_here(federation, TrialRequest()).repeats[0]["update"].any()
-    assert (mine.CALLS, mine.LOSSES, mine.TOTAL.item(), capfd.readouterr().out) == (0, [], 0, "")
+    assert (mine.CALLS, mine.LOSSES, mine.TOTAL.item()) == (0, [], 0)
     assert states == (mine.GENERATOR.bit_generator.state, torch.get_rng_state().tolist())
     with open("train.log", "w") as mine.LOG:
         try_here(federation, TrialRequest())
@@ -148,6 +195,36 @@ def test_there_is_no_trial_without_custom_code_at_sites_or_against_the_setting(m
     custom = partial(tiny, model={"name": "verified:net"})
     assert code_to_verify(custom())
     assert not any(map(code_to_verify, [tiny(), custom(runtime={"verify": False}), custom(runtime={"sites": "s"})]))
+
+
+SHARING = """
+import os, pathlib
+from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.verification.verdicts import VERDICT_FOLDER, verify_once
+VERDICT_FOLDER.set(pathlib.Path.cwd())
+reading, writing = os.pipe()
+
+def refuse():
+    raise ValueError
+
+def second_run():
+    is_shared = verify_once("code", refuse, Interrupt(), on_wait=lambda: os.write(writing, b".")) == "first"
+    os._exit(not is_shared)
+
+def first_run():
+    os.fork() or second_run()
+    os.read(reading, 1)
+    return "first"
+
+try:
+    verify_once("code", refuse, Interrupt())
+except ValueError:
+    print(verify_once("code", first_run, Interrupt()), os.wait()[1], verify_once("other", lambda: "own", Interrupt()))
+"""
+
+
+def test_a_run_of_a_study_waits_for_the_verdict_on_the_same_code_and_a_refusal_is_not_shared(tmp_path):
+    assert forked.python(SHARING, tmp_path).stdout.split() == ["first", "0", "own"]
 
 
 PATCHED = """
