@@ -16,6 +16,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.data.hub import package
 from fedgen.errors import SettingError
+from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.model import Model
@@ -34,6 +35,7 @@ BIDIRECTIONAL = {"attn_type": ("bi",), "use_bidirectional_attention": (True, "al
 REMEDY = 'choose a causal language model, such as "distilbert/distilgpt2"'
 
 
+@without_compilation()
 def check_causal(experiment: Experiment, model: Model, dataset: Dataset) -> None:
     """Raise SettingError if the targets are the next tokens, and an output depends on a later input."""
     if not _predicts_next_token(dataset):

@@ -19,6 +19,7 @@ from fedgen.engines.deferred import all_linear
 from fedgen.engines.lockstep import StepGradients
 from fedgen.engines.trial import draws_randomly, hooked_parameter, length_matters, lockstep_fails
 from fedgen.errors import SettingError
+from fedgen.machine.compilation import is_compiled
 from fedgen.machine.device import computing_in
 from fedgen.machine.generator import evaluating, isolated_rng
 from fedgen.models.model import Model
@@ -102,6 +103,8 @@ def choose_engine(
         return "deferred" if wide else "stacked", ""
     if not small:
         return ("planar" if not torch_for and normalises_planes(model, x) else "sequential"), ""
+    if is_compiled(model.skeleton):
+        return "sequential", f"{name}: it is compiled, and vmap would run it uncompiled"
     if reason := _vmap_fails(draws, precision, model, x, y):
         return "sequential", f"{name}: {reason}"
     return "vmap", ""

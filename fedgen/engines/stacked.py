@@ -68,19 +68,26 @@ def _train_together(task: Task) -> Trained:
 def gradients_of(model: Model, objective: TrainingObjective) -> StepGradients:
     """Return the gradient function of a goal. Raises SettingError if the model has no stacked form."""
     if not _in_turns(model):
-        return partial(network_of(model).gradients_of, term=objective.term)
+        head = _find_head(model) if objective.term else (0, 0)
+        return partial(network_of(model).gradients_of, term=objective.term, head=head)
     from fedgen.engines.backward.turns import Game
 
     return Game(model).gradients_of(objective)
 
 
+def _find_head(model: Model) -> tuple[int, int]:
+    """Return the indices of the layers whose inputs and whose outputs a loss term gets (see `features.py`)."""
+    prefixes = [prefix for prefix, _ in leaves_of(model.module)]
+    head = [index for index, prefix in enumerate(prefixes) if any(name.startswith(prefix) for name in model.last_layer)]
+    return head[0], head[0] if len(head) == 1 else len(prefixes) - 1
+
+
 @dataclass(frozen=True)
 class StackedNetwork:
-    """A sequence of stacked layers and its objective. `first` and `last` index the outermost trained layers."""
+    """A sequence of stacked layers and its objective. `first` indexes the first trained layer."""
 
     layers: tuple[Layer, ...]
     first: int
-    last: int
     objective: Objective
     columns: dict[str, tuple[slice, tuple[int, ...]]]
 
@@ -88,7 +95,7 @@ class StackedNetwork:
     def draws(self) -> bool:
         return any(isinstance(layer, Dropout) for layer in self.layers)
 
-    def gradients_of(self, step: LockstepStep, term: LossTerm | None = None) -> Tensor:
+    def gradients_of(self, step: LockstepStep, term: LossTerm | None = None, head: tuple[int, int] = (0, 0)) -> Tensor:
         """Write the gradients of a step, and return the sums of its losses [k]."""
         parameters = self.views(step.rows[:1] if step.common else step.rows)
         targets = self.views(step.gradients)
@@ -102,8 +109,10 @@ class StackedNetwork:
         for place, layer in enumerate(self.layers):
             inputs, (x, kept) = x, layer.forward(parameters, x, draws)
             saved.append(kept)
-            if term and place == self.last:
-                extra, added[place - 1], added[place] = _differentiate(term, inputs, x, step, weights)
+            if place == head[0]:
+                features = inputs
+            if term and place == head[1]:
+                extra, added[head[0] - 1], added[place] = _differentiate(term, features, x, step, weights)
         losses, dy = self.objective(x, step.y.numpy())
         dy *= weights.reshape(*weights.shape, *[1] * (dy.ndim - 2))
         for place in reversed(range(self.first, len(self.layers))):
@@ -151,7 +160,7 @@ def network_of(model: Model) -> StackedNetwork:
     objective = objective_of(model.loss)
     if objective is None:
         raise SettingError("training.engine 'stacked' does not know this model.loss; use engine 'vmap'")
-    return StackedNetwork(layers, trained[0], trained[-1], objective, model.layout.columns)
+    return StackedNetwork(layers, trained[0], objective, model.layout.columns)
 
 
 def leaves_of(module: nn.Module, prefix: str = "") -> list[tuple[str, nn.Module]]:

@@ -13,7 +13,7 @@ from torch.func import grad_and_value, vmap
 from fedgen.custom.seeding import is_seeded
 from fedgen.engines.lockstep import LockstepStep, StepGradients, in_lockstep
 from fedgen.engines.vmap_on_gpu import Recordings, convolving_on
-from fedgen.machine.device import HOST
+from fedgen.machine.compilation import without_compilation
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
@@ -66,7 +66,7 @@ def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordi
         real = torch.arange(x.shape[1], device=x.device) < counts[:, None]
         fixed = layout.view(rows[0] if common else rows)
         trained = {name: fixed.pop(name) for name in trained_names}
-        with convolving_on(model.device):
+        with convolving_on(model.device), without_compilation():  # compiled code fails under vmap
             tensors, losses = per_client(loss, common)(trained, fixed, x, y, real, drawn)
         torch.cat([tensors[name].reshape(len(x), -1) for name in trained_names], dim=1, out=out)
         return losses
@@ -77,8 +77,7 @@ def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordi
         return write_at_once(step)
 
     def write_at_once(step: LockstepStep) -> Tensor:
-        if model.device != HOST:  # zeros may be no valid sample, and a kernel's assertion would end the process's GPU
-            step = step.padded_with_first()
+        step = step.padded_with_first()  # zeros may be no valid sample: a loss gives NaN, or a GPU's kernel asserts
         rows = step.rows[:1] if step.common else step.rows
         inputs = (rows, step.x, step.y, step.counts, step.drawn)
         name = (model, objective.name, step.common)

@@ -52,6 +52,7 @@ from fedgen.federation.probe_result import ProbeResult
 from fedgen.federation.resolve import resolve_for_model, resolve_method_parameters, with_learning_rate
 from fedgen.federation.run_info import build_run_info
 from fedgen.federation.unprobed_model import is_pretrained
+from fedgen.machine.compilation import without_compilation
 from fedgen.models.custom_task import WHOLE_SET
 from fedgen.models.model import Model
 from fedgen.old_names import with_old_members
@@ -105,6 +106,7 @@ class Components:
     learner: Learner
     owners: tuple[str, ...] = ()
 
+    @without_compilation()
     def __init__(
         self,
         unresolved: Experiment,

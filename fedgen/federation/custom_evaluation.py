@@ -24,6 +24,7 @@ from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.scalars import SetScalar, find_direction
 from fedgen.federation.components import Components
 from fedgen.federation.custom_training import load_function
+from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import HOST
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
@@ -66,6 +67,7 @@ class CustomEvaluation:
         self.evaluator = Evaluator(self._evaluate_state, known_directions)
         self.leading: str = declared_by(function, "leading", _default_leading_metric(list(self.measures)))
 
+    @without_compilation()
     def _try_initial_model(self, components: Components, dataset: Dataset) -> Mapping[str, float]:
         device = self._model.device
         training = components.experiment.training

@@ -1,6 +1,7 @@
-"""Chooses the head of a custom module for `model.trained` and FedRep: as `model.head` names it, or by a trial.
+"""Chooses the head of a custom module for `Model.last_layer`: as `model.head` names it, or by a trial.
 
-The *head* is the last layer. The trial *traces* one forward pass, and takes the parameters that it uses last.
+The *head* is the last layer. The trial *traces* one forward pass, and takes the parameters that it uses last. It runs
+when the head is first needed. Its failure stops only a run in which the head decides what is trained or sent.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from fedgen.models.last_layer import FindLastLayer
 from fedgen.models.model import Model
 from fedgen.models.task_modules import Pretrained
 from fedgen.settings.choice import traits_of
-from fedgen.settings.conditions import may_use_custom_head, uses_custom_head
+from fedgen.settings.conditions import has_known_head, may_use_custom_head, uses_custom_head
 from fedgen.settings.experiment import Experiment
 
 ASK_FOR_NAME = 'name its last layer for model.trained or FedRep, as in model.head = "fc"'
@@ -39,7 +40,9 @@ def head_finder(experiment: Experiment, dataset: Dataset) -> FindLastLayer | Non
     head = experiment.model.head
     if head not in ("auto", "legacy"):
         return partial(_find_named, [head] if isinstance(head, str) else head)
-    return partial(_choose_traced_head, experiment, dataset) if _is_traced(experiment) else None
+    if head == "legacy" or has_known_head(experiment.model_dump()):
+        return None
+    return partial(_choose_traced_head, experiment, dataset)
 
 
 def depends_on_head(experiment: Experiment) -> bool:
@@ -91,7 +94,12 @@ def _choose_traced_head(experiment: Experiment, dataset: Dataset, module: nn.Mod
 
     Under `training.compute_loss`, the output is unknown, so the user has to name the head.
     """
-    names = trace_head(experiment, dataset, module)
+    try:
+        names = trace_head(experiment, dataset, module)
+    except SettingError:
+        if depends_on_head(experiment):
+            raise
+        return set()
     if has_local_head(experiment) and leaves_no_body(module, names) and not experiment.training.compute_loss:
         return set()
     return names

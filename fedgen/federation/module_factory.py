@@ -23,6 +23,7 @@ from fedgen.data.archive import load_adapters, load_weights
 from fedgen.errors import SettingError
 from fedgen.federation.hugging_face_objects import dataset_kind, prepare_module
 from fedgen.federation.quantisation import check_start_weights, mark_quantised
+from fedgen.machine.compilation import notice_compiler
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.last_layer import LastLayer
 from fedgen.models.low_rank import Lora
@@ -100,6 +101,7 @@ def with_start_weights(
     weights_file = section.weights if peft_adapter is None else None
 
     def initialise(module: nn.Module) -> None:
+        notice_compiler()
         refuse_compiled(module)
         check_start_weights(section, module)
 

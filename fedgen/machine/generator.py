@@ -79,6 +79,8 @@ def evaluating(module: nn.Module) -> Iterator[None]:
     try:
         yield
     finally:
+        if modes[module]:
+            module.train()  # which undoes what a custom `eval` has done, such as merging an adapter
         for part, training in modes.items():
             part.training = training
 

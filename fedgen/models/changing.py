@@ -51,31 +51,31 @@ class StatePolicy:
         untrained = [*untrained_of(module)]
         everything = [*untrained, *trained_of(module)]
         for pattern in self.aggregated:
-            if not _matching(untrained, [pattern]):
+            if not matching_names(untrained, [pattern]):
                 advice = suggest(pattern, untrained) if untrained else "the model has none"
                 raise SettingError(
                     f"model.aggregated_tensors: no buffer or frozen parameter is called {pattern!r}; {advice}"
                 )
         for pattern in self.local:
-            if not _matching(everything, [pattern]):
+            if not matching_names(everything, [pattern]):
                 advice = suggest(pattern, everything)
                 raise SettingError(f"model.local_tensors: no parameter or buffer is called {pattern!r}; {advice}")
-            if self.why_sent and not _matching(untrained, [pattern]):
+            if self.why_sent and not matching_names(untrained, [pattern]):
                 raise SettingError(f"model.local_tensors: {pattern!r} names trained parameters, and {self.why_sent}")
 
     def local_parameters(self, module: nn.Module) -> list[str]:
         """Return the names of the trained parameters that `local` matches."""
-        return _matching(trained_of(module), self.local) if self.local else []
+        return matching_names(trained_of(module), self.local) if self.local else []
 
     def local_names(self, module: nn.Module) -> list[str]:
-        return _matching(untrained_of(module), self.local) if self.local else []
+        return matching_names(untrained_of(module), self.local) if self.local else []
 
     def aggregated_names(self, module: nn.Module) -> list[str]:
         """Return the names of the tensors that are aggregated besides the module's own statistics."""
         if not self.aggregated:
             return []
         others = {*self.local_names(module), *measured_by(module), *spectral_vectors(module)}
-        return [name for name in _matching(untrained_of(module), self.aggregated) if name not in others]
+        return [name for name in matching_names(untrained_of(module), self.aggregated) if name not in others]
 
     def with_found(self, module: nn.Module, changing: Collection[str]) -> StatePolicy:
         """Aggregate those of the `changing` tensors that are saved with the module and can be averaged.
@@ -102,7 +102,7 @@ class StatePolicy:
         return replace(self, aggregated=(*self.aggregated, *found))
 
 
-def _matching(names: Collection[str], patterns: Collection[str]) -> list[str]:
+def matching_names(names: Collection[str], patterns: Collection[str]) -> list[str]:
     wildcards = [pattern for pattern in patterns if pattern not in names]
     return [name for name in names if name in patterns or any(fnmatchcase(name, each) for each in wildcards)]
 

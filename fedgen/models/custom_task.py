@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
-from copy import copy
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from numbers import Real
@@ -20,6 +19,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.basics.sample_loading import SampleRequest, Uncollated, current_readers
 from fedgen.contracts.dataset import SampleStore
 from fedgen.contracts.outputs import OutputForm
+from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.moving import to_device, to_host
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.data.poisoned_samples import SamplePoisoning, has_poisoned, unmarked
@@ -29,6 +29,7 @@ from fedgen.machine.generator import own_global_generators, seed_global_generato
 from fedgen.models.functional import singular_vectors
 from fedgen.models.model import Model, PerSample
 from fedgen.models.objectives import Call, TrainingObjective
+from fedgen.models.stand_ins import copy_module
 from fedgen.parameters import Tensors
 
 WHOLE_SET = 1 << 40
@@ -244,7 +245,21 @@ class TaskModel(Model):
             with self._with_own_buffers({**tensors, **singular_vectors(self.module, tensors)}) as tensors:
                 yield functional_call(measuring, {f"module.{name}": value for name, value in tensors.items()})
 
+    def _measure_new_module(self, row: Tensor, x: Tensor, y: Tensor) -> Tensors:
+        return self._measure_data_sets(partial(self._module_to_score, row), x, y)
+
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
+        def copy_if_possible() -> nn.Module:
+            with suppress_unless_bug():
+                return copy_module(module)
+            return module
+
+        return self._measure_data_sets(
+            copy_if_possible if len(self._count_by_data_set(x)) > 1 else lambda: module, x, y
+        )
+
+    def _measure_data_sets(self, make_module: Callable[[], nn.Module], x: Tensor, y: Tensor) -> Tensors:
+        """Score the samples in batches, with one call of `make_module` for each of `_count_by_data_set`."""
         seed_rng(self.seed)
         size = self.task.batch_size
         if self.task.samples is not None:
@@ -253,8 +268,7 @@ class TaskModel(Model):
         batches: list[Tensors] = []
         counts = self._count_by_data_set(x)
         for own_x, own_y in zip(x.split(counts), y.split(counts), strict=True):
-            with _restoring_attributes(module) if self.remembers else nullcontext():
-                batches += map(partial(self._of_batch, module), own_x.split(size), own_y.split(size))
+            batches += map(partial(self._of_batch, make_module()), own_x.split(size), own_y.split(size))
         values = {name: torch.cat([batch[name] for batch in batches]) for name in batches[0]}
         for name, metric in self.row_metrics.items():
             value = metric.finish(values[name].cpu())
@@ -283,20 +297,6 @@ class TaskModel(Model):
             name: (measure(scalars[name], y) if name in scalars else measure(*map(torch.clone, predictions))).double()
             for name, measure in measures.items()
         }
-
-
-@contextmanager
-def _restoring_attributes(module: nn.Module) -> Iterator[None]:
-    """Undo what passes assign to the attributes of a module and its layers, or add to their lists and dictionaries."""
-    saved = [(layer, dict(vars(layer))) for layer in module.modules()]
-    for layer, attributes in saved:
-        vars(layer).update({name: copy(value) for name, value in attributes.items() if type(value) in (list, dict)})
-    try:
-        yield
-    finally:
-        for layer, attributes in saved:
-            vars(layer).clear()
-            vars(layer).update(attributes)
 
 
 def predictions_of(

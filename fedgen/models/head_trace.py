@@ -57,12 +57,20 @@ def _join(origins: Iterable[Origin]) -> Origin:
     return Origin(any(origin.has_data for origin in origins), last, earlier, any(origin.is_layer for origin in origins))
 
 
+def layer_path(name: str) -> str:
+    """Return the path of the module that owns a parameter, also under a parametrisation such as weight norm."""
+    return name.partition(".parametrizations.")[0] if ".parametrizations." in name else name.rpartition(".")[0]
+
+
+def has_sublayers(module: nn.Module) -> bool:
+    return any([*child.parameters()] for key, child in module.named_children() if key != "parametrizations")
+
+
 def _find_layer(module: nn.Module, name: str) -> Names:
     """Return the names of all parameters of the layer that has this one; none if its owner is no layer."""
-    path = name.partition(".parametrizations.")[0] if ".parametrizations." in name else name.rpartition(".")[0]
+    path = layer_path(name)
     layer = module.get_submodule(path)
-    has_layers = any([*child.parameters()] for key, child in layer.named_children() if key != "parametrizations")
-    return Names() if has_layers else Names(key for key, _ in layer.named_parameters(prefix=path))
+    return Names() if has_sublayers(layer) else Names(key for key, _ in layer.named_parameters(prefix=path))
 
 
 class _HeadTracer(TorchDispatchMode):

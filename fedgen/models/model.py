@@ -21,7 +21,7 @@ from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, ModelTooLarge, compute_loss_unrounded
 from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.changing import BATCH_COUNTER, RowForm, StatePolicy, unsaved_buffers
-from fedgen.models.features import trace_last_layer
+from fedgen.models.features import trace_head_call
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.frozen_guard import MAKE_TRAINABLE, guard_frozen, names_with_any
 from fedgen.models.functional import TensorPlaces, outputs_of_many, singular_vectors, spectral_vectors, takes
@@ -208,7 +208,7 @@ class Model:
 
     def drop_module(self) -> None:
         """Free the module of a model that another one has replaced. It is built again if it is needed."""
-        for name in ("module", "skeleton", "_shared"):
+        for name in ("module", "skeleton", "_shared", "_scored_weights"):
             vars(self).pop(name, None)
 
     @lazy_property
@@ -255,14 +255,17 @@ class Model:
 
     def _new_module(self, device: torch.device, frozen_dtype: torch.dtype) -> nn.Module:
         """Make replica 0. Only shared frozen weights have this device and dtype already."""
-        if (shared := self.shared_weights) is None:
-            return self._build(self.seed)
-        changing = {*self.kept, self.remembers, *self.policy.aggregated}
+        module = self.shared_weights and self._copy_of(self.shared_weights, device, frozen_dtype)
+        return self._build(self.seed) if module is None else module
+
+    def _copy_of(self, shared: SharedWeights, device: torch.device, frozen_dtype: torch.dtype) -> nn.Module | None:
+        """Copy replica 0, sharing the frozen weights that never change; None if it is unknown which those are."""
+        if self.remembers == "*" or self.remembers in dict(shared.original.named_parameters()):
+            return None
         try:
-            module = shared.copy(device, frozen_dtype, changing)
+            return shared.copy(device, frozen_dtype, {*self.kept, *self.policy.aggregated})
         except torch.OutOfMemoryError as error:
             raise _too_large(shared.original) from error
-        return self._build(self.seed) if module is None else module
 
     def module_at(self, row: Tensor) -> nn.Module:
         """Return a new module with the tensors of row[d]."""
@@ -348,7 +351,7 @@ class Model:
 
     @lazy_property
     def last_layer(self) -> set[str]:
-        """Names of the parameters of the layer whose output the module returns."""
+        """The names of the parameters of the head, which is the layer that the module uses last."""
         return self.find_last_layer(self.skeleton)
 
     @property
@@ -518,28 +521,59 @@ class Model:
     def measures(self) -> dict[str, PerSample]:
         return {**self.metrics, "loss": self.loss}
 
+    @lazy_property
+    def has_own_state(self) -> bool:
+        """Whether the module's results may depend on earlier passes, or on the weights that it had at `eval()`."""
+        changes_tensors = bool(self.kept or self.policy.aggregated)
+        return bool(self.remembers) or (changes_tensors and any(map(_has_custom_modes, self.skeleton.modules())))
+
+    def _module_to_score(self, row: Tensor) -> nn.Module:
+        """Proceed as plain PyTorch does: make a new module, load row[d] and the local tensors, then call `eval()`."""
+        module = None
+        if not all(weight.requires_grad for weight in self.skeleton.parameters()):
+            with suppress_unless_bug():  # not all can be copied
+                module = self._copy_of(self._scored_weights, self.device, self.frozen_dtype)
+        module = self.fresh() if module is None else self._prepare_module(self._place_module(module))
+        for name, value in self.first_kept.items():
+            tensor_of(module, name).data = value.clone()
+        return self.load_row(module, row).eval()
+
+    @lazy_property
+    def _scored_weights(self) -> SharedWeights:
+        return self.shared_weights or SharedWeights(self.make, self.seed)
+
+    def _measure_new_module(self, row: Tensor, x: Tensor, y: Tensor) -> Tensors:
+        return self._measure_module(self._module_to_score(row), x, y)
+
+    def _measure_module(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
+        return self._measure(module, lambda x, *more: module(self.own(x), *more), x, y)
+
     def evaluate(self, rows: Tensor, x: Tensor, y: Tensor) -> Tensors:
         """Return the metrics and loss {name: float64[..., s, ...]} of rows[..., d] for each sample x[s, ...], y[s]."""
-        model = self
-        if self.remembers:
-            model = replace(self)  # with a module that remembers nothing yet
-            vars(model)["first_kept"] = self.first_kept
-        with torch.no_grad(), isolated_rng(), evaluating(model.module):
-            x = self.arrange(x)
-            by_model = list(model._measure_rows(rows.reshape(-1, self.layout.size), x, y))
+        x, flat_rows = self.arrange(x), rows.reshape(-1, self.layout.size)
+        with torch.no_grad(), isolated_rng():
+            if self.has_own_state:
+                by_model = [self._measure_new_module(row, x, y) for row in flat_rows]
+            else:
+                with evaluating(self.module):
+                    by_model = list(self._measure_rows(flat_rows, x, y))
         stacked = {name: torch.stack([values[name] for values in by_model]) for name in by_model[0]}
         return {name: values.reshape(*rows.shape[:-1], *values.shape[1:]) for name, values in stacked.items()}
 
     def features(self, row: Tensor, x: Tensor) -> Tensor:
-        """Compute the inputs [s, ...] of the last layer for samples x[s, ...], with the model row[d] in eval mode."""
+        """Compute the inputs [s, ...] of the head for samples x[s, ...], with the model row[d] in eval mode."""
         self.check_per_sample("Model.features")
-        with torch.no_grad(), isolated_rng(), evaluating(self.module):
-            return trace_last_layer(partial(self.forward, self.layout.view(row), self.arrange(x)))[1]
+        head, x = self.last_layer, self.arrange(x)
+        with torch.no_grad(), isolated_rng():
+            if self.has_own_state:
+                return trace_head_call(partial(self._module_to_score(row), self.own(x)), head)[1]
+            with evaluating(self.module):
+                return trace_head_call(partial(self.forward, self.layout.view(row), x), head)[1]
 
     def evaluate_module(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
         """Return what `evaluate` does, for a module of this architecture that has its own weights."""
         with torch.no_grad(), isolated_rng(), evaluating(module):
-            return self._measure(module, lambda x, *more: module(self.own(x), *more), x, y)
+            return self._measure_module(module, x, y)
 
     def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
         if len(rows) > 1 and takes(self.module, self.layout, x):
@@ -568,6 +602,12 @@ class Model:
 
     def _of_part(self, call: Call, x: Tensor, y: Tensor) -> Tensors:
         return self._of_outputs(*self._scored(call, x, y))
+
+
+def _has_custom_modes(layer: nn.Module) -> bool:
+    """Return whether `train` or `eval` is the user's own, and so may write tensors, as loralib's merges adapters."""
+    packages = {getattr(method, "__module__", "").partition(".")[0] for method in (layer.train, layer.eval)}
+    return not packages <= {"torch", "transformers", "fedgen"}
 
 
 def _too_large(module: nn.Module) -> ModelTooLarge:

@@ -1,9 +1,8 @@
-"""Loads a custom module of transformers or peft once, and makes further ones as copies that share frozen weights."""
+"""Builds a custom module once, and makes further ones as copies that share frozen weights."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from fnmatch import fnmatchcase
 from functools import partial
 
 import torch
@@ -14,6 +13,7 @@ from fedgen.custom.module_copy import record_dropped_hooks
 from fedgen.custom.weight_copies import converted_weights, has_layer_from_package, is_from_package, to_device_once
 from fedgen.machine.device import HOST
 from fedgen.machine.generator import generator_state, isolated_rng, seed_rng
+from fedgen.models.changing import matching_names
 from fedgen.models.frozen_guard import FrozenChecksums
 from fedgen.models.stand_ins import copy_module
 
@@ -26,7 +26,7 @@ class SharedWeights:
         self._seed = seed
         self._placed: dict[tuple[torch.device, torch.dtype], tuple[nn.Module, FrozenChecksums]] = {}
         self._is_random = True
-        self._is_overwritten = False
+        self._overwritten: set[str] = set()
 
     @lazy_property
     def original(self) -> nn.Module:
@@ -45,25 +45,27 @@ class SharedWeights:
 
         All do with adapters of peft, because averaging different random matrices A would cancel them.
         """
-        if self._is_overwritten:
+        if self._overwritten:
             return False
         return has_layer_from_package("peft", self.original) or not self._is_random or seed == self._seed
 
-    def copy(self, device: torch.device, frozen_dtype: torch.dtype, changing: Collection[str]) -> nn.Module | None:
-        """Return a module whose frozen weights are on the device; None if one matches a `changing` pattern."""
-        if any(checksums.first_changed() for _, checksums in self._placed.values()):  # by a trial
-            self._is_overwritten = True
+    def copy(self, device: torch.device, frozen_dtype: torch.dtype, changing: Collection[str]) -> nn.Module:
+        """Return a module whose frozen weights are on the device, and shared unless they match a `changing` pattern.
+
+        If an earlier copy has overwritten a shared weight, the module is made again, and that weight is not shared.
+        """
+        if overwritten := {name for _, checksums in self._placed.values() for name in checksums.changed()}:
+            self._overwritten |= overwritten
             self._placed.clear()
             del vars(self)["original"]
-        if self._is_overwritten:
-            return None
-        frozen = {name: weight for name, weight in self.original.named_parameters() if not weight.requires_grad}
-        if any(fnmatchcase(name, pattern) for pattern in changing for name in frozen):
-            return None
         if (device, frozen_dtype) not in self._placed:
-            placed = self._place([*frozen.values()], device, frozen_dtype)
+            frozen = [weight for weight in self.original.parameters() if not weight.requires_grad]
+            placed = self._place(frozen, device, frozen_dtype)
             self._placed[device, frozen_dtype] = placed, FrozenChecksums(placed)
-        return copy_module(self._placed[device, frozen_dtype][0])
+        placed, _ = self._placed[device, frozen_dtype]
+        weights = dict(placed.named_parameters())
+        written = [weights[name] for name in matching_names(weights, {*changing, *self._overwritten})]
+        return copy_module(placed, converted_weights(placed, written, Tensor.clone))
 
     def _place(self, frozen: list[nn.Parameter], device: torch.device, frozen_dtype: torch.dtype) -> nn.Module:
         def convert(weight: Tensor) -> Tensor:

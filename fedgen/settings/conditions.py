@@ -17,6 +17,9 @@ Tables = Mapping[str, Any]
 WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10", "table", "text")
 """Data sets whose samples are vectors."""
 
+SORTED_ON_LOADING = ("adult", "cifar10", "fashion_mnist", "mnist", "usps")
+"""Data sets whose reader sorts the samples."""
+
 WITH_LOGITS = ("cnn", "gan", "gpt", "lenet", "logistic", "minilm", "mlp", "resnet")
 """Models whose outputs mean the same whether or not a trial checks them."""
 
@@ -59,24 +62,50 @@ def has_custom_model(tables: Tables) -> bool:
     return _is_custom(tables, "model")
 
 
-def _has_known_head(tables: Tables) -> bool:
+def has_known_head(tables: Tables) -> bool:
     return get(tables, "model.name", "mlp") in WITH_KNOWN_HEAD or has_pretrained_model(tables)
 
 
 def uses_custom_head(tables: Tables) -> bool:
     """Return whether the last layer of a user's module, registered or not, decides what is trained or sent."""
     has_subset = get(tables, "model.trained.name", "all") not in ("all", "names")
-    return not _has_known_head(tables) and (has_subset or get(tables, "training.method.name") == "fedrep")
+    return not has_known_head(tables) and (has_subset or get(tables, "training.method.name") == "fedrep")
 
 
 def may_use_custom_head(tables: Tables) -> bool:
     """Like `uses_custom_head`, but also count a user's method, which may be a subclass of FedRep."""
     is_builtin_method = get(tables, "training.method.name", "sgd") in read_parts()["types"]["method"]
-    return uses_custom_head(tables) or not (is_builtin_method or _has_known_head(tables))
+    return uses_custom_head(tables) or not (is_builtin_method or has_known_head(tables))
 
 
 def has_custom_dataset(tables: Tables) -> bool:
     return _is_custom(tables, "data.dataset")
+
+
+def _dataset_before_encoding(tables: Tables) -> Tables:
+    dataset = get(tables, "data.dataset", {})
+    if get(dataset, "name") == "encoded":
+        dataset = get(dataset, "dataset", "mnist")
+    return dataset if isinstance(dataset, Mapping) else {"name": dataset}
+
+
+def lists_sorted_samples(tables: Tables) -> bool:
+    """Return whether index lists divide a data set whose reader sorts the samples."""
+    has_lists = get(tables, "data.partition.name") in ("file", "indices")
+    return has_lists and _dataset_before_encoding(tables).get("name") in SORTED_ON_LOADING
+
+
+def may_count_sorted_samples(tables: Tables) -> bool:
+    """Like `lists_sorted_samples`, but also count a user's partition, and a user's subclass of such a reader.
+
+    A subclass, unlike an imported data set, has no `reading`.
+    """
+    built_in = read_parts()["types"]
+    dataset = _dataset_before_encoding(tables)
+    name = dataset.get("name", "digits")
+    may_sort = name in SORTED_ON_LOADING or (name not in built_in["dataset"] and "reading" not in dataset)
+    partition = get(tables, "data.partition.name", "iid")
+    return may_sort and (partition in ("file", "indices") or partition not in built_in["partition"])
 
 
 def has_custom_optimizer(tables: Tables) -> bool:

@@ -171,8 +171,9 @@ class Trainer:
 
     def _add_loss_term(self, task: Task, term: LossTerm) -> Task:
         self.model.check_per_sample("extra_loss")
-        optimizer_steps = [replace(step, objective=add_term(step.objective, term)) for step in task.optimizer_steps]
-        return replace(task, optimizer_steps=tuple(optimizer_steps))
+        head = self.model.last_layer
+        steps = [replace(step, objective=add_term(step.objective, term, head)) for step in task.optimizer_steps]
+        return replace(task, optimizer_steps=tuple(steps))
 
     def _list_custom_requests(self, block: Block, index: int, batches: Iterable[Tensor]) -> Iterator[SampleRequest]:
         """List the reads of one client of the block. This is called only for the samples of `training.compute_loss`."""

@@ -31,6 +31,7 @@ from fedgen.data.targets import as_given
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.files.folders import data_folder
+from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import on_host
 from fedgen.machine.generator import own_global_generators
 from fedgen.server.run.trained_model import TrainedModel
@@ -58,17 +59,17 @@ class RawCheck:
     is_repeatable: bool = False
 
 
+@without_compilation()
 def check_raw_samples(federation: Federation, module: nn.Module, preparation: Preparation) -> RawCheck:
     """Pass a few test samples through the saved module, as the data set has them and as the run has scored them."""
     dataset = federation.dataset
     raw = _choose_samples(dataset)
-    test_set = federation.evaluations[0]
-    indices = raw.numbers.to(federation.learner.device)
-    loaded_x = test_set.x[indices]
-    loaded_y = test_set.y[indices]
+    device = federation.learner.device
+    loaded_x = dataset.test_x[raw.numbers].to(device)
+    loaded_y = dataset.test_y[raw.numbers].to(device)
     prepared_x = preparation.normalise(loaded_x)
     # A second read differs if a transform draws from a generator without a seed.
-    is_read_repeatable = torch.equal(loaded_x, test_set.x[indices])
+    is_read_repeatable = torch.equal(loaded_x, dataset.test_x[raw.numbers].to(device))
     is_repeatable = is_read_repeatable and _is_repeatable(federation, module, prepared_x, loaded_y)
 
     problem = _compare_targets(dataset, raw, on_host(loaded_y))

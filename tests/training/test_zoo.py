@@ -211,9 +211,7 @@ ZOO = {
     "group norm": Specimen(sequence(nn.Linear(FEATURES, 8), nn.GroupNorm(2, 8), head()), "vmap"),
     "centring": Specimen(linear(lambda m, x: m.out(x - x.mean(0))), "sequential"),
     "attention over the batch": Specimen(linear(batch_attention), "sequential"),
-    "division by the sample's length": Specimen(
-        linear(lambda m, x: m.out(x / x.norm(dim=1, keepdim=True))), "sequential"
-    ),
+    "division by the sample's length": Specimen(linear(lambda m, x: m.out(x / x.norm(dim=1, keepdim=True))), "vmap"),
     "lstm": Specimen(Recurrent, "sequential", tokens=True),
     "lstm with dropout": Specimen(lambda: Recurrent(dropout=0.5), "sequential", tokens=True),
     "attention with a mask and tied weights": Specimen(Attention, "vmap", tokens=True),
