@@ -9,8 +9,10 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom.weight_copies import converted_weights, load_4_bit_weights
 from fedgen.errors import SettingError
 from fedgen.federation.module_factory import build_module_factory
-from fedgen.federation.unprobed_model import model_without_measures
+from fedgen.federation.unprobed_model import is_pretrained, model_without_measures
+from fedgen.machine.device import HOST
 from fedgen.machine.generator import isolated_rng, seed_rng
+from fedgen.models.quantised import unpack
 from fedgen.models.shared_weights import MadeAhead
 from fedgen.models.stand_ins import copy_module
 from fedgen.models.task_modules import without_wrapper
@@ -27,8 +29,10 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
             tensors = model.state_dict(model.layout.flatten(tensors))
     with isolated_rng():
         seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
-        maker = build_module_factory(experiment, example_data)
+        maker = build_module_factory(experiment, example_data, mapped=True)
         module = maker()
+    if is_pretrained(experiment.model):
+        module = _adopt_tensors(unpack(module), tensors).float()
     if isinstance(maker, MadeAhead):  # `Module.cpu` would leave the scales of quantised weights on their GPU
         module = copy_module(module, converted_weights(module, module.parameters(), torch.Tensor.cpu))
     try:
@@ -43,3 +47,13 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         if isinstance(part, nn.DataParallel):
             part.device_ids = []  # it then works on any device
     return module.eval()
+
+
+def _adopt_tensors(module: nn.Module, tensors: Tensors) -> nn.Module:
+    """Let a module whose weights are still in their files use these tensors' memory, so that it is not held twice."""
+    for name, weight in module.state_dict(keep_vars=True).items():
+        value = tensors.get(name)
+        if value is not None and value.shape == weight.shape and value.dtype == torch.float32:
+            is_part_of_file = value.untyped_storage().nbytes() > value.nbytes
+            weight.data = value.to(HOST, copy=is_part_of_file)
+    return module

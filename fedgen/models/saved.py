@@ -185,7 +185,7 @@ class SavedModel(SingleModel):
                 for adapter in adapters.get(id(tensor), ()):
                     for parameter in adapter.parameters():
                         parameter.copy_(trained.get(id(parameter), parameter))
-                    value = adapter(value)
+                    value.copy_(adapter(value))  # a new tensor would lie between freed ones, and fragment the heap
             return value
 
         return {
