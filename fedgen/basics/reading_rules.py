@@ -55,6 +55,8 @@ class ReadingRules:
     checks_text_rows = FromReading(2)
     """Quotation marks in tab-separated files are parsed, and a surplus cell or a missing label is an error."""
     keeps_backslashes_in_texts = FromReading(3)
+    sorts_text_labels_by_value = FromReading(4)
+    """Labels that are all numbers are in the order of their values. Before, 10 came before 2."""
 
     # Tables
     parses_table_cells = FromReading(2)

@@ -22,6 +22,7 @@ from fedgen.basics.lazy_samples import (
     chunks,
     reader_of,
     scale_samples,
+    subset,
 )
 from fedgen.basics.notes import WarningNote
 from fedgen.basics.scaling import Scaling, is_image
@@ -42,6 +43,25 @@ class Places:
     numbers: Array
     total: int
     is_random: bool = True
+
+
+@dataclass(frozen=True)
+class FileOrder:
+    """The positions int64[s] that the `training` and `test` samples had in their files, before a reader sorted them.
+
+    `may_be_published` is false if the training file is visibly not in its publisher's order. `places` replaces
+    `Dataset.places` for the samples in the file's order, if the reader may have left some out.
+    """
+
+    training: Array
+    test: Array
+    may_be_published: bool = True
+    places: Places | None = None
+
+    @property
+    def digest(self) -> str:
+        """A short hash of the order of the training samples."""
+        return hashlib.sha256(self.training.astype("<i8").tobytes()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)
@@ -112,6 +132,8 @@ class Dataset:
             `sha256` covers these, so that runs from before the names followed the transform still know their data.
         test_owner: int64[s], the owner that a file names for each test sample, or -1 if that is none of `clients`.
             Unlike `test_client`, it yields to `data.client_test`, and `sha256` does not cover it.
+        file_order: The order of the samples in their files, if the reader has sorted them. `sha256` does not cover it.
+        shuffles_evaluation: Whether held-out samples are scored in a fixed random order, as they may be sorted.
     """
 
     name: str
@@ -146,6 +168,8 @@ class Dataset:
     validation_client: Tensor | None = None
     declared_classes: tuple[str, ...] = ()
     test_owner: Tensor | None = None
+    file_order: FileOrder | None = None
+    shuffles_evaluation: bool = False
 
     def __post_init__(self) -> None:
         for name in ("y", "test_y"):
@@ -163,6 +187,24 @@ class Dataset:
                     f"test {what} must be as those of training, {list(training.shape[1:])} of {training.dtype}; got "
                     f"{list(test.shape[1:])} of {test.dtype}{remedy}"
                 )
+        if (order := self.file_order) and (len(order.training), len(order.test)) != (len(self.y), len(self.test_y)):
+            object.__setattr__(self, "file_order", None)  # a subclass of the reader has chosen other samples
+
+    def in_file_order(self) -> Dataset:
+        """Return the data set with its samples in the order of their files."""
+        if self.file_order is None:
+            return self
+        reordered: dict[str, Any] = {}
+        for positions, names in (
+            (self.file_order.training, ("x", "y", "domain", "client")),
+            (self.file_order.test, ("test_x", "test_y", "test_domain", "test_client", "test_owner")),
+        ):
+            order = torch.from_numpy(positions.argsort())
+            reordered |= {name: subset(values, order) for name in names if (values := vars(self)[name]) is not None}
+        columns = {name: column[self.file_order.training.argsort()] for name, column in self.columns.items()}
+        return replace(
+            self, **reordered, columns=columns, places=self.file_order.places, raw_test=None, file_order=None
+        )
 
     @property
     def has_test_of_clients(self) -> bool:

@@ -77,7 +77,7 @@ def _store_in_row(tensor: Tensor, where: str, *, state: Tensors, row: int, devic
     if (rows.shape[1:], rows.dtype) != (tensor.shape, tensor.dtype):
         raise FedgenError(
             f"{where} is {tensor.dtype}{[*tensor.shape]}, and was {rows.dtype}{[*rows.shape[1:]]}; a stored "
-            "tensor must have one shape and dtype for all clients and rounds"
+            "tensor must have one shape and dtype for all clients and rounds, so use one key for each architecture"
         )
     rows[row] = tensor.detach()
     return name

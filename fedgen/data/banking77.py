@@ -46,4 +46,5 @@ class Banking77(Source):
             test_x=torch.from_numpy(scale_to_norm(test_x, self.norm, like=x)),
             test_y=test_y,
             classes=tuple(map(str, arrays["classes"])),
+            shuffles_evaluation=True,
         )

@@ -25,8 +25,8 @@ BATCHES = (*(f"data_batch_{number}.bin" for number in range(1, 6)), "test_batch.
 class Cifar10(PublishedImages):
     """32 x 32 colour images of ten classes, 50,000 training and 10,000 test images (cifar10/).
 
-    x[s, 3, 32, 32] in 0 .. 1, in canonical order, as `mnist`.  Of the publisher's files the binary version is read,
-    never the one for Python, which is a pickle.
+    x[s, 3, 32, 32] in 0 .. 1.  Of the publisher's files the binary version is read, never the one for Python, which is
+    a pickle.
 
     Raises SettingError where the file is neither there nor to be downloaded, or is damaged.
     Source: A. Krizhevsky, Learning multiple layers of features from tiny images, 2009.
@@ -39,6 +39,7 @@ class Cifar10(PublishedImages):
     files: ClassVar[tuple[tuple[str, ...], ...]] = (("cifar-10-binary.tar.gz",), BATCHES)
     openml: ClassVar[dict[str, object]] = {"data_id": 40927}
     counts: ClassVar[tuple[int, ...]] = (5_000,) * 10
+    first_labels: ClassVar[tuple[int, ...]] = (6, 9, 9, 4, 1, 1, 2, 7, 8, 3)
     classes: ClassVar[tuple[str, ...]] = (
         *("airplane", "automobile", "bird", "cat", "deer"),
         *("dog", "frog", "horse", "ship", "truck"),

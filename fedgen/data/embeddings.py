@@ -30,7 +30,7 @@ from fedgen.custom.variables import is_user_module, variables_read_by
 from fedgen.data.archive import StoredEmbeddings, load_embeddings, store_embeddings
 from fedgen.data.encoder_device import device_label
 from fedgen.data.intake import TOGETHER
-from fedgen.data.own_encoder import embed
+from fedgen.data.own_encoder import embed, join_batches
 from fedgen.data.preparation import read_intake
 from fedgen.errors import SettingError
 from fedgen.machine.generator import own_global_generators, seed_global_generators
@@ -255,7 +255,7 @@ class EncodedInputReader(InputReader):
         x = torch.from_numpy(np.array(raw.x))
         x = x.float() if x.is_floating_point() else x
         with torch.no_grad(), cuda_as_host(":" in self.encoder):
-            embeddings = torch.cat([embed(module, batch) for batch in x.split(TOGETHER)]).float()
+            embeddings = join_batches((embed(module, batch) for batch in x.split(TOGETHER)), len(x)).float()
         return replace(raw, x=(self.factor * embeddings).numpy())
 
     def record(self) -> dict[str, Json]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -35,7 +35,7 @@ from fedgen.data.embeddings import (
 from fedgen.data.encoder_device import device_label, encoded_batches, encoder_device
 from fedgen.data.hub import Revision
 from fedgen.data.intake import TOGETHER
-from fedgen.data.own_encoder import embed
+from fedgen.data.own_encoder import embed, join_batches
 from fedgen.data.preparation import intake_of
 from fedgen.data.targets import reading_of
 from fedgen.errors import FedgenError, SettingError
@@ -185,12 +185,16 @@ def _encode_samples(make_module: Callable[[], nn.Module], inner: Dataset, encodi
             ) from error
 
     def rows(samples: Tensor) -> Tensor:
-        encoded = []
         batches = [slice(first, first + together) for first in range(0, len(samples), together)]
-        for number, part in enumerate(encoded_batches(partial(encode, samples), batches, in_threads=not is_own), 1):
-            encoded.append(part)
-            say(f"encoding {inner.name}: {min(number * together, len(samples)):,} of {len(samples):,} samples")
-        return encoding.checked(torch.cat(encoded), len(samples), "sample")
+
+        def checked_parts() -> Iterator[Tensor]:
+            parts = encoded_batches(partial(encode, samples), batches, in_threads=not is_own)
+            for batch, part in zip(batches, parts, strict=True):
+                done = min(batch.stop, len(samples))
+                yield encoding.checked(part, done - batch.start, "sample")
+                say(f"encoding {inner.name}: {done:,} of {len(samples):,} samples")
+
+        return join_batches(checked_parts(), len(samples))
 
     with torch.no_grad():
         return rows(inner.x), rows(inner.test_x)

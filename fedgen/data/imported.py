@@ -31,7 +31,7 @@ from fedgen.data.class_lists import ClassLists, class_names
 from fedgen.data.custom_samples import custom_dataset
 from fedgen.data.dataset import Source
 from fedgen.data.images import as_displayed, pixels_of, stored_images, unify_images
-from fedgen.data.on_demand import DatasetReader
+from fedgen.data.on_demand import Behaviour, DatasetReader
 from fedgen.data.own_targets import own_targets
 from fedgen.data.receiver import Receiver
 from fedgen.data.records import array_of, note_unused_columns, split_record
@@ -396,7 +396,7 @@ def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) ->
     except TypeError:  # `_whole_part` explains it
         raise_if_bug()
         return _whole_part(name, data, call.reading)
-    has_tokens = behaviour.target.ndim > 0 and behaviour.target.dtype.kind != "f"
+    has_tokens = behaviour.target.ndim > 0 and behaviour.target.dtype.kind != "f" and not _augments_labelled(behaviour)
     if behaviour.has_random_targets or has_tokens:
         why = "its targets are random too" if behaviour.has_random_targets else "its targets are tokens or masks"
         remark = f"data.dataset {name!r} is read only once, as {why}; its random transforms are drawn once per sample"
@@ -418,6 +418,13 @@ def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) ->
     remarks = reader.remarks if behaviour.is_repeatable else (*reader.remarks, remark)
     read_raw = reader.read_raw if behaviour.is_repeatable else None
     return ImportedSplit(x, reader.targets, _owners(reader.owners), False, remarks, read_raw)
+
+
+def _augments_labelled(behaviour: Behaviour) -> bool:
+    """Return whether the inputs are random, and the target is a label [1] or an image's row of labels."""
+    sample, target = behaviour.sample, behaviour.target
+    has_labels = target.ndim == 1 and (target.size == 1 or sample.ndim > 1)
+    return behaviour.is_random and has_labels and sample.dtype != np.int64
 
 
 def _is_like_data_set(data: object) -> bool:

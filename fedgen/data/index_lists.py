@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import gzip
-import json
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
@@ -16,6 +14,7 @@ from pydantic import Field
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.partition import Labels, Ownership, Partition, Shard, Shards
+from fedgen.data.sample_order import recorded_order
 from fedgen.data.targets import Reading
 from fedgen.errors import SettingError
 from fedgen.files.folders import OwnFile, locate
@@ -25,6 +24,8 @@ from fedgen.registry import argument_of, register
 
 KEY = "data.partition.path"
 
+EXPECTED = "Expected JSON with a list of sample numbers for each client; in Python, pass the lists as data.partition"
+
 
 class ListedSamples(Partition):
     """Base class of the partitions that list the sample numbers of each client."""
@@ -32,6 +33,10 @@ class ListedSamples(Partition):
     @abstractmethod
     def listed(self, folder: Path) -> tuple[str, Any]:
         """Return the setting as messages name it, and the unchecked lists."""
+
+    def recorded_order(self, folder: Path) -> str:
+        """Return the order of the samples that a run has recorded with these lists, or "" (see `sample_order.py`)."""
+        return ""
 
     def counting(self, places: Places | None) -> Places | None:
         """Return the positions that the numbers count; None if they count the training samples."""
@@ -82,7 +87,10 @@ class IndexLists(ListedSamples):
         try:
             return f"{KEY}: {path}", read_json(path)
         except SettingError as error:
-            raise SettingError(f"{KEY}: {error}") from error
+            raise SettingError(f"{KEY}: {error}. {EXPECTED}") from error
+
+    def recorded_order(self, folder: Path) -> str:
+        return recorded_order(locate(folder, self.path, KEY))
 
     def counting(self, places: Places | None) -> Places | None:
         return places if ReadingRules(self.reading).indexes_before_test_split else None
@@ -103,13 +111,6 @@ class GivenIndices(ListedSamples):
 
     def listed(self, folder: Path) -> tuple[str, Any]:
         return "data.partition", argument_of(self.lists)
-
-
-def packed_lists(shards: Sequence[Shard], owners: Sequence[str], places: Places | None) -> bytes:
-    """Return the gzipped JSON file from which the partition "file" reproduces these shards and their owners."""
-    lists = [(shard if places is None else places.numbers[shard]).tolist() for shard in shards]
-    text = json.dumps(dict(zip(owners, lists, strict=True)) if owners else lists, separators=(",", ":"))
-    return gzip.compress(text.encode(), compresslevel=3, mtime=0)
 
 
 def _indexed_lists(where: str, given: Any, total: int, places: Places | None) -> tuple[dict[str, Shard], Shard]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterable
 
+import torch
 from torch import Tensor, nn
 
 from fedgen.errors import SettingError
@@ -26,6 +28,17 @@ def embed(encoder: nn.Module, x: Tensor) -> Tensor:
     if outputs.dim() > 2 and outputs.shape[2:].numel() == 1:
         outputs = outputs.flatten(1)
     return outputs.float() if outputs.is_floating_point() else outputs
+
+
+def join_batches(batches: Iterable[Tensor], samples: int) -> Tensor:
+    """Concatenate embeddings [b, ...] as they come. None is kept, as it may be a view of all tokens of its batch."""
+    joined, done = torch.empty(0), 0
+    for batch in batches:
+        if not done:
+            joined = batch.new_empty(samples, *batch.shape[1:])
+        joined[done : done + len(batch)] = batch
+        done += len(batch)
+    return joined[:done]
 
 
 class EncoderAndHead(nn.Sequential):

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import numpy as np
 import torch
 
-from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.dataset import Dataset, FileOrder
 from fedgen.data.archive import DAMAGE, Arrays, read_arrays
 from fedgen.data.dataset import Source
 from fedgen.data.images import stored_images
@@ -29,7 +29,10 @@ OPENERS: dict[str, Callable[[Path], Any]] = {".gz": gzip.open, ".bz2": bz2.open}
 
 
 class PublishedImages(Source):
-    """A published image data set, x[s, channels, height, width] in 0 .. 1, in canonical order.
+    """A published image data set, x[s, channels, height, width] in 0 .. 1.
+
+    The samples are sorted, so that every source gives the same data hash and the same seeded partitions. Index lists
+    and `fedgen.load_data` use `Dataset.file_order`. `first_labels` are those of the publisher's training file.
 
     It is read from `folder`/`folder`.npz, from any one set of the publisher's `files`, or by `fetch_openml(**openml)`.
     `shape` is that of a stored image, and `largest` the pixel value that maps to 1. `counts` has the training samples
@@ -43,6 +46,7 @@ class PublishedImages(Source):
     openml: ClassVar[dict[str, object]]
     training: ClassVar[int]
     counts: ClassVar[tuple[int, ...]] = ()
+    first_labels: ClassVar[tuple[int, ...]] = ()
     largest: ClassVar[int] = 255
     classes: ClassVar[tuple[str, ...]] = tuple(map(str, range(10)))
 
@@ -64,9 +68,19 @@ class PublishedImages(Source):
             arrays = self._read_checked(files[0], lambda: self.read_published(files))
         else:
             arrays = self._download(path)
-        x, y = _canonical(arrays["x_train"], arrays["y_train"])
-        test_x, test_y = _canonical(arrays["x_test"], arrays["y_test"])
-        return Dataset(self.folder, self._images(x), y, self._images(test_x), test_y, self.classes)
+        x, y, positions = _sort_samples(arrays["x_train"], arrays["y_train"])
+        test_x, test_y, test_positions = _sort_samples(arrays["x_test"], arrays["y_test"])
+        order = FileOrder(positions, test_positions, self._may_be_published(arrays["y_train"]))
+        images, test_images = self._images(x), self._images(test_x)
+        return Dataset(
+            self.folder, images, y, test_images, test_y, self.classes, file_order=order, shuffles_evaluation=True
+        )
+
+    def _may_be_published(self, labels: Array) -> bool:
+        """Return whether the training labels mix their classes and, if they are complete, begin as published."""
+        is_grouped = np.count_nonzero(np.diff(labels)) < len(np.unique(labels))
+        begins_as_published = tuple(labels[: len(self.first_labels)].tolist()) == self.first_labels
+        return not is_grouped and (begins_as_published or len(labels) != self.training)
 
     def _read_checked(self, path: Path, read: Callable[[], Arrays]) -> Arrays:
         try:
@@ -158,13 +172,13 @@ def _file_named(folder: Path, name: str) -> Path | None:
     return next((path for each in (name, unpacked) for path in files if path.name == each), None)
 
 
-def _canonical(images: Array, labels: Array) -> tuple[Array, torch.Tensor]:
-    """Sort the samples by label, then by their pixels as big-endian bytes."""
+def _sort_samples(images: Array, labels: Array) -> tuple[Array, torch.Tensor, Array]:
+    """Sort the samples by label, then by their pixels as big-endian bytes. Also return their earlier positions."""
     pixels = np.ascontiguousarray(images).reshape(len(images), -1)
     pixels = pixels.astype(pixels.dtype.newbyteorder(">")).view(np.uint8)
     keys = np.concatenate([labels.astype(np.uint8)[:, None], pixels], axis=1)
     order = keys.view(f"V{keys.shape[1]}").ravel().argsort(kind="stable")
-    return images[order], torch.from_numpy(labels[order].astype(np.int64))
+    return images[order], torch.from_numpy(labels[order].astype(np.int64)), order
 
 
 class IdxImages(PublishedImages):

@@ -270,7 +270,7 @@ ThirdReading: TypeAlias = Annotated[
     Field(description="version of the rules for reading samples; 1 and 2 reproduce older runs"),
     Historical(),
 ]
-"""The type of `reading` for texts, which keep backslashes from version 3 on, and images, with more split names."""
+"""The type of `reading` for a corpus, which keeps backslashes from version 3 on, and images, with more splits."""
 
 FirstReading: TypeAlias = Annotated[
     Literal[0, 1, 2],

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -26,7 +26,6 @@ from fedgen.data.dataset import Source
 from fedgen.data.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
 from fedgen.data.targets import (
-    ThirdReading,
     checked_class_indices,
     labels_as_read,
     name_indices,
@@ -35,9 +34,10 @@ from fedgen.data.targets import (
 )
 from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.folders import locate
-from fedgen.files.table import note_unused_cells, place_of, placed_columns, read_columns, remarks_on
+from fedgen.files.table import are_numbers, note_unused_cells, place_of, placed_columns, read_columns, remarks_on
 from fedgen.files.text import read_text
 from fedgen.files.values import Frame
+from fedgen.settings.history import DefaultChanged, Historical
 
 
 class Tokenizer(ABC):
@@ -162,7 +162,12 @@ class Sentences(Source):
     text: Annotated[str, Field(description="text column; without a header, its index from 0")] = "text"
     label: Annotated[str, Field(description="label column")] = "category"
     client: Annotated[str | None, Field(description="column that names the client of each training text")] = None
-    reading: ThirdReading = 3
+    reading: Annotated[
+        Literal[1, 2, 3, 4],
+        Field(description="version of the rules for reading samples; 1 to 3 reproduce older runs"),
+        DefaultChanged("0.6", before=3),
+        Historical(),
+    ] = 4
 
     @property
     def columns(self) -> list[str]:
@@ -188,6 +193,11 @@ class Sentences(Source):
         classes, (y, test_y) = labels_as_read(
             self.reading, checked_class_indices(labels[0], labels[1], str(paths[0])), *labels
         )
+        if ReadingRules(self.reading).sorts_text_labels_by_value and are_numbers(classes):
+            order = sorted(range(len(classes)), key=lambda index: float(classes[index]))
+            classes = tuple(classes[index] for index in order)
+            new_index = torch.tensor(order).argsort()
+            y, test_y = new_index[y], new_index[test_y]
         x, test_x = encode(*texts)
         return Dataset(
             name=name,

@@ -22,8 +22,8 @@ PIXELS = 256
 class Usps(PublishedImages):
     """16 x 16 grey handwritten digits of postcodes, 7,291 training and 2,007 test images (usps/).
 
-    x[s, 1, 16, 16] in 0 .. 1, in canonical order, as `mnist`.  Read from usps.bz2 and usps.t.bz2 of LIBSVM, or from
-    zip.train.gz and zip.test.gz of The Elements of Statistical Learning.
+    x[s, 1, 16, 16] in 0 .. 1.  Read from usps.bz2 and usps.t.bz2 of LIBSVM, or from zip.train.gz and zip.test.gz of
+    The Elements of Statistical Learning.
 
     Raises SettingError where the files are neither there nor to be downloaded, or are damaged.
     Source: J. J. Hull, A database for handwritten text recognition research, IEEE PAMI 16 (1994).
@@ -36,6 +36,7 @@ class Usps(PublishedImages):
     files: ClassVar[tuple[tuple[str, ...], ...]] = (("usps.bz2", "usps.t.bz2"), ("zip.train.gz", "zip.test.gz"))
     openml: ClassVar[dict[str, object]] = {"data_id": 41082}
     counts: ClassVar[tuple[int, ...]] = (1194, 1005, 731, 658, 652, 556, 664, 645, 542, 644)
+    first_labels: ClassVar[tuple[int, ...]] = (6, 5, 4, 7, 3, 6, 3, 1, 0, 1)
     largest: ClassVar[int] = 2_000
 
     display_name = "USPS"

@@ -18,8 +18,10 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.federation.custom_poisoning import poison_held_out
+from fedgen.federation.holding_out import shuffle_indices
 from fedgen.federation.triggered import triggered_samples
 from fedgen.parameters import Tensors
+from fedgen.streams import Streams
 
 
 @dataclass(frozen=True)
@@ -68,16 +70,29 @@ class Evaluation:
         return str(MetricName("domain_accuracy", self.split))
 
 
+def mix_classes(indices: Tensor) -> Tensor:
+    """Shuffle the indices of held-out samples, alike in all runs. Batch statistics and batch metrics need that."""
+    return shuffle_indices("evaluation_order", indices, Streams(0))
+
+
 def build_evaluations(
-    dataset: Dataset, validation: Tensor, measures: Collection[str], attack: Attack, poisoning: SamplePoisoning
+    dataset: Dataset,
+    validation: Tensor,
+    measures: Collection[str],
+    attack: Attack,
+    poisoning: SamplePoisoning,
+    shuffles: bool,
 ) -> list[Evaluation]:
     """Return the test set, the validation set, and their variants per domain and with a backdoor's trigger."""
-    whole_sets = [Evaluation("test", dataset.test_x, dataset.test_y)]
+    test = mix_classes(torch.arange(len(dataset.test_y))) if shuffles else slice(None)
+    validation = mix_classes(validation) if shuffles else validation
+    test_x = subset(dataset.test_x, test) if shuffles else dataset.test_x
+    whole_sets = [Evaluation("test", test_x, dataset.test_y[test])]
     if len(validation):
         whole_sets.append(Evaluation("validation", subset(dataset.x, validation), dataset.y[validation]))
     variants = []
     if "accuracy" in measures and dataset.domain is not None and dataset.test_domain is not None:
-        domain_of_samples = {"test": dataset.test_domain, "validation": dataset.domain[validation]}
+        domain_of_samples = {"test": dataset.test_domain[test], "validation": dataset.domain[validation]}
         for whole in whole_sets:
             variants += whole.by_domain(domain_of_samples[whole.split], dataset.domains)
     attack_metrics = _name_attack_metrics(attack, measures, has_custom_samples=dataset.samples is not None)

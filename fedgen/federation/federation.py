@@ -46,7 +46,7 @@ from fedgen.federation.custom_evaluation import CustomEvaluation
 from fedgen.federation.custom_parts import name_code_that_may_write
 from fedgen.federation.custom_poisoning import prepare_poisoning
 from fedgen.federation.custom_training import load_personalise
-from fedgen.federation.evaluation_sets import Evaluation, build_evaluations
+from fedgen.federation.evaluation_sets import Evaluation, build_evaluations, mix_classes
 from fedgen.federation.holding_out import shuffle_indices, split_off_root, split_off_unlearning
 from fedgen.federation.holdings import Holdings
 from fedgen.federation.partitioning import find_owners
@@ -309,8 +309,18 @@ class Federation(Components):
 
     def evaluations_under(self, attack: Attack) -> list[Evaluation]:
         """Build the held-out sets, including those with the trigger of this attack."""
-        evaluations = build_evaluations(self.dataset, self.validation_indices, self.measures, attack, self._poisoning)
+        evaluations = build_evaluations(
+            self.dataset, self.validation_indices, self.measures, attack, self._poisoning, self._shuffles_evaluation
+        )
         return [evaluation.on(self.learner.device) for evaluation in evaluations]
+
+    @property
+    def _shuffles_evaluation(self) -> bool:
+        """Whether held-out samples are shuffled. A generator gets no batches, and given local test sets are indices."""
+        return self.dataset.shuffles_evaluation and self.method_traits.predicts and not self.client_split.given_tests
+
+    def _in_evaluation_order(self, indices: Tensor) -> Tensor:
+        return mix_classes(indices) if self._shuffles_evaluation and len(indices) else indices
 
     def evaluation_for(self, number: int, row: Tensor) -> Evaluation:
         """Return `evaluations[number]` for the model row[d]. A backdoor that adapts its trigger depends on it."""
@@ -344,12 +354,15 @@ class Federation(Components):
 
     def local_test_samples(self, clients: Tensor) -> tuple[Tensor, Tensor, list[int]]:
         """Return the concatenated local test sets x[s, ...], y[s] of these clients on the device, and their sizes."""
-        indices_by_client = [self.client_tests[client] for client in clients.tolist()]
+        indices_by_client = [self._in_evaluation_order(self.client_tests[client]) for client in clients.tolist()]
         sizes = [len(indices) for indices in indices_by_client]
         indices = torch.cat(indices_by_client).to(self.learner.device)
         if self.client_split.given_tests:  # the indices refer to the test set
             test_set = self.evaluations[0]
-            return test_set.x[indices], test_set.y[indices], sizes
+            x = test_set.x[indices]
+            if self.experiment.data.feature_skew.name != "none":
+                x = torch.cat([*map(self._apply_skew, x.split(sizes), clients.tolist())])
+            return x, test_set.y[indices], sizes
         x, y = self.samples_at(indices)
         return x, y, sizes
 
@@ -371,15 +384,16 @@ class Federation(Components):
 
     def validation_of(self, client: int) -> tuple[Tensor, Tensor]:
         """Return a client's validation samples x[s, ...], y[s] on the device, with its feature skew."""
-        x, y = self.samples_at(self.client_validation[client])
-        if not len(y):
-            return x, y
+        x, y = self.samples_at(self._in_evaluation_order(self.client_validation[client]))
+        return self._apply_skew(x, client), y
+
+    def _apply_skew(self, x: Tensor, client: int) -> Tensor:
+        """Give held-out inputs x[s, ...] the feature skew of their client."""
         amounts = self.feature_skew.amounts(len(self.shards))  # one per client; empty if there is no skew
-        if len(amounts) == 0 or amounts[client] == 0:
-            return x, y
+        if not len(x) or len(amounts) == 0 or amounts[client] == 0:
+            return x
         streams = Streams(self.experiment.split_seed)
-        skewed_on_host = skewed(self.dataset, x.cpu(), self.feature_skew, float(amounts[client]), client, streams)
-        return skewed_on_host.to(x), y
+        return skewed(self.dataset, x.cpu(), self.feature_skew, float(amounts[client]), client, streams).to(x)
 
     # The training samples as a whole, for evaluating a generator and for the report
 

@@ -1,12 +1,16 @@
 """Calls the experiment's partition, which may be custom code, and checks its result.
 
 A partition divides the training samples into one *shard* per client, which is a list of sample indices.
+
+Some readers sort their samples. A partition that identifies samples by their numbers gets them in the order of their
+file instead, and its result is translated back. All others get the sorted samples, which every source gives alike.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Container
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +19,12 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.dataset import Dataset, FileOrder
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
+from fedgen.data.index_lists import ListedSamples
 from fedgen.data.partition import Ownership, Partition, Shard
+from fedgen.data.sample_order import SORTED, recorded_order
 from fedgen.data.targets import given_values
 from fedgen.errors import SettingError
 from fedgen.federation.checks import check_target_types, partitions_by_rank, target_types
@@ -42,7 +48,39 @@ def check_partition(experiment: Experiment, dataset: Dataset) -> None:
 
 def find_owners(experiment: Experiment, dataset: Dataset) -> Ownership | None:
     """Return who each training sample belongs to, such as its writer or hospital, if the partition knows that."""
-    return _build_partition(experiment).owned(dataset, data_folder(experiment.runtime.data_dir))
+    partition = _build_partition(experiment)
+    folder = data_folder(experiment.runtime.data_dir)
+    order = counted_file_order(experiment, dataset)
+    if order is None:
+        return partition.owned(dataset, folder)
+    ownership = partition.owned(dataset.in_file_order(), folder)
+    return ownership and replace(ownership, owner=ownership.owner[order.training])
+
+
+def order_of_lists(experiment: Experiment) -> str:
+    """Return the order of the samples that a run has recorded with the partition's lists, or ""."""
+    partition = _build_partition(experiment)
+    folder = data_folder(experiment.runtime.data_dir)
+    return partition.recorded_order(folder) if isinstance(partition, ListedSamples) else ""
+
+
+def counted_file_order(experiment: Experiment, dataset: Dataset) -> FileOrder | None:
+    """Return the order of the data's file, if the reader has changed it and the partition counts samples in it."""
+    if dataset.file_order is None or "numbers" not in inspect.signature(_build_partition(experiment).split).parameters:
+        return None
+    recorded = order_of_lists(experiment)
+    counts_sorted_samples = recorded == SORTED if recorded else experiment.data.legacy_order
+    return None if counts_sorted_samples else dataset.file_order
+
+
+def check_order_unchanged(experiment: Experiment, dataset: Dataset, stored_shards: Path) -> None:
+    """Raise SettingError if a stored run's lists would select other samples, which the data hash does not show."""
+    order = counted_file_order(experiment, dataset)
+    if order is not None and recorded_order(stored_shards) not in ("", SORTED, order.digest):
+        raise SettingError(
+            f"the file of data.dataset {dataset.name!r} has its samples in another order than when this run began, so "
+            "data.partition would select other ones; restore the file or start a new run"
+        )
 
 
 def _build_partition(experiment: Experiment) -> Partition:
@@ -53,6 +91,16 @@ def _build_partition(experiment: Experiment) -> Partition:
 
 def divide_into_shards(experiment: Experiment, dataset: Dataset, training: Tensor, streams: Streams) -> list[Tensor]:
     """Split the sample indices `training` into one non-empty shard per client, without overlap."""
+    order = counted_file_order(experiment, dataset)
+    if order is None:
+        return _call_partition(experiment, dataset, training, streams)
+    positions = torch.from_numpy(order.training)
+    shards = _call_partition(experiment, dataset.in_file_order(), positions[training].sort().values, streams)
+    index_at_position = positions.argsort()
+    return [index_at_position[shard].sort().values for shard in shards]
+
+
+def _call_partition(experiment: Experiment, dataset: Dataset, training: Tensor, streams: Streams) -> list[Tensor]:
     clients = experiment.data.clients
     name = experiment.data.partition.name
     if clients > len(training):

@@ -33,6 +33,8 @@ OTHERS = {
     rb"PK\x03\x04": "a workbook or an archive; name a workbook .xlsx, or save it as CSV",
     rb"\xd0\xcf\x11\xe0": f"a workbook of an old Excel, or one with a password; {AS_TABLE} without one",
     rb"PAR1": "a Parquet file; name it .parquet",
+    rb"\x80[\x02-\x05]": "a pickle, which is never read, as it can run code",
+    rb"\x93NUMPY": "an array of NumPy, not text",
     rb"%PDF": f"a PDF document; {AS_TABLE}",
 }
 """The signatures of binary formats, each with its description and remedy."""

@@ -11,7 +11,7 @@ from fedgen import registry
 from fedgen.basics.scaling import Scaling
 from fedgen.custom.variables import variables_read_by
 from fedgen.data.embeddings import encoder_of, module_of
-from fedgen.data.own_encoder import embed
+from fedgen.data.own_encoder import embed, join_batches
 from fedgen.errors import SettingError
 from fedgen.settings.choice import Choice
 
@@ -48,7 +48,8 @@ class ImageEmbedding:
         if x.dim() == 4:
             pixels = ((pixels - self.low) / (self.high - self.low)).clamp(0, 1)
         with torch.no_grad():
-            return torch.cat([embed(self.module, batch).flatten(1) for batch in pixels.split(BATCH_SIZE)]).double()
+            batches = (embed(self.module, batch).flatten(1) for batch in pixels.split(BATCH_SIZE))
+            return join_batches(batches, len(pixels)).double()
 
 
 def code_of(encoder: Choice | None) -> object:

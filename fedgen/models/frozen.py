@@ -22,6 +22,9 @@ from fedgen.parameters import canonical
 TOGETHER, FEWEST_TOGETHER = 16, 4
 """Samples of one length that are computed at a time, which takes half the time of one after another."""
 
+CACHE_VERSION = 2
+"""Part of the names of the files on disk. Earlier ones may hold outputs that the module had changed in place."""
+
 BATCHES = 64
 """The number of whole batches that are cached, because full-batch clients repeat theirs."""
 
@@ -177,7 +180,7 @@ class FrozenLayers:
             cached = [self.kept.get(key) or () for key in keys_of(x)]
         origin = repr((self.weights_digest, x.device.type, gpu_model(x.device.type), precision))
         name = _digest(origin, (tensor for tensors in cached for tensor in tensors if is_solid(tensor))).hex()
-        self.kept.for_later(folder / "frozen" / f"{name}.sqlite")
+        self.kept.for_later(folder / "frozen" / f"v{CACHE_VERSION}-{name}.sqlite")
 
     def _compute_calls(self, module: nn.Module, forward: Callable[[Tensor], Any], x: Tensor) -> list[list[Tensor]]:
         """Compute the calls' outputs for each of x[b, ...]. Tensors that no other code reads are `hollow`."""
@@ -188,7 +191,8 @@ class FrozenLayers:
             if call in self.calls:
                 leaves, spec = tree_flatten(outputs)
                 self._specs[call] = spec, [TENSOR if isinstance(leaf, Tensor) else leaf for leaf in leaves]
-                tensors.extend((self.calls[call], leaf.detach().cpu()) for leaf in leaves if isinstance(leaf, Tensor))
+                is_read = self.calls[call]  # such a tensor is copied now, as later code may change it in place
+                tensors.extend((is_read, each.to("cpu", copy=is_read)) for each in leaves if isinstance(each, Tensor))
             return outputs
 
         with torch.no_grad(), isolated_rng(), evaluating(module), self.with_handler(record):

@@ -194,7 +194,8 @@ TABLE: Mapping[str, PolicyRow] = {
     **_settings("experiment", "name seed label"),
     **_settings(
         "data",
-        "clients split_seed standardise_images augment_dataset seed_loading synthetic.share synthetic.samples",
+        "clients split_seed standardise_images augment_dataset seed_loading legacy_order synthetic.share "
+        "synthetic.samples",
         standardise=PolicyRow(
             guarantee=Values(lambda value: value is not True, f"{FITTED}; set data.standardise = false"),
             when=("scaled",),

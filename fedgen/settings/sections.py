@@ -182,6 +182,9 @@ class DataSection(Section):
     seed_loading: Annotated[bool, Since("0.2", before=False, where=conditions.has_custom_dataset), Historical()] = (
         Field(True, description="seed the global generators while a custom data set class loads")
     )
+    legacy_order: Annotated[
+        bool, Since("0.6", before=True, where=conditions.may_count_sorted_samples), Historical()
+    ] = Field(False, description="index lists and `load_data` count built-in images and `adult` sorted")
     augment_dataset: Annotated[
         bool, Since("0.2", before=False, where=conditions.augments_in_custom_loop), Historical()
     ] = Field(True, description="also augment the samples of `loader.dataset` in `training.fit`")

@@ -11,7 +11,7 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
-from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.dataset import Dataset, FileOrder
 from fedgen.data.archive import Arrays, read_user_arrays
 from fedgen.data.dataset import Source
 from fedgen.data.published import fetch, find_training_split, store
@@ -22,6 +22,7 @@ from fedgen.registry import register
 from fedgen.tables.draft import draft_of
 from fedgen.tables.own_table import OwnTable
 
+ARCHIVE = Path("adult") / "adult.npz"
 FILES = ("adult.data", "adult.test")
 PARTS = ("train", "test")
 
@@ -33,6 +34,9 @@ COLUMNS = (
 TRAINING = (24_720, 7_841)
 """The number of training samples in each class: up to 50,000 dollars, and more."""
 
+FIRST_AGES = ("39", "50", "38", "53", "28")
+"""The first cells of the publisher's training file."""
+
 
 @register("dataset", "adult")
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +44,7 @@ class Adult(Source):
     """Adult census data, 32,561 training and 16,281 test records: is the income above 50,000 dollars? (adult/)
 
     x[s, 108]: six unscaled numbers (set data.standardise) and eight categorical columns, in which `?` (unknown) is a
-    category. Rows are sorted alphabetically. partition = { name = "natural", by = "occupation" } splits by a column.
+    category. partition = { name = "natural", by = "occupation" } splits by a column.
 
     Raises SettingError if the files are damaged, or are missing and cannot be downloaded.
     Source: B. Becker, R. Kohavi, Adult, UCI Machine Learning Repository, 1996.
@@ -51,17 +55,21 @@ class Adult(Source):
     display_name = "Adult"
 
     def load(self, folder: Path) -> Dataset:
-        table = self._table(folder)
+        arrays = self._arrays(folder)
+        table, positions = _sorted_table(arrays, folder)
         if self.schema is not None:
-            return OwnTable(path="adult", label="income", test="part").declared(folder, self.schema).of(table)
-        dataset = OwnTable(path="adult", label="income", test="part", missing="category").of(table, folder)
-        return replace(dataset, draft=partial(self._draft, folder))
+            dataset = OwnTable(path="adult", label="income", test="part").declared(folder, self.schema).of(table)
+        else:
+            dataset = OwnTable(path="adult", label="income", test="part", missing="category").of(table, folder)
+            dataset = replace(dataset, draft=partial(self._draft, folder))
+        return replace(dataset, file_order=_file_order(dataset, arrays["train"], positions), shuffles_evaluation=True)
 
     def _draft(self, folder: Path) -> str:
-        return str(draft_of(self._table(folder), Path("adult"), "income"))
+        table, _ = _sorted_table(self._arrays(folder), folder)
+        return str(draft_of(table, Path("adult"), "income"))
 
-    def _table(self, folder: Path) -> CellTable:
-        path = folder / "adult" / "adult.npz"
+    def _arrays(self, folder: Path) -> Arrays:
+        path = folder / ARCHIVE
         if path.exists():
             arrays = read_user_arrays(path, PARTS, key="runtime.data_dir")
         elif all((path.parent / name).exists() for name in FILES):
@@ -71,12 +79,32 @@ class Adult(Source):
         for part in PARTS:
             if arrays[part].ndim != 2 or arrays[part].shape[1] != len(COLUMNS):
                 raise SettingError(f"runtime.data_dir: {path} has {part} {arrays[part].shape}; expected [s, 15] texts")
-        rows = [sorted(map(tuple, arrays[part].tolist())) for part in PARTS]
-        cells = [*zip(*rows[0], strict=True)], [*zip(*rows[1], strict=True)]
-        columns = {name: [*first, *second] for name, first, second in zip(COLUMNS, *cells, strict=True)}
-        columns["part"] = [part for part, part_rows in zip(PARTS, rows, strict=True) for _ in part_rows]
-        places = [(path, row) for row in range(1, 1 + len(columns["part"]))]
-        return CellTable(columns, places)
+        return arrays
+
+
+def _sorted_table(arrays: Arrays, folder: Path) -> tuple[CellTable, list[Array]]:
+    """Sort the rows of both parts, so that every source gives one hash. Also return their earlier positions."""
+    unsorted = [arrays[part].tolist() for part in PARTS]
+    positions = [sorted(range(len(part)), key=part.__getitem__) for part in unsorted]
+    rows = [[part[position] for position in order] for part, order in zip(unsorted, positions, strict=True)]
+    cells = [*zip(*rows[0], strict=True)], [*zip(*rows[1], strict=True)]
+    columns = {name: [*first, *second] for name, first, second in zip(COLUMNS, *cells, strict=True)}
+    columns["part"] = [part for part, part_rows in zip(PARTS, rows, strict=True) for _ in part_rows]
+    places = [(folder / ARCHIVE, row) for row in range(1, 1 + len(columns["part"]))]
+    return CellTable(columns, places), [*map(np.array, positions)]
+
+
+def _file_order(dataset: Dataset, training_rows: Array, positions: Sequence[Array]) -> FileOrder:
+    """Return the order of the samples in their files. A schema may have left out incomplete rows."""
+    training, test = positions
+    kept = training if dataset.places is None else training[dataset.places.numbers]
+    may_be_published = len(training) != sum(TRAINING) or tuple(training_rows[: len(FIRST_AGES), 0]) == FIRST_AGES
+    return FileOrder(
+        training=kept.argsort().argsort(),
+        test=test if len(test) == len(dataset.test_y) else np.arange(len(dataset.test_y)),
+        may_be_published=may_be_published,
+        places=dataset.places and replace(dataset.places, numbers=np.sort(kept)),
+    )
 
 
 def _read(path: Path) -> Array:

@@ -58,7 +58,8 @@ class PersonalModels:
         if type(personal).__name__ != type(like).__name__ or not same_shapes:
             raise FedgenError(
                 f"context.personal_model must be a {type(like).__name__} with the same layers as `model`, such as "
-                "copy.deepcopy(model); keep the state_dict() of any other module in context.state"
+                "copy.deepcopy(model); keep the state_dict() of any other module in context.state, under one key for "
+                "each architecture, and score it in training.fit, as fedgen evaluates only `model`"
             )
         for name, _ in like.named_parameters():
             is_stored = name in self._model.layout.shapes or name in self._buffers

@@ -5,6 +5,7 @@ from __future__ import annotations
 from fedgen import registry
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
+from fedgen.diagnostics.order_notes import RETURNED_ORDERS
 from fedgen.federation.samples import load_dataset
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.project.notes import describe_snapshot
@@ -24,13 +25,20 @@ def load_data(experiment: Experiment) -> Dataset:
 
     Returns:
         The data set. If it is standardised, its `scaling.restored` gives samples their own units back.
+        Built-in images and `adult` are in the order of their file, in which index lists count them.
 
     Raises:
         SettingError: The data cannot be read.
     """
     registry.search_in(experiment.search_path)
     register_objects(experiment)
-    return load_dataset(experiment).dataset
+    dataset = load_dataset(experiment).dataset
+    if dataset.file_order is None or experiment.data.legacy_order:
+        return dataset
+    RETURNED_ORDERS.add(dataset.file_order.digest)
+    in_file_order = dataset.in_file_order()
+    vars(in_file_order)["sha256"] = dataset.sha256  # the hash that runs record, which ignores the order
+    return in_file_order
 
 
 @restoring_torch_settings()

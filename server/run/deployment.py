@@ -11,13 +11,15 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.basics.notes import WarningNote
-from fedgen.data.index_lists import packed_lists
+from fedgen.data.sample_order import packed_lists
 from fedgen.diagnostics.notes import notes
+from fedgen.diagnostics.order_notes import sample_order_note
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.privacy_setup import check_schema_declared
 from fedgen.federation.sample_checks import check_test_categories
 from fedgen.files.atomic import atomic_path
+from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import has_gpu
 from fedgen.server.memory_plan.cluster_plan import check_cluster
 from fedgen.server.memory_plan.memory_check import check_room
@@ -94,18 +96,17 @@ class Deployment:
         if federation.method_traits.own_data:
             return
         with atomic_path(folder / file_names.SHARDS) as scratch:
-            scratch.write_bytes(
-                packed_lists(federation.client_split.whole, federation.owners, federation.dataset.places)
-            )
+            scratch.write_bytes(packed_lists(federation.client_split.whole, federation.owners, federation.dataset))
 
     def describe_samples(self, federation: Federation) -> str:
         return f"{len(federation.dataset.y):,} training and {len(federation.dataset.test_y):,} test samples"
 
+    @without_compilation()
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
         problems = (WarningNote(problem.message) for problem in problems_with_earlier_runs(federation))
         about_gpus = filter(None, [federation.probe.gpu_note, *idle_gpu_notes(federation.unresolved)])
-        return [*problems, *notes(federation, of_data), *about_gpus]
+        return [*problems, *notes(federation, of_data), *filter(None, [sample_order_note(federation)]), *about_gpus]
 
     def notes_after(self, federation: Federation, run_state: RunState) -> Sequence[str]:
         return notes_after(federation, run_state.state, counted_participants(federation, run_state))

@@ -26,6 +26,7 @@ from fedgen.data.targets import reading_of
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
+from fedgen.federation.partitioning import check_order_unchanged
 from fedgen.federation.pretrained import list_hub_models, pretrained_record
 from fedgen.files.atomic import write_json
 from fedgen.files.folders import data_folder
@@ -50,7 +51,7 @@ from fedgen.server.run.changes import (
 from fedgen.server.run.initial_weights import OTHER_WEIGHTS, given_modules, modules_record
 from fedgen.server.run.loops import deployment_of
 from fedgen.server.store import file_names, old_formats, own_sources
-from fedgen.server.store.corrections import CORRECTED, correction_names
+from fedgen.server.store.corrections import CORRECTED, began_with_fixed_transforms, correction_names
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
@@ -66,6 +67,9 @@ from fedgen.settings.identity import stored_identities
 from fedgen.settings.old_keys import to_current_key
 from fedgen.training.server_optimizers import ScheduledOptimizer
 from fedgen.version import __version__
+
+LOCAL_TENSORS = "local_tensors"
+"""In environment.json: the names of the buffers and frozen parameters that stay with the clients, if there are any."""
 
 TEST_OF_CLIENTS = "test_of_clients"
 """In environment.json: whether the clients have given the test samples, or these were held out from theirs."""
@@ -174,6 +178,8 @@ class Recorded:
             if "reading" in choice.params and "reading" not in written.get(key, ""):
                 own = registry.parameters(registry.find(key, choice.name))
                 changed[key] = {**choice.model_dump(), "reading": reading_of(own, self.environment["data"]["reading"])}
+        if "read_once" in experiment.data.dataset.params and began_with_fixed_transforms(self.folder):
+            changed["dataset"] = {**experiment.data.dataset.model_dump(), "read_once": True}
         return experiment.replace(data=changed) if changed else experiment
 
     def _tables(self) -> Table:
@@ -307,6 +313,7 @@ class Recorded:
                 f"data.dataset {federation.dataset.name!r} has changed since this run began (its hash differs); "
                 "restore the data or start a new run"
             )
+        check_order_unchanged(federation.experiment, federation.dataset, self.folder / file_names.SHARDS)
         _check_pretrained_weights(get(self.environment, "pretrained.models", []), federation.experiment)
         if federation.experiment.federation.mode != "gossip":
             return
@@ -416,6 +423,7 @@ def describe_environment(
         },
         "lower_is_better": directions(federation),
         **({"leading": federation.leading_measure} if federation.leading_measure else {}),
+        **({LOCAL_TENSORS: [*local]} if (local := federation.probe.local_tensors) else {}),
         "identity": federation.experiment.identity,
         **_initial_weights(federation),
         **modules_record(federation),

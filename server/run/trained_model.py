@@ -42,7 +42,7 @@ from fedgen.models.in_parts import TOKENS
 from fedgen.parameters import Tensors
 from fedgen.server.run.generated import TextGenerator
 from fedgen.server.run.loops import loop_of
-from fedgen.server.run.recorded import Recorded
+from fedgen.server.run.recorded import LOCAL_TENSORS, Recorded
 from fedgen.server.store import checkpoint, file_names, own_sources
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.run_folder import read_object
@@ -50,6 +50,7 @@ from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 from fedgen.tracking.predictions import BETWEEN, Predictions
+from fedgen.training.kept_buffers import BUFFER, PACKED
 from fedgen.training.personal_model import HAS_PERSONAL
 
 WITH_THEM = "the models of participants stay with them; each writes its own: `fedgen site model FILE --out FOLDER`"
@@ -80,6 +81,8 @@ class StoredModels:
         # A pretrained model may reject the samples of zeros, as T5's classifier does for their lack of an end token.
         needs_samples = is_pretrained(experiment.model) or experiment.training.compute_loss
         probe = ProbeResult.of_pretrained(experiment.training.engine) if needs_samples else None
+        if probe is not None and experiment.training.compute_loss:
+            probe = replace(probe, local_tensors=_local_tensor_names(folder, experiment, loaded[0]))
         with cuda_as_host(experiment.training.on_gpu and not is_pretrained(experiment.model)):
             components = Components(experiment.replace(training={"device": "cpu"}), example_data, counts, None, probe)
         return cls(folder, partition, counts, example_data, components, loaded[0])
@@ -131,6 +134,17 @@ class StoredModels:
         kept = run_state.clients.take(chosen)
         of_server = {} if gossip else state
         return Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, components.streams, of_server)
+
+
+def _local_tensor_names(folder: Path, experiment: Experiment, run_state: RunState) -> tuple[str, ...]:
+    """Return the names of the buffers that stay with the clients, which a trial on real samples has found."""
+    recorded = Recorded.read(folder).environment.get(LOCAL_TENSORS)
+    if recorded is not None:
+        return tuple(recorded)
+    stored = run_state.clients.names
+    if any(name.startswith(PACKED) for name in stored):  # a GPU run of an earlier version, which lacks the names
+        return Federation(experiment, on_host=True).probe.local_tensors
+    return tuple(name.removeprefix(BUFFER) for name in stored if name.startswith(BUFFER))
 
 
 def client_number(folder: Path, client: str, names: Sequence[str], clients: int) -> int:

@@ -10,10 +10,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.files.keys import get
+from fedgen.server.store.file_names import CLIENT_TESTS, PREPARATION, SHARDS
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.settings.conditions import is_gossip, lists_edges, uses_spsa
+from fedgen.server.store.stored_warnings import events_with
+from fedgen.settings.conditions import is_gossip, lists_edges, lists_sorted_samples, uses_spsa
 
 CORRECTED = "corrections"
 """In environment.json: the names of the corrections that the code had when the run began."""
@@ -28,12 +30,14 @@ class Correction:
         fault: What was wrong, as a clause in the past tense.
         affects: Whether the fault could occur in a stored run, whose files may lack any later key.
         release: The first version with the correction, if that version did not yet record the names.
+        is_kept: Whether a stored run continues with the fault, as the correction would give it other samples.
     """
 
     name: str
     fault: str
     affects: Callable[[StoredRun], object]
     release: tuple[int, int] | None = None
+    is_kept: bool = False
 
     def is_missing_in(self, run: StoredRun) -> bool:
         """Return whether the run began before the correction."""
@@ -143,6 +147,28 @@ def _infers_outputs_without_gradients(run: StoredRun) -> bool:
     metrics = get(run.config, "model.metrics")
     return "accuracy" in run.metrics if metrics == ["accuracy"] else bool(metrics)
 
+
+def _misreads_index_lists(run: StoredRun) -> bool:
+    return lists_sorted_samples(run.config) and Path(get(run.config, "data.partition.path", "")).name != SHARDS
+
+
+def _takes_labels_for_tokens(run: StoredRun) -> bool:
+    if not any(events_with(run.folder, b"is read only once, as its targets are tokens or masks")):
+        return False
+    return get(run.contents(PREPARATION), "targets.kind") in ("classes", "labels")
+
+
+def _skews_without_given_tests(run: StoredRun) -> bool:
+    has_given_tests = get(run.environment, f"data.{CLIENT_TESTS}") and not _has_any(run, "data", "client_test")
+    return bool(has_given_tests) and _has_any(run, "data", "feature_skew")
+
+
+FIXED_TRANSFORMS = Correction(
+    "fixed_transforms",
+    "random transforms were drawn only once, as arrays of labels were taken for tokens",
+    _takes_labels_for_tokens,
+    is_kept=True,
+)
 
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
@@ -288,6 +314,17 @@ CORRECTIONS: tuple[Correction, ...] = (
         "if training.compute_loss returned a part of a softmax or sigmoid as outputs, the metrics took it for logits",
         _infers_outputs_without_gradients,
     ),
+    Correction(
+        "sorted_index_lists",
+        "index lists counted the samples in sorted order, so they selected other ones than in the data's file, "
+        "unless they were computed from fedgen.load_data",
+        _misreads_index_lists,
+        is_kept=True,
+    ),
+    FIXED_TRANSFORMS,
+    Correction(
+        "skew_of_given_tests", "the clients' given test sets lacked their feature skew", _skews_without_given_tests
+    ),
 )
 """All corrections, oldest first."""
 
@@ -297,18 +334,31 @@ def correction_names() -> list[str]:
     return [correction.name for correction in CORRECTIONS]
 
 
+def began_with_fixed_transforms(folder: Path) -> bool:
+    """Return whether a run's samples are those of `data.dataset.read_once`, although it does not have that setting."""
+    run = StoredRun(folder)
+    return FIXED_TRANSFORMS.is_missing_in(run) and bool(FIXED_TRANSFORMS.affects(run))
+
+
+def _missing_corrections(folder: Path) -> list[Correction]:
+    run = StoredRun(folder)
+    return [each for each in CORRECTIONS if each.is_missing_in(run) and each.affects(run)]
+
+
 def faults_of(folder: Path) -> list[str]:
     """Describe the faults with which the run in a folder began."""
-    run = StoredRun(folder)
-    return [each.fault for each in CORRECTIONS if each.is_missing_in(run) and each.affects(run)]
+    return [each.fault for each in _missing_corrections(folder)]
 
 
 def warnings_for_run(folder: Path) -> list[WarningNote]:
     """Return a warning for each fault with which a run began."""
-    return [
-        WarningNote(
-            f"this run began with a fault that is now corrected: {fault}. Only further rounds have the correction, so "
-            "repeat the run in a new folder"
+    warnings = []
+    for correction in _missing_corrections(folder):
+        effect = "The run keeps its samples" if correction.is_kept else "Only further rounds have the correction"
+        warnings.append(
+            Topic.CORRECTED.warning(
+                f"this run began with a fault that is now corrected: {correction.fault}. {effect}, so repeat the run "
+                "in a new folder"
+            )
         )
-        for fault in faults_of(folder)
-    ]
+    return warnings

@@ -117,7 +117,7 @@ UNPAIRED |= {"partition.indices", "method.flower_app"}
 
 UNPAIRED_KEYS = {
     "data": "dataset encoder collate label clients validation split_seed standardise standardise_images "
-    "augment_dataset seed_loading synthetic",
+    "augment_dataset seed_loading legacy_order synthetic",
     "model": "params loss metrics output_kind weights init save_trained_only frozen_dropout frozen_statistics "
     "frozen_dtype quantisation aggregate_changes aggregated_tensors local_tensors ignored_target head",
     "training": "batch_weight skip_unused drop_last deterministic "
