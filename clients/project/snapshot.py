@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import pickle
 import re
@@ -15,7 +14,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 from fedgen import registry
-from fedgen.basics.notes import Note, Topic, WarningNote
+from fedgen.basics.notes import Note, Topic, WarningNote, send_to_logger
 from fedgen.clients.project import files
 from fedgen.clients.project.adoption import adopt_variables, forget_variables
 from fedgen.clients.project.files import InputFile, ProjectFile, changed_inputs, relocate
@@ -127,7 +126,7 @@ class ProjectSnapshot:
             self._check_code()
             for note in sorted(set(self._adopt_variables()) - _state.shown):
                 _state.shown.add(note)
-                logging.getLogger("fedgen").warning(_as_project_note(note))
+                send_to_logger(_as_project_note(note))
 
     def _install_files(self) -> None:
         """Install the files, the import path, the working directory, the arguments and the environment variables."""

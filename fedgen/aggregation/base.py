@@ -29,9 +29,10 @@ class BaseRule(Rule):
 
     Attributes:
         without_f: What is left of the defence if f is 0: only the "mean", only a wrapper's "inner" rule, or "itself".
+            It is "same" if the rule never reads f.
     """
 
-    without_f: ClassVar[Literal["mean", "inner", "itself"]] = "itself"
+    without_f: ClassVar[Literal["mean", "inner", "itself", "same"]] = "itself"
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Switch off the inherited shortcuts that would bypass a custom subclass's own computation."""

@@ -40,6 +40,7 @@ class GeometricMedian(BatchedGramRule):
     ] = 1e-6
     iterations: Annotated[int, Field(ge=1, description="maximum number of iterations")] = ITERATIONS
 
+    without_f = "same"
     classification = Classification("robust", free=("smoothing", "iterations"))
 
     def weigh_batch(self, grams: Array, context: Context) -> Weighing:

@@ -28,6 +28,7 @@ class Median(BaseRule):
     """
 
     classification = Classification("robust")
+    without_f = "same"
     impaired_by = ("sparse_updates",)
 
     def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:

@@ -34,6 +34,11 @@ def is_mean_without_f(rule: Rule) -> bool:
     return bool(behaviour == "mean")
 
 
+def ignores_f(rule: Rule) -> bool:
+    """Return whether a robust rule computes the same aggregate for every f."""
+    return vars(type(rule)).get("without_f") == "same"
+
+
 def _find_classes(aggregation: AggregationSection) -> tuple[Any, list[Any]]:
     wrapper_classes = [registry.declared_class("rule_wrapper", wrapper.name) for wrapper in aggregation.wrappers]
     return registry.declared_class("rule", aggregation.rule.name), wrapper_classes

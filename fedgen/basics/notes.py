@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from enum import StrEnum
 from typing import Self
@@ -26,6 +27,7 @@ class Topic(StrEnum):
     DISARMED = "disarmed"
     DIVERGED = "diverged"
     DUPLICATES = "duplicates"
+    EARLIER_RUN = "earlier_run"
     EXCLUDED = "excluded"
     FAILED = "failed"
     GAN = "gan"
@@ -47,20 +49,23 @@ class Topic(StrEnum):
     OTHER = "other"
     OUTPUT_KIND = "output_kind"
     PROJECT = "project"
+    RANDOM_SPLIT = "random_split"
     REJECTED = "rejected"
     REPORTING = "reporting"
     SAMPLE_ORDER = "sample_order"
     SAVED_MODEL = "saved_model"
     SMALL_COHORT = "small_cohort"
     SPLIT = "split"
+    STUDY = "study"
+    TABLE = "table"
     TOPOLOGY = "topology"
     UNCHANGED = "unchanged"
+    UNCHECKED = "unchecked"
     UNDEFENDED = "undefended"
     UNTRAINED = "untrained"
     UNUSED_DATA = "unused_data"
     WAITING = "waiting"
     WEAK_GENERATOR = "weak_generator"
-    RANDOM_SPLIT = "random_split"
 
     def warning(self, text: str, settings: Iterable[str] = ()) -> WarningNote:
         return WarningNote(text, self, settings)
@@ -97,6 +102,15 @@ class WarningNote(Note):
         if self.settings:
             fields["settings"] = [*self.settings]
         return fields
+
+
+def send_to_logger(note: str) -> None:
+    """Log a warning. Only the logger's own level and filters hide it, not what silences other libraries."""
+    logger = logging.getLogger("fedgen")
+    record = logger.makeRecord(logger.name, logging.WARNING, __file__, 0, str(note), (), None)
+    record.topic = topic_of(note) or Topic.OTHER.value
+    if logger.level <= logging.WARNING and logger.filter(record):
+        logger.callHandlers(record)
 
 
 def topic_of(note: str) -> str:

@@ -12,10 +12,10 @@ from math import ceil, sqrt
 
 import torch
 
-from fedgen.aggregation.rule_traits import is_mean_without_f
+from fedgen.aggregation.rule_traits import ignores_f, is_mean_without_f
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.federation import Federation
-from fedgen.federation.byzantine_bound import byzantine_exposure
+from fedgen.federation.byzantine_bound import attackers_per_round, byzantine_exposure
 from fedgen.federation.components import Components
 from fedgen.settings.choice import name_with_wrappers
 
@@ -47,10 +47,14 @@ def insufficient_f_note(components: Components) -> str:
         return low_f_warning
     if low_f_warning:
         return WarningNote(f"{low_f_warning}. With f = 0, the rule is a plain mean", Topic.UNDEFENDED)
-    return WarningNote(
-        f"with aggregation.f = 0, {name_with_wrappers(section.rule, section.wrappers)} is a plain mean; "
-        "set aggregation.f to the number of Byzantine updates that it should tolerate",
-        Topic.UNDEFENDED,
+    finding = f"with aggregation.f = 0, {name_with_wrappers(section.rule, section.wrappers)} is a plain mean"
+    if (
+        components.experiment.byzantine.has_no_attackers_on_purpose
+        or not components.unresolved.aggregation.has_default_f
+    ):
+        return finding  # a baseline
+    return Topic.UNDEFENDED.warning(
+        f"{finding}; set aggregation.f to the number of Byzantine updates that it should tolerate"
     )
 
 
@@ -59,6 +63,14 @@ def is_f_relevant(components: Components) -> bool:
     rule = components.rule
     attacked = components.experiment.byzantine.attack.name != "none"
     return attacked and not rule.linear and rule.minimum(components.experiment.data.clients) > rule.minimum(0)
+
+
+def exceeds_bound(components: Components, attackers: int, cohort: int) -> bool:
+    """Return whether a cohort has too many attackers. Above their mean number, the median needs no higher f."""
+    _, f = components.f_setting_and_value
+    if ignores_f(components.rule) and attackers_per_round(components.experiment, cohort) <= f < attackers:
+        return components.rule.minimum(attackers) > cohort
+    return attackers > f
 
 
 def low_f_note(components: Components) -> str:

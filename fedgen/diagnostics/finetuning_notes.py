@@ -97,7 +97,7 @@ def _is_quantised_without_adapters(module: nn.Module) -> bool:
 
 
 def _head_notes(weights: str, model: Model) -> Iterator[str]:
-    """Warn if the head in `model.weights` does not fit the classes of the data, or does not name its own."""
+    """Warn if the head in `model.weights` does not fit the classes of the data; say if it names none."""
     module = model.skeleton
     subject = f"the head of model.weights = {weights!r}"
     adapter = read_adapter(weights)
@@ -116,7 +116,7 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
         return
     if not adapter.classes:
         classes = ", ".join(name for _, name in sorted(config.id2label.items()))
-        yield WarningNote(
+        yield (
             f"{subject} does not name its classes; its outputs are taken to be, in this order: {classes:.200}; if it "
             "was trained with another order, number the labels of the data alike"
         )

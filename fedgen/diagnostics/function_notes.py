@@ -10,7 +10,7 @@ Most are about f, the number of Byzantine updates. fedgen has to guess which par
     receiver_of_f   n_byz: the one to which fedgen passes the run's f; it is "" if there is none
 
 There are two main notes. `_gets_f_notes` says that a parameter gets f, as `n_byz` does in place of its 1.
-`_keeps_default_note` warns that one does not, although it is a rule's second parameter or has a name like f.
+`_notes_on_names_like_f` warns that a count does not, although it has a name like f.
 
 `f_text` is how a message names the value of f, and `function.key` is the setting that names the function.
 """
@@ -43,8 +43,7 @@ def _rule_notes(components: Components, function: CustomCallable) -> Iterator[st
     f_text = f"aggregation.f = {aggregation.f}"
     parameters = list(function.binding.further.values())
     if parameters and parameters[0].kind in POSITIONAL:  # only this one can get f by its position
-        second = parameters.pop(0)
-        yield from _second_parameter_notes(function, second, f_text)
+        yield from _second_parameter_notes(function, parameters[0], f_text)
     yield from _notes_on_names_like_f(function, parameters, f_text)
     yield from _gradient_notes(components, function)
     if "clients" in function.binding.supplied and any(each.name == "bucketing" for each in aggregation.wrappers):
@@ -71,8 +70,6 @@ def _second_parameter_notes(function: CustomCallable, second: Parameter, f_text:
             )
     elif second.name == binding.receiver_of_f:
         yield from _gets_f_notes(function, f_text)
-    elif second.name not in binding.supplied:
-        yield _keeps_default_note(function, second, f_text)
 
 
 def _notes_on_names_like_f(function: CustomCallable, parameters: list[Parameter], f_text: str) -> Iterator[str]:
@@ -83,14 +80,10 @@ def _notes_on_names_like_f(function: CustomCallable, parameters: list[Parameter]
     for parameter in parameters:
         is_count = parameter.default is None or type(parameter.default) is int
         if is_count and NAME_LIKE_F.search(parameter.name) and parameter.name not in binding.settings:
-            yield _keeps_default_note(function, parameter, f_text)
-
-
-def _keeps_default_note(function: CustomCallable, parameter: Parameter, f_text: str) -> str:
-    return WarningNote(
-        f"{function.name}: {parameter.name} keeps its default {parameter.default!r}; to get {f_text} instead, name it "
-        f"f, and for another value, set {function.key}.{parameter.name}"
-    )
+            yield WarningNote(
+                f"{function.name}: {parameter.name} keeps its default {parameter.default!r}; to get {f_text} instead, "
+                f"name it f, and for another value, set {function.key}.{parameter.name}"
+            )
 
 
 def _gets_f_notes(function: CustomCallable, f_text: str) -> Iterator[str]:

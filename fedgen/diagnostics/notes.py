@@ -47,7 +47,6 @@ TRAINING_SAMPLE_CHECKS: tuple[Check, ...] = (
     split_notes.index_lists_note,
     split_notes.pooled_note,
     split_notes.random_test_note,
-    split_notes.random_validation_note,
     data_notes.single_class_note,
     data_notes.missing_training_classes_note,
     data_notes.missing_test_classes_note,
@@ -116,12 +115,11 @@ def _run_checks(federation: Federation, checks: tuple[Check, ...]) -> list[str]:
 
 
 def _list_ignored_by_rule(federation: Federation) -> list[NoEffect]:
-    """Return `aggregation.f` as a setting without effect if the rule is not robust."""
-    if federation.rule.replaces_sum:  # a subclass of the mean with its own aggregation may use f
-        return []
-    only_averages = federation.rule.linear or federation.merges_batched
-    if not only_averages:
-        return []
+    """Return `aggregation.f` as a setting without effect if the rule is the mean by default, not as a baseline."""
     aggregation = federation.experiment.aggregation
+    only_averages = federation.rule.linear or federation.merges_batched
+    # A subclass of the mean with its own aggregation may use f.
+    if not only_averages or federation.rule.replaces_sum or "rule" in aggregation.model_fields_set:
+        return []
     rule = name_with_wrappers(aggregation.rule, aggregation.wrappers)
     return [NoEffect(("aggregation.f",), f", as {rule} tolerates no Byzantine client", 'set aggregation.rule = "auto"')]

@@ -8,25 +8,22 @@ from fedgen.contracts import Attack
 from fedgen.custom.origin import names_custom_code
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
 from fedgen.federation import Federation
-from fedgen.federation.auto_rule import default_f_of_auto_rule, describe_auto
-from fedgen.federation.byzantine_bound import attackers_per_round
+from fedgen.federation.auto_rule import describe_auto
 
 
 def undefended_note(federation: Federation) -> str:
-    """Warn if clients attack a run whose rule is a plain mean."""
+    """Say that a run is a baseline: its attack has no attackers or the reverse, or its rule is a plain mean."""
     experiment = federation.experiment
     byzantine = experiment.byzantine
-    is_attacked = (
-        byzantine.clients and byzantine.attack.name != "none" and byzantine.start < experiment.federation.rounds
-    )
-    is_undefended = not experiment.aggregation.f and federation.rule.linear
-    if not is_attacked or not is_undefended or _method_bypasses_rule(federation):
+    if byzantine.has_no_attackers_on_purpose and byzantine.attack.name != "none":
+        return f"byzantine.attack {byzantine.attack.name!r} has no attackers, as byzantine.clients names none"
+    if byzantine.clients and not byzantine.has_attack:
+        return 'the Byzantine clients behave honestly, as byzantine.attack = "none"'
+    is_attacked = byzantine.has_attack and byzantine.start < experiment.federation.rounds
+    if not is_attacked or not federation.rule.linear or _method_bypasses_rule(federation):
         return ""
     rule = experiment.aggregation.rule.name
-    remedy = 'set aggregation.rule = "auto"'
-    if not _auto_rule_covers_attackers(federation):
-        remedy += ", and aggregation.f to the number of attackers in a round"
-    return WarningNote(f"Byzantine clients attack, and {rule!r} withstands none; {remedy}", Topic.UNDEFENDED)
+    return f'Byzantine clients attack, and {rule!r} withstands none; aggregation.rule = "auto" is a defence'
 
 
 def _method_bypasses_rule(federation: Federation) -> bool:
@@ -36,14 +33,6 @@ def _method_bypasses_rule(federation: Federation) -> bool:
     is_spsa = traits.replicated
     clients_share_directions = federation.experiment.training.method.params.get("shared")
     return is_spsa and not clients_share_directions
-
-
-def _auto_rule_covers_attackers(federation: Federation) -> bool:
-    """Return whether the rule "auto" would choose an f for all declared attackers, so that the user need not set it."""
-    experiment = federation.experiment
-    if experiment.merges_models:  # gossip derives an unset f from the attackers
-        return federation.unresolved.aggregation.has_default_f
-    return attackers_per_round(experiment, experiment.cohort_size) <= default_f_of_auto_rule(experiment.cohort_size)
 
 
 def auto_rule_note(federation: Federation) -> str:
@@ -65,8 +54,7 @@ def auto_rule_note(federation: Federation) -> str:
 
 def flag_note(federation: Federation) -> str:
     rule = federation.experiment.aggregation.rule
-    section = federation.experiment.byzantine
-    if rule.name != "flag" or rule.params["form"] != "unit" or not section.clients or section.attack.name == "none":
+    if rule.name != "flag" or rule.params["form"] != "unit" or not federation.experiment.byzantine.has_attack:
         return ""
     return Note(
         "aggregation.rule 'flag' counts an attacker as much as an honest client, as its authors' code does; "

@@ -7,8 +7,6 @@ from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.settings.sections import DataSection
 
-OVERLAP = "which gives too good a score if samples overlap, as the windows of a time series do"
-
 READERS = ("chat", "corpus", "features", "hub", "images", "leaf", "sequences", "table", "text", "tokenised")
 """The built-in data sets that read the user's files."""
 
@@ -41,37 +39,17 @@ def pooled_note(federation: Federation) -> str:
 
 
 def random_test_note(federation: Federation) -> str:
-    """Warn if the test set or the local test sets are random samples of the user's data."""
-    if not _scores_users_data(federation):
+    """Say that the test set is a random sample of the user's data."""
+    dataset, reader = federation.dataset, _reader_name(federation)
+    scores_users_data = federation.method_traits.predicts and (names_custom_code(reader) or reader in READERS)
+    if not scores_users_data or dataset.places is None or not dataset.places.is_random:
         return ""
-    dataset = federation.dataset
-    is_test_set_drawn = dataset.places is not None and dataset.places.is_random
-    if is_test_set_drawn:
-        remedy = TEST_REMEDIES.get(_reader_name(federation), 'give data.dataset as {"train": ..., "test": ...}')
-        return WarningNote(
-            f"the {len(dataset.test_y):,} test samples are held out at random, {OVERLAP}; in that case, {remedy}",
-            Topic.RANDOM_SPLIT,
-        )
-    if federation.experiment.data.client_test:
-        return WarningNote(
-            f"data.client_test holds out samples at random, {OVERLAP}; in that case, leave it out, and give each "
-            "client test samples in data.dataset",
-            Topic.RANDOM_SPLIT,
-        )
-    return ""
-
-
-def random_validation_note(federation: Federation) -> str:
-    is_given_by_user = federation.dataset.validation > 0
-    if not _scores_users_data(federation) or is_given_by_user or not len(federation.validation_indices):
-        return ""
-    remedy = "set it to 0" if _reader_name(federation) in READERS else "give a validation set, or set it to 0"
-    return Note(f"data.validation holds out samples at random, {OVERLAP}; in that case, {remedy}", Topic.RANDOM_SPLIT)
-
-
-def _scores_users_data(federation: Federation) -> bool:
-    name = _reader_name(federation)
-    return federation.method_traits.predicts and (names_custom_code(name) or name in READERS)
+    remedy = TEST_REMEDIES.get(reader, 'give data.dataset as {"train": ..., "test": ...}')
+    return Note(
+        f"the {len(dataset.test_y):,} test samples are held out at random, which gives too good a score if samples "
+        f"overlap, as the windows of a time series do; in that case, {remedy}",
+        Topic.RANDOM_SPLIT,
+    )
 
 
 def _reader_name(federation: Federation) -> str:

@@ -102,9 +102,9 @@ def changed_attribute_note(federation: Federation) -> str:
 
 
 def attribute_note(name: str) -> str:
-    return WarningNote(
+    return (
         f"training changes the module's attribute {name!r}, which is not in its state_dict(), so every client starts "
-        "with its initial value in every round; to keep it, register it as a buffer"
+        "with its initial value in every round; if it must be kept, register it as a buffer"
     )
 
 

@@ -37,6 +37,14 @@ FUNCTIONS: Mapping[type, Callable[..., Tensor]] = {
 CROSS_ENTROPY_LOSSES = (functional.cross_entropy, functional.nll_loss)
 """These divide by the total weight of the targets, rather than by their number."""
 
+EXPECTED_SCALES: Mapping[Callable[..., Tensor], tuple[str, ...]] = {
+    functional.cross_entropy: ("logits", "log_probabilities"),
+    functional.nll_loss: ("log_probabilities",),
+    functional.binary_cross_entropy_with_logits: ("logits",),
+    functional.multilabel_soft_margin_loss: ("logits",),
+}
+"""The scales of outputs that these losses take. They accept any other without an error."""
+
 LEAST_WEIGHT = 1e-12
 """The weight of a sample that does not count, so that a batch of such samples has the loss 0."""
 

@@ -70,7 +70,7 @@ def _has_robust_rule(experiment: Experiment) -> bool:
 
 def constant_gain_note(experiment: Experiment) -> str:
     """Warn if exact diffusion keeps amplifying what attackers get past a robust rule; otherwise return ""."""
-    is_exposed = _uses_diffusion(experiment) and _has_robust_rule(experiment) and experiment.byzantine.clients
+    is_exposed = _uses_diffusion(experiment) and _has_robust_rule(experiment) and experiment.byzantine.has_attack
     if not is_exposed or experiment.training.method.params["half_life"]:
         return ""
     return WarningNote(

@@ -63,7 +63,7 @@ def _weights_note(federation: Federation) -> str:
     if isinstance(network.mixing_in(0), GivenMixing):
         if federation.rule.linear or federation.merges_batched:
             return ""
-        return WarningNote(
+        return (
             "the weights of gossip.topology set how much of its own model a peer keeps, but most robust rules weigh "
             'its neighbours equally; set aggregation.rule = "mean" to mix with all the weights'
         )

@@ -19,6 +19,8 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.losses import absolute_error, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
 from fedgen.evaluation.outputs import scale_by_values, seems_bounded
+from fedgen.evaluation.torch_losses import EXPECTED_SCALES, TorchLoss
+from fedgen.federation.measures import find_measure
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.model import Model
 from fedgen.settings.experiment import Experiment
@@ -120,10 +122,24 @@ def resolve_output_kind(experiment: Experiment, form: OutputForm | None) -> Expe
     return experiment.model_copy(update={"model": model})
 
 
+def _wrong_scale_warning(section: ModelSection, form: OutputForm) -> str:
+    """Warn if a loss of torch gets outputs of another scale than it expects, as after a softmax."""
+    loss = find_measure("loss", section.loss)
+    expected = EXPECTED_SCALES.get(loss.function) if isinstance(loss, TorchLoss) else None
+    if expected is None or form.scale in expected:
+        return ""
+    return Topic.OUTPUT_KIND.warning(
+        f"model.name {section.name!r} gives {form.describe()}, but model.loss {section.loss_name!r} expects "
+        f"{expected[0].replace('_', '-')}; check the last activation, such as a softmax, or leave model.loss out"
+    )
+
+
 def output_notes(section: ModelSection, form: OutputForm | None) -> list[str]:
     """Return a note on outputs other than one logit per class or label."""
     if form is None:
         return []
+    if warning := _wrong_scale_warning(section, form):
+        return [warning]
     has_usual_shape = form.is_plain or form.targets.kind == "labels"
     if has_usual_shape and form.scale == "logits":
         return []

@@ -7,8 +7,8 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.metadata import version
-from logging import getLogger
 
+from fedgen.basics.notes import send_to_logger
 from fedgen.errors import SettingError
 
 OLDEST, NEWEST = (1, 41), (1, 42)
@@ -39,5 +39,4 @@ def importing_flower() -> Iterator[None]:
         raise SettingError(f"flwr {installed} lacks a name that fedgen needs ({error}); {INSTALL}") from error
     if release > NEWEST and installed not in _warned:
         _warned.add(installed)
-        message = "warning: flwr %s is installed, and fedgen is tested with %s; if something fails, %s"
-        getLogger("fedgen").warning(message, installed, TESTED, INSTALL)
+        send_to_logger(f"flwr {installed} is installed, and fedgen is tested with {TESTED}; if it fails, {INSTALL}")

@@ -69,6 +69,9 @@ from fedgen.settings.sections import (
     VirtualTimeSection,
 )
 
+QUIET_IF_WRITTEN = {"training": "device", "aggregation": "rule", "byzantine": "clients"}
+"""Table -> a key whose default can cause a warning, unless the user has written that value."""
+
 
 def _default_cohort(tables: Table) -> float:
     return 1.0 if trains_all_by_default(tables) else 0.1
@@ -405,8 +408,9 @@ class Experiment(SettingsInUse, Section):
         tables, old = move_old_keys(_as_tables(replace_objects_by_names(tables, held)))
         merged: Table = {name: getattr(self, name) for name in type(self).model_fields}
         present = {name: merged[name].model_dump() for name in merged.keys() & tables.keys()}
-        if "device" not in self.training.model_fields_set:  # only the default gets a note about an idle GPU
-            present.get("training", {}).pop("device", None)
+        for table, key in QUIET_IF_WRITTEN.items():
+            if key not in merged[table].model_fields_set:
+                present.get(table, {}).pop(key, None)
         method = name_of(tables.get("training", {}).get("method", self.training.method))
         if method != self.training.method.name and _is_default_sgd(self.training.optimizer):
             del present["training"]["optimizer"]  # a new method may suggest another one

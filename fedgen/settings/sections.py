@@ -728,8 +728,12 @@ class ByzantineSection(Section):
     """Byzantine clients and their attack."""
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
-        without("clients", "attack", "start", "stop", "every", "per_cohort", "redraw", "per_neighbour"),
-        without("attack", "clients"),
+        NoEffect(
+            ("attack", "start", "stop", "every", "per_cohort", "redraw", "per_neighbour"),
+            ", as {clients}",
+            "set clients, or leave {them} out",
+            lambda values: "clients" not in values.experiment.byzantine.model_fields_set,
+        ),
         NoEffect(
             ("attack",),
             ", as {start} and {federation.rounds}: no round is left to attack in",
@@ -755,6 +759,14 @@ class ByzantineSection(Section):
     per_neighbour: bool = Field(
         False, description="gossip: attack each inbox separately, so that each neighbour receives a different model"
     )
+
+    @property
+    def has_attack(self) -> bool:
+        return bool(self.clients) and self.attack.name != "none"
+
+    @property
+    def has_no_attackers_on_purpose(self) -> bool:
+        return not self.clients and "clients" in self.model_fields_set
 
     def attacks_in(self, round: int) -> bool:
         """Return whether the schedule includes this round. In other rounds, Byzantine clients behave honestly."""

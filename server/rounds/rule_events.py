@@ -9,7 +9,7 @@ from fedgen.aggregation.filtering import exclusion_scores
 from fedgen.basics.json_types import Json
 from fedgen.clients.merge_diagnostics import measure_trust
 from fedgen.contracts import Aggregation
-from fedgen.diagnostics.bound_notes import is_f_relevant
+from fedgen.diagnostics.bound_notes import exceeds_bound, is_f_relevant
 from fedgen.federation.byzantine_bound import byzantine_exposure
 from fedgen.parameters import Array
 from fedgen.server.rounds.collect_results import NO_CLIENTS
@@ -27,7 +27,7 @@ def log_if_cohort_exceeds_f(session: Session, blocks: list[Tensor]) -> None:
     cohort = torch.cat(blocks)
     byzantine_count = int(federation.byzantine_among(cohort, round).sum())
     f_setting, f = federation.f_setting_and_value
-    if byzantine_count > f:
+    if exceeds_bound(federation, byzantine_count, len(cohort)):
         reason = f"{byzantine_count} of {len(cohort)} clients are Byzantine, {f_setting} = {f}"
         session.journal.event("bound_broken", round, reason=reason, byzantine=byzantine_count, f=f)
 

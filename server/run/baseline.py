@@ -16,6 +16,7 @@ from fedgen.evaluation.losses import huber
 from fedgen.evaluation.metric_names import BASELINES, PERSONALISED, MetricName, baselines_of
 from fedgen.federation import Federation
 from fedgen.files.keys import get
+from fedgen.server.run.divergence import EXPLODED, LOWER_RATE, loss_of_guess
 from fedgen.server.words import format_count, format_metric, human_metric
 from fedgen.settings.choice import name_of
 from fedgen.tracking.record import RoundRecord, final_metrics
@@ -190,7 +191,7 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     if 2 * (skipped := sum(record.skipped for record in trained)) > len(trained):
         rounds = format_count(len(trained), "round")
         return f"{skipped} of {rounds} had too few updates and changed nothing: see the report for the missing ones"
-    if experiment.byzantine.clients and experiment.byzantine.attack.name != "none":
+    if experiment.byzantine.has_attack:
         return f"the attack {experiment.byzantine.attack.name!r} may be the cause: try another aggregation.rule"
     if not trained and not federation.run_info.private:
         return "no round was trained; see the notes on the setup exchange, or raise federation.rounds"
@@ -203,6 +204,8 @@ def _likely_cause(federation: Federation, records: Sequence[RoundRecord]) -> str
     if losses and not (isfinite(losses[-1]) and losses[-1] <= 1.5 * losses[0]):
         scale = "" if experiment.data.standardise is True else ", or scale the inputs"
         return f"the training loss has grown: lower training.optimizer.lr{scale}"
+    if losses and 0 < EXPLODED * loss_of_guess(federation) < max(losses):
+        return f"the training loss reached {max(losses):.3g}, far above that of a guess: {LOWER_RATE}"
     if (federation.dataset.baseline or 0) >= IMBALANCED and experiment.model.class_weights is None:
         return "the classes are imbalanced: see the metrics balanced_accuracy and auc, and model.class_weights"
     if _is_sparse(federation.dataset):

@@ -48,8 +48,9 @@ def _remedy(federation: Federation) -> str:
         remedy = "lower the learning rate of your training code"
     if experiment.federation.server_optimizer != FederationSection().server_optimizer:
         remedy += ", or the rate of federation.server_optimizer"
-    if experiment.byzantine.clients:
-        return f"{remedy}, unless the attack {experiment.byzantine.attack.name!r} is the cause"
+    if experiment.byzantine.has_attack:
+        attack = experiment.byzantine.attack.name
+        return f"if the attack {attack!r} is the cause, try another aggregation.rule; otherwise {remedy}"
     return f"{remedy}, unless the privacy noise is the cause" if federation.run_info.private else remedy
 
 
@@ -111,14 +112,14 @@ def _with_gradients(federation: Federation, records: Sequence[RoundRecord], give
     if _has_risen(training[0], training[-1]) and _has_risen(first_test if test[1:] else training[0], test[-1]):
         return _describe_rise("training loss", training[0], training[-1])
     # The local steps of the first round can diverge, so that no later loss is higher.
-    guess = _loss_of_guess(federation)
+    guess = loss_of_guess(federation)
     has_exploded = guess > 0 and max(training) > EXPLODED * max(guess, given or 0.0)
     if has_exploded and min(training[-1], test[-1]) > guess:
         return f"the run has diverged, as its training loss reached {max(training):.3g}, and a guess has {guess:.3g}"
     return ""
 
 
-def _loss_of_guess(federation: Federation) -> float:
+def loss_of_guess(federation: Federation) -> float:
     """Return the cross-entropy of a uniform prediction, or 0 for another loss."""
     experiment = federation.experiment
     if experiment.training.compute_loss or federation.method_traits.own_data:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from math import isfinite, log, sqrt
 from pathlib import Path
@@ -27,7 +27,7 @@ from fedgen.server.run.divergence import LOWER_RATE, describe_divergence
 from fedgen.server.run.observers import Observers
 from fedgen.server.store.checkpoint import RunState, digest
 from fedgen.server.store.client_store import Unreadable
-from fedgen.server.store.file_names import ENVIRONMENT
+from fedgen.server.store.file_names import ENVIRONMENT, STUDY
 from fedgen.server.store.journal import Journal
 from fedgen.server.store.run_folder import needs_script, read_object, resume_command
 from fedgen.server.store.stored_warnings import events_with
@@ -47,6 +47,9 @@ WORSE_THAN_CHANCE = 1.5
 
 COLLAPSED = 0.2
 """The fraction of the real samples' spread within a class below which a generator has collapsed."""
+
+INVALID_ON_PURPOSE = ("forged", "garbage")
+"""The attacks that test admission."""
 
 
 def note_end(journal: Journal, federation: Federation, record: RoundRecord, stopping: Stopping) -> None:
@@ -95,40 +98,56 @@ def closing_remarks(
     return [*filter(None, remarks)]
 
 
-def broken_bound_warnings(folder: Path) -> list[WarningNote]:
+def broken_bound_warnings(federation: Federation, folder: Path) -> list[WarningNote]:
     """Return a warning if some rounds had more Byzantine updates than the rule is set to tolerate."""
     events = [event for event in events_with(folder, b'"bound_broken"') if event["event"] == "bound_broken"]
     if not events:
         return []
     most = max(event["byzantine"] for event in events)
-    text = (
-        f"{format_count(len(events), 'round')} had up to {most} Byzantine updates, and the rule gives no guarantee "
-        f"beyond {events[0]['f']}; raise {bound_name(events[0])}, or lower byzantine.clients"
-    )
-    return [WarningNote(text, Topic.BOUND_BROKEN)]
+    problem = f"and the rule gives no guarantee beyond {events[0]['f']}; raise {bound_name(events[0])}"
+    cohort = federation.experiment.cohort_size
+    if not federation.method_traits.own_server and federation.rule.minimum(most) > cohort:
+        problem = f"more than the rule withstands among {cohort}; choose another rule or a larger cohort"
+    text = f"{format_count(len(events), 'round')} had up to {most} Byzantine updates, {problem}"
+    return [Topic.BOUND_BROKEN.warning(f"{text}, or lower byzantine.clients")]
 
 
-def absent_attackers_warnings(federation: Federation, folder: Path) -> list[WarningNote]:
-    """Return a warning if the server has received updates, but never an attacker's in an attacked round."""
+def absent_attackers_warnings(federation: Federation, folder: Path, rounds: int) -> list[WarningNote]:
+    """Return a warning if no attacker's update has reached the rule in an attacked one of these `rounds`."""
     experiment = federation.experiment
     section = experiment.byzantine
-    attacks = section.clients and section.attack.name != "none" and section.start < experiment.federation.rounds
-    if not attacks or experiment.federation.mode != "star" or federation.method_traits.own_server:
+    if not section.has_attack or section.start >= experiment.federation.rounds or federation.method_traits.own_server:
         return []
-    has_updates = False
-    for kind in ("rejected", "admitted"):
-        for event in events_with(folder, f'"{kind}"'.encode()):
-            if event["event"] != kind:
-                continue
-            senders = torch.tensor([event["client"]] if kind == "rejected" else event["clients"], dtype=torch.int64)
-            if federation.byzantine_among(senders, event["round"]).any():
-                return []
-            has_updates = True
-    text = (
-        f"byzantine.attack {section.attack.name!r} had no effect, as no attacker's update reached the server in an "
-        "attacked round; run more rounds, or raise byzantine.clients"
-    )
-    return [WarningNote(text, Topic.DISARMED)] if has_updates else []
+    rejected = set(_logged_attacks(federation, folder, "rejected"))
+    if experiment.federation.mode == "star":
+        has_updates = rejected or events_with(folder, b'"admitted"')
+        is_absent = has_updates and not any(_logged_attacks(federation, folder, "admitted"))
+    else:  # gossip logs only rejections
+        peers = range(experiment.data.clients)
+        sent = (attack for round in range(rounds) for attack in _attacks(federation, round, peers))
+        is_absent = rejected and rejected.issuperset(sent)
+    if not is_absent or (rejected and section.attack.name in INVALID_ON_PURPOSE):
+        return []
+    cause = "no attacker's update reached the server in an attacked round; run more rounds, or raise byzantine.clients"
+    if rejected:
+        cause = (
+            "all its updates were rejected before the rule; check that they are finite (events.jsonl has the reasons)"
+        )
+    return [Topic.DISARMED.warning(f"byzantine.attack {section.attack.name!r} had no effect, as {cause}")]
+
+
+def _logged_attacks(federation: Federation, folder: Path, kind: str) -> Iterator[tuple[int, int]]:
+    for event in events_with(folder, f'"{kind}"'.encode()):
+        if event["event"] == kind:
+            yield from _attacks(
+                federation, event["round"], [event["client"]] if kind == "rejected" else event["clients"]
+            )
+
+
+def _attacks(federation: Federation, round: int, clients: Sequence[int]) -> list[tuple[int, int]]:
+    """Return (round, client) for those of the clients that attack in this round."""
+    senders = torch.tensor(clients, dtype=torch.int64)
+    return [(round, client) for client in senders[federation.byzantine_among(senders, round)].tolist()]
 
 
 def _is_informative(federation: Federation, record: RoundRecord) -> bool:
@@ -257,6 +276,8 @@ def notes_after(federation: Federation, state: Tensors, members: Tensor) -> Sequ
 
 
 def how_to_resume(folder: Path, state: State, reason: str) -> str:
+    if (folder.parent.parent / STUDY).exists():  # the study says how to continue all its runs
+        return "" if state == "stopped" else reason
     command = f"`{resume_command(folder)}` continues"
     if state == "stopped":
         return f"{command} this run"

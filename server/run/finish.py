@@ -182,8 +182,9 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
         message = "; ".join(filter(None, [message, rejections, limited, *remarks]))
         warnings += [remark for remark in (rejections, limited, *remarks) if isinstance(remark, WarningNote)]
         if all(warning.topic != Topic.UNDEFENDED for warning in warnings):
-            warnings += broken_bound_warnings(recovery.folder)
-        warnings += absent_attackers_warnings(recovery.federation, recovery.folder)
+            warnings += broken_bound_warnings(recovery.federation, recovery.folder)
+        if not limited:  # which names the rejected attackers
+            warnings += absent_attackers_warnings(recovery.federation, recovery.folder, run_state.round)
     privacy = with_epsilon(record_of(recovery.folder, recovery.federation, run_state.ledger)) or None
     return Result(
         folder=recovery.folder,

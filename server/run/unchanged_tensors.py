@@ -33,23 +33,22 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
         return ""
     names = _find_unchanged(federation, loop.final_model(federation, run_state))
     is_whole_model = len(names) == len(federation.learner.model.parameters.shapes)
-    if federation.method.personal and not is_whole_model:  # the others may be layers that clients keep
-        names = [name for name in names if name in federation.learner.model.reach.unused]
-    if not names:
-        return ""
-    remedy = "if the loss does not depend on them, freeze them with requires_grad_(False)"
+    unused = [name for name in names if name in federation.learner.model.reach.unused]
     rule = federation.experiment.aggregation.rule.name
-    if rule in COORDINATE_WISE and not set(names) <= set(federation.learner.model.reach.unused):
+    remedy = "if the loss does not depend on them, freeze them with requires_grad_(False)"
+    if federation.method.personal and not is_whole_model:  # the others may be layers that clients keep
+        names = unused
+    elif rule in COORDINATE_WISE and names != unused:
         remedy = (
             f"{rule!r} keeps a coordinate that few clients change, as in embeddings, so set aggregation.rule = "
             '"geometric_median"'
         )
     elif is_whole_model:
         remedy = "check the learning rate, and that the updates reach the model"
-    elif run_state.round == 1 and not set(names) <= set(federation.learner.model.reach.unused):
-        remedy = (
-            "run more rounds, as a layer of zeros, such as LoRA's second matrix, passes no gradient in the first step"
-        )
+    elif not federation.experiment.training.fit:  # the steps of the others may be too small for float32
+        names = unused
+    if not names:
+        return ""
     return WarningNote(f"the trained tensors {list_names(names)} never changed; {remedy}", Topic.UNCHANGED)
 
 

@@ -78,7 +78,7 @@ class UnusedSettings:
         return notes
 
     def _note_changed_attribute(self) -> list[str]:
-        """Warn once per process if training has changed a plain attribute of the module."""
+        """Say once per process that training has changed a plain attribute of the module."""
         marks = [key for key in used_settings() if key.startswith(CHANGED_ATTRIBUTE)]
         if not marks or self._noted_attribute:
             return []

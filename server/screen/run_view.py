@@ -75,7 +75,7 @@ class PlainView(ProgressView):
         rounds = "the app decides the number of rounds" if plan.is_open_ended else rounds
         if (eta := self.tally.eta_s) is not None and eta >= REPORT_EVERY_S:
             rounds += f", about {human_seconds(eta)}"
-        self._say(f"{plan.title}: {rounds}{resumed}, folder {plan.folder}")
+        self._say(f"{plan.title}: {rounds}{describe_cohort(plan)}{resumed}, folder {plan.folder}")
         for line in plan.data:
             self._say(f"  {line}")
 
@@ -147,6 +147,14 @@ def plain_line(tally: Tally, *, skipped: bool = False) -> str:
     return " | ".join(parts)
 
 
+def describe_cohort(plan: Plan) -> str:
+    """Return a clause such as ", 1 of 10 clients per round", if fedgen samples the clients."""
+    experiment = plan.experiment
+    if experiment.federation.mode != "star" or not plan.rounds or experiment.data.dataset.name == "app":
+        return ""
+    return f", {experiment.cohort_size:,} of {format_count(experiment.data.clients, 'client')} per round"
+
+
 def end_line(result: Result) -> str:
     """State, metric and message of the ended run, its best round, and the path of its report or folder."""
     metrics = measures(result.metrics)
@@ -157,8 +165,8 @@ def end_line(result: Result) -> str:
     text = f"{STATE_MARKS[result.state]} {result.state}{after} in {seconds}"
     if name is not None:
         text += f", {format_metric(name, metrics[name])}"
-    if result.message:
-        text += f": {result.message}"
+    if message := without_warnings(result.message, result.warnings):  # the logger has shown them
+        text += f": {message}"
     remarks = [f"report: {result.report}" if result.report else f"folder: {result.folder}"]
     if result.best is not None and name in result.best.metrics:
         best = human_metric(name, measures(result.best.metrics)[name])
@@ -202,7 +210,7 @@ class LiveView(ProgressView):
         from rich.text import Text
 
         self._close()
-        self.title, self.folder = printable(plan.title), printable(plan.folder)
+        self.title, self.folder = printable(plan.title + describe_cohort(plan)), printable(plan.folder)
         self.tally.begin(plan)
         for line in plan.data:
             self.console.print(Text(printable(line), style="dim"), soft_wrap=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import time
 import warnings
-from dataclasses import replace
 from typing import TextIO
 
 from fedgen.basics.notes import WarningNote
@@ -14,10 +13,8 @@ from fedgen.server.screen.run_view import LiveView, PlainView, terminal_console
 from fedgen.server.screen.study_view import EVERY_S, SUCCESSFUL_STATES, LiveStudyView, PlainStudyView, StudyView
 from fedgen.server.screen.view_base import Clock
 from fedgen.server.screen.warning_log import log_warning
-from fedgen.server.words import without_warnings
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import RoundRecord
-from fedgen.tracking.result import Result
 
 
 class ScriptLiveView(LiveView):
@@ -43,9 +40,6 @@ class ScriptLogView(PlainView):
             super().round(record)
         else:
             self.tally.add(record)
-
-    def end(self, result: Result) -> None:
-        super().end(replace(result, message=without_warnings(result.message, result.warnings)))
 
     def _is_line_due(self, has_news: bool) -> bool:
         return self.tally.clock() - (self._said_at or 0.0) >= self.every_s

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import WarningNote, reworded, send_to_logger
 from fedgen.server.screen.view_base import say
 from fedgen.server.words import printable
 
@@ -34,7 +34,7 @@ def log_warning(warning: WarningNote) -> None:
     if _LISTENERS:
         _LISTENERS[-1](warning)
     else:
-        LOGGER.warning("%s", printable(warning))
+        send_to_logger(reworded(warning, printable(warning)))
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from fedgen.errors import SettingError
 from fedgen.server.experiment_file import module_folder_of, read_text
 from fedgen.server.run.given_objects import register_objects
 from fedgen.settings.choice import with_default_optimizer
-from fedgen.settings.experiment import Experiment, tables_of
+from fedgen.settings.experiment import QUIET_IF_WRITTEN, Experiment, tables_of
 from fedgen.settings.sections import TrainingSection
 
 CHECKPOINTS = 4
@@ -42,9 +42,9 @@ def _explicit_tables(experiment: Experiment) -> Table:
         for key, value in table.items():
             if key == "name" or value != defaults[section].get(key):  # `defaults` has this model's name too
                 explicit[section][key] = value
-    # An explicit "cpu" equals the default, but turns off the warning about an idle GPU.
-    if "device" in experiment.training.model_fields_set:
-        explicit["training"]["device"] = experiment.training.device
+    for section, key in QUIET_IF_WRITTEN.items():
+        if key in getattr(experiment, section).model_fields_set:
+            explicit[section][key] = tables[section][key]
     # The default optimiser depends on the method, so compare it with the one that this method suggests.
     default_training = with_default_optimizer({"method": experiment.training.method}, experiment.model)
     default_optimizer = TrainingSection.model_validate(default_training).optimizer

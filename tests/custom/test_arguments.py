@@ -173,12 +173,12 @@ def test_only_a_parameter_that_means_f_gets_it(rule, row):
 @pytest.mark.parametrize(
     ("rule", "note"),
     [
-        ("mine:scaled", "times keeps its default 2; to get aggregation.f = 1 instead, name it f"),
+        ("mine:scaled", ""),
         (lambda updates, n_mal=3: updates[0], "n_mal gets aggregation.f = 1 .* default 3.*aggregation.rule.n_mal"),
         (lambda updates, radius: updates[0], "radius gets aggregation.f = 1"),
         (lambda *arguments: arguments[0][0], "gets aggregation.f = 1 as its second"),
         ({"name": "mine:clipped_gradients", "radius": 1}, "takes gradients.*divided by -"),
-        (Picker(), "row keeps its default 5"),
+        (Picker(), ""),
         ({"name": "mine:scaled", "times": 1}, ""),
         (lambda updates, f: updates[0], ""),
         ("mine:fedavg", ""),

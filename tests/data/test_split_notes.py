@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 import fedgen
-from fedgen.basics.notes import Note, Topic, WarningNote, topic_of
+from fedgen.basics.notes import Note, Topic, topic_of
 from fedgen.data.tokenised import Corpus
 from fedgen.diagnostics.notes import notes
 from fedgen.diagnostics.split_notes import pooled_note
@@ -20,9 +20,9 @@ OWNERS = {"train": "aabbcc" * 5, "test": "cxac"}
 
 @pytest.mark.parametrize(
     ("splits", "levels"),
-    [("", []), ("train", [WarningNote, Note]), ("train test", [Note]), ("train validation test", [])],
+    [("", []), ("train", [Note]), ("train test", []), ("train validation test", [])],
 )
-def test_a_random_test_set_is_a_warning_and_a_validation_set_a_note(splits, levels, tiny):
+def test_a_random_test_set_is_a_note(splits, levels, tiny):
     federation = Federation(tiny(data={"dataset": dict.fromkeys(splits.split(), SAMPLES) or "digits"}))
     assert [type(note) for note in notes(federation) if topic_of(note) == Topic.RANDOM_SPLIT] == levels
 
@@ -67,9 +67,7 @@ def test_owners_keep_their_test_samples_or_a_warning_says_that_they_are_pooled(w
     natural = pooled.replace(data={"partition": "natural", "clients": 3})
     federation = Federation(natural)
     assert [tests.tolist() for tests in federation.client_tests] == expected
-    assert not [
-        note for note in notes(federation) if isinstance(note, WarningNote) and note.topic == Topic.RANDOM_SPLIT
-    ]
+    assert Topic.RANDOM_SPLIT not in map(topic_of, notes(federation))
     assert not Federation(natural.replace(data={"client_test": 0.2})).client_split.given_tests
 
 

@@ -474,9 +474,8 @@ def test_readme_shows_what_its_code_prints(tmp_path: Path) -> None:
     for section in re.split(r"(?=^```python\n(?!# Continues))", text, flags=re.MULTILINE)[1:]:
         done = execute(README.name, section, tmp_path)
         assert done.returncode == 0, done.stderr
-        output += re.sub(r"(?m)^Warning: .*\n", "", done.stdout)
-        for warning in re.findall(r"(?m)^warning: .*", done.stderr):
-            assert set(re.findall(r"\w*defended", warning)) == {"undefended"}, warning
+        output += done.stdout
+        assert not re.findall(r"(?m)^warning: .*", done.stderr)
     shown = "".join(fence.text for fence in fences(text, "text"))
     for line, real in zip(shown.splitlines(), output.rstrip().splitlines(), strict=True):
         assert re.fullmatch(shape_of(" ".join(line.split())), " ".join(real.split())), real

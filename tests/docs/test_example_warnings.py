@@ -52,10 +52,8 @@ def own_data_dir(name, data_dir, tmp_path, monkeypatch):
 
 WARNINGS = {
     "adult": ["rows break a rule"],
-    "algorithms/fedproto": ["data.client_test holds out samples at random"],
     "ggeur-banking": ["9 of 3,080 test samples also occur"],
     "ggeur-office": ["11 of 762 test samples also occur"],
-    "patients": ["held out at random"],
     "ifca": ["set aggregation.f = 2"],
     "tables": ["training rows are few for epsilon = 10"],
 }

@@ -10,9 +10,8 @@ import torch
 
 from fedgen import Experiment, registry
 from fedgen.aggregation.rule_traits import is_mean_without_f
-from fedgen.diagnostics.bound_notes import derived_f_note, insufficient_f_note, low_f_note
+from fedgen.diagnostics.bound_notes import derived_f_note, exceeds_bound, insufficient_f_note, low_f_note
 from fedgen.diagnostics.notes import notes
-from fedgen.diagnostics.robustness_notes import undefended_note
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server import experiment_file
@@ -71,23 +70,15 @@ def test_the_low_f_note_appears_before_a_run(tiny: Callable[..., Experiment]) ->
 
 
 @pytest.mark.parametrize(
-    ("tables", "attackers", "advises_f"),
-    [
-        ({"federation": ALL}, 2, False),
-        ({"federation": ALL}, 3, True),
-        (RING | {"gossip": {"topology": "complete"}}, 3, False),
-        (RING | {"gossip": {"topology": "complete"}, "aggregation": {"f": 0}}, 3, True),
-    ],
+    ("rule", "attackers", "is_exceeded"), [("median", 4, False), ("median", 5, True), ("trimmed_mean", 4, True)]
 )
-def test_an_undefended_mean_advises_f_only_if_auto_needs_it(
-    tables: dict[str, Any], attackers: int, advises_f: bool, tiny: Callable[..., Experiment]
+def test_an_unlucky_cohort_breaks_the_median_only_with_a_majority(
+    rule: str, attackers: int, is_exceeded: bool, tiny: Callable[..., Experiment]
 ) -> None:
-    experiment = tiny(byzantine={"attack": "sign_flip", "clients": attackers}, **tables)
-    note = undefended_note(Federation(experiment))
-    assert 'aggregation.rule = "auto"' in note
-    assert ("aggregation.f" in note) == advises_f
-    defended = Federation(experiment.replace(aggregation={"rule": "auto"}))
-    assert (defended.experiment.aggregation.f < attackers) == advises_f
+    tables = {"federation": {"cohort": 9}, "aggregation": {"rule": rule}}
+    federation = Federation(tiny(byzantine={"attack": "sign_flip", "clients": 4}, **tables))
+    assert federation.experiment.aggregation.f == 3
+    assert exceeds_bound(federation, attackers, cohort=9) == is_exceeded
 
 
 COMPLETE = RING | {"gossip": {"topology": "complete"}}

@@ -114,6 +114,7 @@ def test_several_settings_are_named_at_once() -> None:
     ("tables", "told"),
     [
         ({"aggregation": {"f": 1}}, ["aggregation.f = 1 has no effect, as 'mean' tolerates no Byzantine client"]),
+        ({"aggregation": {"f": 1, "rule": "mean"}}, []),
         ({"aggregation": {"f": 1, "rule": "median"}}, []),
         ({"aggregation": {"f": 1, "wrappers": ["nnm"]}}, []),
         ({"aggregation": {"f": 1, "rule": "normalised_mean"}}, []),
@@ -124,7 +125,7 @@ def test_several_settings_are_named_at_once() -> None:
         ({"byzantine": {"attack": "ipm", "clients": [2]}}, ["'mean' withstands none"]),
         (
             {"byzantine": {"clients": 2}},
-            ['byzantine.clients = 2 has no effect, as attack = "none"; set'],
+            ["the Byzantine clients behave honestly"],
         ),
         ({"byzantine": {"redraw": True}}, ["byzantine.redraw = true has no effect, as clients = 0"]),
         ({"byzantine": {"redraw": True, "clients": 1, "attack": "ipm"}}, ["'mean' withstands none"]),

@@ -302,7 +302,7 @@ class RoundRecorder:
                 WarningNote(
                     f"the attack has no effect: no Byzantine client trained in an attacked one of the app's {rounds}; "
                     "lower byzantine.start, or raise byzantine.clients",
-                    Topic.NO_EFFECT,
+                    Topic.DISARMED,
                 ),
                 about="attack",
             )

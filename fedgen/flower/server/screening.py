@@ -99,7 +99,7 @@ class Screening:
         self.session, self.federation, self._outputs = session, session.federation, outputs
         experiment, usual = self.federation.experiment, AggregationSection()
         section, byzantine = experiment.aggregation, experiment.byzantine
-        self._has_attack = bool(byzantine.clients) and byzantine.attack.name != "none"
+        self._has_attack = byzantine.has_attack
         self._has_limit = (section.norm_limit, section.statistics_limit) != (usual.norm_limit, usual.statistics_limit)
         self._has_rule = section.rule.name != "mean" or bool(section.wrappers) or not experiment.weighs_samples
         actors = {"the attack": self._has_attack, "admission": self._has_limit, "the rule": self._has_rule}

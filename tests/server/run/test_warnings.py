@@ -8,6 +8,7 @@ import sys
 
 import pytest
 import torch
+from paths import ROOT
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -17,7 +18,7 @@ from fedgen.server.compare.run_warnings import group_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.report.page import write_report
 from fedgen.server.run import backend
-from fedgen.server.screen.warning_log import log_warning
+from fedgen.server.screen.warning_log import LOGGER, log_warning
 from fedgen.server.study.live_warnings import HOLD_S, LiveWarnings
 
 Y = torch.arange(360) % 3
@@ -75,7 +76,7 @@ REMEDIES = {
     "set data.standardise = true": ({"data": data(100 * X)}, {"data": data(100 * X, standardise=True)}),
     "lower training.optimizer.lr, such as to a tenth": (rate(20.0), rate(2.0)),
     "change training.optimizer.lr": (rate(1e-6), rate(0.3)),
-    'set aggregation.rule = "auto"': (ATTACK, {"aggregation": {"rule": "auto", "f": 2}}),
+    "set clients": ({"byzantine": {"attack": "sign_flip"}}, {"byzantine": {"clients": 1, "attack": "sign_flip"}}),
     "set aggregation.f = 2": (
         {**ATTACK, "aggregation": {"rule": "trimmed_mean", "f": 1}},
         {"aggregation": {"rule": "trimmed_mean", "f": 2}},
@@ -124,6 +125,32 @@ def test_a_program_with_its_own_logging_sees_a_warning_once(capsys, monkeypatch)
     assert capsys.readouterr().err == "100 %s \n"
 
 
+@pytest.mark.parametrize("silenced", ["root", "all", "existing"])
+def test_silencing_other_libraries_hides_no_warning(silenced, capsys, monkeypatch):
+    target, name, value = {
+        "root": (logging.root, "level", logging.ERROR),
+        "all": (logging.root.manager, "disable", logging.CRITICAL),  # as logging.disable() does
+        "existing": (LOGGER, "disabled", True),  # as dictConfig does
+    }[silenced]
+    monkeypatch.setattr(target, name, value)
+    log_warning(WarningNote("shown"))
+    monkeypatch.setattr(LOGGER, "level", logging.ERROR)
+    log_warning(WarningNote("hidden"))
+    assert capsys.readouterr().err == "warning: shown\n"
+
+
+def test_a_filter_hides_one_topic(caplog, monkeypatch):
+    monkeypatch.setattr(LOGGER, "filters", [lambda record: record.topic != "leak"])
+    fedgen.check(leaking().replace(aggregation={"f": 1}))
+    log_warning(WarningNote("of a custom component"))
+    assert [record.topic for record in caplog.records] == ["no_effect", "other"]
+
+
+def test_the_topics_of_warnings_are_documented():
+    documented = re.findall(r"(?m)^\| `(\w+)` \|", (ROOT / "docs/reference/warnings.md").read_text())
+    assert set(documented) == set(Topic) - {Topic.COMMON, Topic.RANDOM_SPLIT, Topic.WAITING}
+
+
 def test_a_pickled_warning_keeps_its_fields():
     warning = WarningNote("text", Topic.NO_EFFECT, ["aggregation.f"])
     assert pickle.loads(pickle.dumps(warning)).to_json() == warning.to_json()
@@ -160,11 +187,10 @@ def test_tensors_that_need_not_change_are_not_named(tables, tmp_path):
 
 
 @pytest.mark.extra
-def test_lora_is_advised_to_take_a_second_step(tmp_path):
-    lora = {"name": net, "trained": {"name": "lora", "rank": 2}}
+def test_tensors_that_the_loss_reaches_are_not_named(tmp_path):
+    lora = {"name": net, "trained": {"name": "lora", "rank": 2}}  # whose first step changes only one matrix
     one_step = experiment(model=lora, federation={"rounds": 1, "cohort": 1.0}, **rate(0.3, steps=1))
-    assert "never changed; run more rounds" in " ".join(fedgen.run(one_step, tmp_path / "a").warnings)
-    assert Topic.UNCHANGED not in topics(fedgen.run(one_step.replace(federation={"rounds": 2}), tmp_path / "b"))
+    assert Topic.UNCHANGED not in topics(fedgen.run(one_step, tmp_path))
 
 
 def test_embeddings_that_the_median_freezes_are_named(tmp_path):

@@ -357,7 +357,7 @@ def test_a_plain_line_shows_everything_without_escape_codes() -> None:
         "1/10 rounds | SKIPPED | accuracy 80.00 % (best model by validation accuracy: 80.00 % after 1 round) | "
         "ok 9, rejected 1 | up 1.0 MB, down 2.5 MB | 2.0 s a round | 18 s left"
     ]
-    assert stream.getvalue().splitlines()[0] == "digits: 10 rounds, folder runs/x"
+    assert stream.getvalue().splitlines()[0] == "digits: 10 rounds, 10 of 100 clients per round, folder runs/x"
     assert stream.getvalue().splitlines()[-1] == "note: red  [31mherring second line"
     assert "\x1b" not in stream.getvalue()
 
@@ -473,7 +473,7 @@ def test_non_finite_and_undefined_metrics_are_shown_in_words() -> None:
 def test_a_setup_exchange_is_labelled_before_training() -> None:
     view, _, stream = plain(rounds=9, first_round=-1)
     view.round(record(-1, metrics={"accuracy": 0.5, "validation_accuracy": 0.5}))
-    assert stream.getvalue().splitlines()[0] == "digits: 9 rounds, folder runs/x"
+    assert stream.getvalue().splitlines()[0] == "digits: 9 rounds, 10 of 100 clients per round, folder runs/x"
     line = round_lines(stream)[0]
     assert line.startswith(
         "before training, 0/9 rounds | accuracy 50.00 % (best model by validation accuracy: 50.00 % before training)"

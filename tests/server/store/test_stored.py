@@ -270,5 +270,5 @@ def test_events_of_format_0_are_read_with_their_current_fields(tiny: Callable[..
     assert compared.outnumbered is not None
     assert compared.outnumbered.most == 2
     assert "up to 2" in state_words(RunFolder(events.parent))
-    assert "up to 2" in broken_bound_warnings(events.parent)[0]
+    assert "up to 2" in broken_bound_warnings(Federation(attacked), events.parent)[0]
     assert resume(events.parent, rounds=2).state == "completed"
