@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.old_names import old_functions
 
 
@@ -44,7 +44,7 @@ class NoEffect:
         remedy = self.remedy.replace("{them}", " and ".join(names) or "it")
         table = values.path.partition(" ")[0].removesuffix(".")
         keys = [name if "." in name else f"{table}.{name}" for name in names]
-        return WarningNote(f"{subject or part} {has} no effect{why}; {remedy}", Topic.NO_EFFECT, keys)
+        return Topic.NO_EFFECT.warning(f"{subject or part} {has} no effect{why}; {remedy}", keys)
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

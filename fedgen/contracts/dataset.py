@@ -24,7 +24,7 @@ from fedgen.basics.lazy_samples import (
     scale_samples,
     subset,
 )
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.basics.scaling import Scaling, is_image
 from fedgen.contracts.intake import InputReader
 from fedgen.contracts.outputs import OTHER_SHAPES
@@ -379,7 +379,7 @@ class Dataset:
         lost = coarse(self.x.numpy()).reshape(-1).nonzero()[0].tolist()
         names = self.schema.features if self.schema else ()
         named = ", ".join(repr(names[each]) if names else str(each) for each in lost[:5])
-        remark = WarningNote(
+        remark = Topic.DATA_SCALE.warning(
             f"data.dataset {self.name!r}: {'column' if names else 'feature'} {named}{', ...' if len(lost) > 5 else ''} "
             "has more digits than float32 holds, and loses some; set data.standardise = true, which scales it first"
         )

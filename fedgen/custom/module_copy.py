@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.compiled import refuse_exported
 from fedgen.custom.tracebacks import format_exception
 from fedgen.custom.weight_copies import (
@@ -75,8 +75,8 @@ def describe_dropped_hooks(module: nn.Module) -> str:
     names = [name for name, parameter in module.named_parameters() if parameter._post_accumulate_grad_hooks]
     if not names:
         recorded = [vars(layer)[DROPPED_HOOKS] for layer in module.modules() if DROPPED_HOOKS in vars(layer)]
-        return WarningNote(recorded[0]) if recorded else ""
-    return WarningNote(
+        return Topic.UNTRAINED.warning(recorded[0]) if recorded else ""
+    return Topic.UNTRAINED.warning(
         f"training may skip the hooks from register_post_accumulate_grad_hook, such as that of {names[0]!r}, because "
         "copies of the module lack them; to change a gradient, use register_hook"
     )

@@ -14,7 +14,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.chat_format import ChatFormat, TokenisedConversation
@@ -132,7 +132,9 @@ class Chat(Source):
         counts.pop(f"the column {self.client!r}", None)
         listed = ", ".join(f"{what} ({count:,} of {len(conversations):,} records)" for what, count in counts.items())
         return (
-            (WarningNote(f"the model does not see {listed}; move what it needs into the messages"),) if counts else ()
+            (Topic.UNUSED_DATA.warning(f"the model does not see {listed}; move what it needs into the messages"),)
+            if counts
+            else ()
         )
 
     def _prompts(self) -> Prompts:
@@ -178,7 +180,9 @@ class Chat(Source):
         if dropped:
             remark += f", and {dropped:,} are left out because none of their answer remains"
         return TokenisedFile(
-            examples, clients, (*remarks, WarningNote(f"{remark}; {remedy}")) if truncated or dropped else remarks
+            examples,
+            clients,
+            (*remarks, Topic.UNUSED_DATA.warning(f"{remark}; {remedy}")) if truncated or dropped else remarks,
         )
 
     def _truncate(self, example: TokenisedConversation) -> TokenisedConversation | None:

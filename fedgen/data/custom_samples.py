@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_map
 from torch.utils.data import Subset
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.custom.data_generators import RandomStates
 from fedgen.custom.moving import to_host
@@ -244,7 +244,7 @@ def custom_dataset(
         is_test = splits.draw_test(name, y.numpy(), owner)
         x, y, test_x, places = x[~is_test], y[~is_test], x[is_test], Places(np.flatnonzero(~is_test), count)
         owner = None if owner is None else owner[~is_test[: len(owner)]]
-    remark = WarningNote(
+    remark = Topic.NOT_REPEATABLE.warning(
         f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
         "repeatable; use the global generator of torch, NumPy or Python"
     )

@@ -13,7 +13,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedgen.basics.lazy_samples import is_random
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, RawTest
 from fedgen.custom.cuda_redirection import cuda_as_host
@@ -107,14 +107,14 @@ class Encoded(Source):
                 inner = self._inner(reading=2).load(folder).single()  # the draws that stored runs have
         if is_pretrained(self.encoder) and inner.looks_normalised:
             remarks.append(
-                WarningNote(
+                Topic.DATA_SCALE.warning(
                     f"encoder {self.encoder!r} normalises its images itself, and those of {inner.name!r} have negative "
                     "pixels, so they are normalised twice; give pixels from 0 to 1"
                 )
             )
         elif is_pretrained(self.encoder) and inner.looks_unscaled:
             remarks.append(
-                WarningNote(
+                Topic.DATA_SCALE.warning(
                     f"encoder {self.encoder!r} expects pixels from 0 to 1, and those of {inner.name!r} are far "
                     "above 1; divide them by 255, or store them as uint8"
                 )

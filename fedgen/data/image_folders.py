@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedgen.basics.amounts import note_unused
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.images import visible, visible_names
 from fedgen.errors import SettingError
@@ -66,7 +66,7 @@ def remarks_on_images(path: Path, listing: Listing) -> tuple[str, ...]:
     domains = sorted({image.domain for image in listing[0]}) if len(listing) == 1 else []
     if names := [name for name in domains if any(map(split_of, [name, *re.split("[-_ ]", name)]))]:
         mixed = "is taken for a domain, and its images are divided at random; splits need both `train` and `test`"
-        return (*remarks, WarningNote(f"{path.name}: the folder {names[0]!r} {mixed}"))
+        return (*remarks, Topic.SPLIT.warning(f"{path.name}: the folder {names[0]!r} {mixed}"))
     return remarks
 
 

@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from fedgen.basics.lazy_samples import SMALL_BYTES, samples_of, subset
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.basics.scaling import single
 from fedgen.contracts.dataset import Dataset, Places, RawTest
@@ -411,7 +411,7 @@ def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) ->
             return part
     x = samples_of(reader.scan_all(behaviour), byte_form=reader.byte_form)
     reader.targets = _stack_arrays(name, [*reader.targets], "targets")
-    remark = WarningNote(
+    remark = Topic.NOT_REPEATABLE.warning(
         f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
         "repeatable; use the global generator of torch, NumPy or Python"
     )

@@ -12,7 +12,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.embeddings import Encoding, Norm, Parts, TruncatingEncoder, build_component, pin_revision
@@ -64,7 +64,7 @@ class EmbeddedSentences(Sentences):
             factors.append(factor)
             if alike and not count_duplicates(x, test_x):  # an encoder may round them differently
                 remarks.append(
-                    WarningNote(
+                    Topic.LEAK.warning(
                         f"{alike:,} of {len(parts[1]):,} texts of {self.test} are also in {self.train}; "
                         "remove them from one file"
                     )
@@ -90,7 +90,7 @@ def _note_truncation(texts: list[str], limit: int, file: str) -> Iterator[str]:
     """Yield a remark if texts have more words than the encoder reads. A word is at least one token."""
     lengths = [len(text.split()) for text in texts]
     if cut := sum(length > limit for length in lengths):
-        yield WarningNote(
+        yield Topic.UNUSED_DATA.warning(
             f"{file}: at least {cut:,} of {len(texts):,} texts are cut, as the encoder reads {limit} words; the "
             f"longest has {max(lengths):,}, so split them or choose another encoder"
         )

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from fedgen.basics.arrays import Array
 from fedgen.basics.json_types import Json
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
@@ -118,7 +118,7 @@ def cut_remark(rows: Sequence[Sequence[int]], length: int, where: str, setting: 
     if not cut:
         return ()
     return (
-        WarningNote(
+        Topic.UNUSED_DATA.warning(
             f"{where}: {len(cut):,} of {len(rows):,} texts ({len(cut) / len(rows):.0%}) "
             f"{'is' if len(cut) == 1 else 'are'} longer than {length} tokens and cut, the longest has {max(cut):,}; "
             f"raise {setting} to read them whole"

@@ -13,7 +13,7 @@ from math import ceil, sqrt
 import torch
 
 from fedgen.aggregation.rule_traits import ignores_f, is_mean_without_f
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.federation.byzantine_bound import attackers_per_round, byzantine_exposure
 from fedgen.federation.components import Components
@@ -28,7 +28,7 @@ def derived_f_note(federation: Federation) -> str:
         return ""
     has_explicit_zero = not as_written.f and not as_written.has_default_f
     if has_explicit_zero:  # only the rule "auto" replaces it
-        return WarningNote(
+        return Topic.COMBINATION.warning(
             f'the rule "auto" takes aggregation.f = 0 as unset, and has f = {f}; leave aggregation.f out, or choose '
             'the rule "voices" for f = 0'
         )
@@ -46,7 +46,7 @@ def insufficient_f_note(components: Components) -> str:
     if section.f or not is_mean_without_f(components.rule):
         return low_f_warning
     if low_f_warning:
-        return WarningNote(f"{low_f_warning}. With f = 0, the rule is a plain mean", Topic.UNDEFENDED)
+        return Topic.UNDEFENDED.warning(f"{low_f_warning}. With f = 0, the rule is a plain mean")
     finding = f"with aggregation.f = 0, {name_with_wrappers(section.rule, section.wrappers)} is a plain mean"
     if (
         components.experiment.byzantine.has_no_attackers_on_purpose
@@ -138,6 +138,6 @@ def _describe_excess(components: Components, finding: str, max_attackers: int, u
             f"of {update_count} updates it withstands {largest_f or 'none'}; "
             "lower byzantine.clients or choose another rule"
         )
-    return WarningNote(
-        f"{setting} = {f} is all that {rule} is configured to tolerate, but {finding}; {remedy}", Topic.UNDEFENDED
+    return Topic.UNDEFENDED.warning(
+        f"{setting} = {f} is all that {rule} is configured to tolerate, but {finding}; {remedy}"
     )

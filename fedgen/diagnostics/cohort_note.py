@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.settings.conditions import has_privacy
@@ -21,7 +21,7 @@ def small_cohort_note(federation: Federation) -> str:
     remedy = "set federation.cohort = 1.0 for all clients, or the number that you want"
     if has_privacy(experiment.model_dump()):
         remedy += "; a larger cohort also changes the noise or the epsilon"
-    return WarningNote(
+    return Topic.SMALL_COHORT.warning(
         f"the default cohort of a tenth trains only {experiment.concurrency} of the {clients} clients at a time, which "
         f"can lower the accuracy; {remedy}"
     )
@@ -35,9 +35,8 @@ def idle_selection_note(federation: Federation) -> str:
     is_custom = names_custom_code(name)  # it may select fewer clients than the cohort has
     if name == "uniform" or is_custom or not section.has_default_cohort or section.cohort != 1.0:
         return ""
-    return WarningNote(
+    return Topic.NO_EFFECT.warning(
         f'federation.selection = "{name}" has no effect, as the default cohort has all {clients} clients; set '
         "federation.cohort to fewer",
-        Topic.NO_EFFECT,
         ["federation.selection"],
     )

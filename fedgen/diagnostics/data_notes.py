@@ -14,7 +14,7 @@ from fedgen import registry
 from fedgen.basics.debugging import is_debugging
 from fedgen.basics.duplicates import fingerprints, is_first
 from fedgen.basics.lazy_samples import chunks, is_random
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.federation import Federation
@@ -39,7 +39,7 @@ def large_features_note(federation: Federation) -> str:
         return ""
     remedy = "scale it down" if federation.experiment.data.standardise is True else "set data.standardise = true"
     which = f"column {dataset.schema.features[int(deviations.argmax())]!r}" if dataset.schema else "a feature"
-    return WarningNote(
+    return Topic.DATA_SCALE.warning(
         f"data.dataset {dataset.name!r}: {which} has a standard deviation of {largest:.3g}, and the default learning "
         f"rates are for features of about size one; {remedy}"
     )
@@ -56,7 +56,7 @@ def large_targets_note(federation: Federation) -> str:
     column = next((column.name for column in columns if column.role == "target"), "")
     which = f"the targets, column {column!r}," if column else "the targets"
     unit = 10 ** round(log10(size))
-    return WarningNote(
+    return Topic.DATA_SCALE.warning(
         f"data.dataset {dataset.name!r}: {which} are of size {size:,.0f}, and the default learning rates are for "
         f"targets of about size one; divide them by {unit:,}, or subtract their mean and divide by their standard "
         "deviation"
@@ -68,7 +68,7 @@ def single_class_note(federation: Federation) -> str:
     trains_gan = federation.alternates  # a GAN needs no classes
     if dataset.kind != "classes" or trains_gan or len(dataset.y.unique()) > 1:
         return ""
-    return WarningNote(
+    return Topic.CLASSES.warning(
         f"data.dataset {dataset.name!r}: all training samples are of one class, so that there is nothing to learn; "
         "check the labels"
     )
@@ -81,7 +81,7 @@ def missing_training_classes_note(federation: Federation) -> str:
     missing = _describe_missing(federation.dataset, federation.dataset.y[held_by_clients], subject)
     if not missing:
         return ""
-    return WarningNote(f"{missing}, so that no model can learn it; check the labels and their division")
+    return Topic.CLASSES.warning(f"{missing}, so that no model can learn it; check the labels and their division")
 
 
 def missing_test_classes_note(federation: Federation) -> str:
@@ -89,7 +89,9 @@ def missing_test_classes_note(federation: Federation) -> str:
     missing = _describe_missing(dataset, dataset.test_y, "no test sample", training_y=dataset.y)
     if not missing:
         return ""
-    return WarningNote(f"{missing}, so that nothing says how well a model knows it; add test samples of every class")
+    return Topic.CLASSES.warning(
+        f"{missing}, so that nothing says how well a model knows it; add test samples of every class"
+    )
 
 
 def _describe_missing(dataset: Dataset, y: Tensor, subject: str, training_y: Tensor | None = None) -> str:
@@ -122,7 +124,7 @@ def leaked_test_samples_note(federation: Federation) -> str:
     duplicates = count_duplicates(dataset.x, dataset.test_x)
     if not duplicates:
         return ""
-    return WarningNote(
+    return Topic.LEAK.warning(
         f"data.dataset {dataset.name!r}: {duplicates:,} of {len(dataset.test_y):,} test samples also occur in the "
         "training set; if they are duplicates, the test metrics are too optimistic, so remove them from one of the sets"
     )
@@ -147,7 +149,7 @@ def duplicate_samples_note(federation: Federation) -> str:
     )
     if len(labels) > 5:
         listing += ", ..."
-    return WarningNote(
+    return Topic.DUPLICATES.warning(
         f"data.dataset {dataset.name!r} has duplicate training samples ({listing}); a client counts them once, and "
         "withholds the statistics of a class with too few distinct samples; remove the copies, or add distinct samples"
     )
@@ -175,7 +177,7 @@ def old_reading_note(federation: Federation) -> str:
     newest_reading = registry.parameters(source).model_fields["reading"].default
     if dataset.params["reading"] == newest_reading:
         return ""
-    return WarningNote(
+    return Topic.LEGACY.warning(
         f"data.dataset.reading = {dataset.params['reading']} reproduces older runs, including faults in reading the "
         "samples that have since been corrected; leave it out of new experiments"
     )

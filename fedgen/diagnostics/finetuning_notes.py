@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from torch import nn
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.data.adapter_files import read_adapter
@@ -34,10 +34,12 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
     if section.weights is not None:
         yield from _head_notes(section.weights, model)
     if section.trained.name == "all" and _is_quantised_without_adapters(model.skeleton):
-        yield WarningNote("the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft")
+        yield Topic.UNTRAINED.warning(
+            "the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft"
+        )
     module = model.skeleton
     if _has_balancing_loss(module):
-        yield WarningNote(
+        yield Topic.UNTRAINED.warning(
             "the model's config asks for the balancing loss of its experts (output_router_logits), and fedgen trains "
             "on the cross-entropy alone; to include it, return the model's own loss from training.compute_loss"
         )
@@ -48,7 +50,7 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
 def _lora_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterator[str]:
     module = model.skeleton
     if has_layer_from_package("peft", module):
-        yield WarningNote(
+        yield Topic.COMBINATION.warning(
             'model.trained = "lora" adds a second adapter on top of those of peft, and it cannot be exported; leave '
             "model.trained out to train peft's"
         )
@@ -69,7 +71,7 @@ def _absent_layer_notes(module: nn.Module, layer_names: Sequence[str]) -> Iterat
     paths = [path for path, _ in module.named_modules()]
     absent = [name for name in layer_names if not any(is_named(path, [name]) for path in paths)]
     if absent:
-        yield WarningNote(
+        yield Topic.UNTRAINED.warning(
             f"model.trained.target_modules: the model has no layer {', '.join(map(repr, absent))}; "
             "use the names of model.named_modules()"
         )
@@ -104,7 +106,7 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
     if adapter is None:  # the file has plain weights
         tensors = without_prefix(read_weights(weights), module.state_dict())
         if find_mismatched_head(module, model.find_last_layer, tensors):
-            yield WarningNote(f"{subject} has another number of outputs, and is not loaded; {NEW_HEAD_REMEDY}")
+            yield Topic.HEAD.warning(f"{subject} has another number of outputs, and is not loaded; {NEW_HEAD_REMEDY}")
         return
     assert isinstance(module, Pretrained)
     config = module.model.config
@@ -122,4 +124,6 @@ def _head_notes(weights: str, model: Model) -> Iterator[str]:
         )
     elif head_order(module.model, adapter) is None:  # no order of its classes gives those of the data
         classes = ", ".join(adapter.classes)
-        yield WarningNote(f"{subject} is for other classes ({classes:.200}), and is not loaded; {NEW_HEAD_REMEDY}")
+        yield Topic.HEAD.warning(
+            f"{subject} is for other classes ({classes:.200}), and is not loaded; {NEW_HEAD_REMEDY}"
+        )

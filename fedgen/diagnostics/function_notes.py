@@ -23,7 +23,7 @@ from inspect import Parameter
 import torch
 
 from fedgen.aggregation.function import FunctionRule
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.arguments import NAME_LIKE_F, POSITIONAL
 from fedgen.custom.callables import CustomCallable
 from fedgen.federation.components import Components
@@ -64,7 +64,7 @@ def _second_parameter_notes(function: CustomCallable, second: Parameter, f_text:
         return
     if second.kind == second.VAR_POSITIONAL:
         if binding.receiver_of_f:
-            yield WarningNote(
+            yield Topic.ARGUMENTS.warning(
                 f"{function.name} takes *{second.name}, and gets {f_text} as its second argument; if that is not "
                 "meant, name its parameters or use functools.wraps"
             )
@@ -80,7 +80,7 @@ def _notes_on_names_like_f(function: CustomCallable, parameters: list[Parameter]
     for parameter in parameters:
         is_count = parameter.default is None or type(parameter.default) is int
         if is_count and NAME_LIKE_F.search(parameter.name) and parameter.name not in binding.settings:
-            yield WarningNote(
+            yield Topic.ARGUMENTS.warning(
                 f"{function.name}: {parameter.name} keeps its default {parameter.default!r}; to get {f_text} instead, "
                 f"name it f, and for another value, set {function.key}.{parameter.name}"
             )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from fedgen.basics.debugging import is_debugging
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.module_copy import describe_dropped_hooks
 from fedgen.diagnostics import state_notes
 from fedgen.diagnostics.state_notes import list_names
@@ -72,11 +72,11 @@ def _head_note(federation: Federation) -> str:
     if not used_last or used_last == head:
         return ""
     if setting == "auto" or (has_local_head(experiment) and leaves_no_body(module, used_last)):
-        return WarningNote(
+        return Topic.HEAD.warning(
             f"the module uses its trained layers side by side, so FedRep guesses that {list_names(sorted(head))} are "
             "the head; name it in model.head"
         )
-    return WarningNote(
+    return Topic.LEGACY.warning(
         f'model.head = "legacy" takes {list_names(sorted(head))} for the head, as earlier versions did, but '
         f"the module uses {list_names(sorted(used_last))} last; repeat the run in a new folder without that setting"
     )
@@ -86,7 +86,7 @@ def _outside_parameters_note(federation: Federation) -> str:
     names = federation.learner.model.reach.outside
     if not names:
         return ""
-    return WarningNote(
+    return Topic.UNTRAINED.warning(
         f"the loss has a gradient for {list_names(names)}, outside the model that a client trains, so they are neither "
         "trained nor sent; make them parameters of the model, and use the copy that your function is given, or freeze "
         "them with requires_grad_(False)"
@@ -98,7 +98,7 @@ def _fit_parameters_note(federation: Federation) -> str:
     names = parameters_named_by(fit.function) if fit else []
     if not names:
         return ""
-    return WarningNote(
+    return Topic.UNTRAINED.warning(
         f"training.fit refers to {list_names(names)}, outside the model that a client trains, so they are not sent; "
         "train the copy that your function is given, and freeze the others with requires_grad_(False)"
     )
@@ -113,7 +113,7 @@ def _weight_decay_note(federation: Federation) -> str:
     decays_unused = not skips and bool(getattr(optimizer, "weight_decay", 0))
     if experiment.training.fit or not names or not decays_unused:
         return ""
-    return WarningNote(
+    return Topic.UNTRAINED.warning(
         f"model.name {experiment.model.name!r}: {len(names)} parameters, such as {names[0]!r}, got no gradient in a "
         "trial step, but weight decay still shrinks them; an optimiser of torch.optim skips them, and "
         "requires_grad_(False) freezes them"
@@ -129,7 +129,7 @@ def _parameter_groups_note(federation: Federation) -> str:
         problems.append(f"it leaves out {list_names(optimizer.left_out)}")
     if not problems:
         return ""
-    return WarningNote(
+    return Topic.UNTRAINED.warning(
         f"training.optimizer {federation.experiment.training.optimizer.name!r}: {' and '.join(problems)}; it gets a "
         "client's copies of the trained parameters, in the order of model.parameters(), so choose them by position or "
         "shape rather than by identity"
@@ -169,9 +169,9 @@ def _metrics_note(federation: Federation) -> str:
     if not names or section.metrics == ModelSection.model_fields["metrics"].default:
         return ""
     if federation.custom_evaluation:
-        return WarningNote(f"training.evaluate replaces model.metrics; compute {list_names(names)} there")
+        return Topic.METRICS.warning(f"training.evaluate replaces model.metrics; compute {list_names(names)} there")
     method = federation.experiment.training.method.name
-    return WarningNote(
+    return Topic.METRICS.warning(
         f"model.metrics {list_names(names)} cannot be computed, as training.method {method!r} trains no predictor; "
         "leave them out"
     )
@@ -195,7 +195,7 @@ def _lightning_note(federation: Federation) -> str:
     ignored = {name: remedy for name, remedy in remedies.items() if callable(getattr(module, name, None))}
     if not ignored:
         return ""
-    return WarningNote(
+    return Topic.UNTRAINED.warning(
         f"model.name {experiment.model.name!r} has {' and '.join(ignored)}, which fedgen does not call; "
         f"{' and '.join(ignored.values())}, or train in training.fit"
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedgen.basics.notes import Note, Topic, WarningNote
+from fedgen.basics.notes import Note, Topic
 from fedgen.data.sample_order import SORTED
 from fedgen.federation import Federation
 from fedgen.federation.partitioning import counted_file_order, order_of_lists
@@ -26,17 +26,15 @@ def sample_order_note(federation: Federation) -> str:
     if recorded == order.digest or (partition == "indices" and order.digest in RETURNED_ORDERS):
         return ""
     if recorded:
-        return WarningNote(
+        return Topic.SAMPLE_ORDER.warning(
             f"{counted} in the order of its file, and the run that wrote them had a file in another order, so they "
-            "select other samples; use the data file of that run",
-            Topic.SAMPLE_ORDER,
+            "select other samples; use the data file of that run"
         )
     if not order.may_be_published:
-        return WarningNote(
+        return Topic.SAMPLE_ORDER.warning(
             f"{counted} in the order of its file, which is not the publisher's order. Published lists, such as those "
             "made with torchvision, therefore select other samples; for these, replace the file in the data directory "
-            "by the publisher's files",
-            Topic.SAMPLE_ORDER,
+            "by the publisher's files"
         )
     return Note(
         f"{counted} in the order of its file; if they were computed from fedgen.load_data before "

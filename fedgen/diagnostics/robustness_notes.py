@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedgen.aggregation.rare_inputs import examined_layers
-from fedgen.basics.notes import Note, Topic, WarningNote
+from fedgen.basics.notes import Note, Topic
 from fedgen.contracts import Attack
 from fedgen.custom.origin import names_custom_code
 from fedgen.diagnostics.attack_probe import undeclared_omniscience
@@ -68,7 +68,7 @@ def idle_filter_note(federation: Federation) -> str:
         return ""
     if examined_layers(federation.method.layout):
         return ""
-    return WarningNote(
+    return Topic.COMBINATION.warning(
         "aggregation.wrappers 'rare_inputs' excludes nobody, as the clients train no weight matrix whose inputs it can "
         "compare; train more layers, or leave it out"
     )
@@ -95,7 +95,7 @@ def omniscience_note(federation: Federation) -> str:
     problem = undeclared_omniscience(federation, federation.attack)
     if not problem:
         return ""
-    return WarningNote(f"byzantine.attack {section.attack.name!r} {problem}")
+    return Topic.ATTACK.warning(f"byzantine.attack {section.attack.name!r} {problem}")
 
 
 def success_rate_note(federation: Federation) -> str:
@@ -108,7 +108,9 @@ def success_rate_note(federation: Federation) -> str:
         return ""
     reports_all_metrics = bool(attack.metric_prefix)  # on the triggered samples, in place of a success rate
     if reports_all_metrics:
-        return WarningNote(f"byzantine.attack {name!r} changes no test sample, so it is not scored; check its trigger")
+        return Topic.ATTACK.warning(
+            f"byzantine.attack {name!r} changes no test sample, so it is not scored; check its trigger"
+        )
     may_have_trigger = type(attack).triggered is not Attack.triggered
     if not may_have_trigger or attack.triggered(dataset.test_x[:8], dataset.test_y[:8]) is None:
         return ""
@@ -120,4 +122,4 @@ def success_rate_note(federation: Federation) -> str:
         why = f'the run measures no accuracy; add "accuracy" to {where}'
     else:
         why = "the attack applies to none of the test samples; check its classes"
-    return WarningNote(f"byzantine.attack {name!r} has no {attack.success_metric}, because {why}")
+    return Topic.ATTACK.warning(f"byzantine.attack {name!r} has no {attack.success_metric}, because {why}")

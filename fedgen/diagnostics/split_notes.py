@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedgen.basics.notes import Note, Topic, WarningNote
+from fedgen.basics.notes import Note, Topic
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.settings.sections import DataSection
@@ -32,7 +32,7 @@ def pooled_note(federation: Federation) -> str:
         remedy = f'set data.partition = "natural" and data.clients = {len(dataset.clients)}'
     else:
         return ""
-    return WarningNote(
+    return Topic.SPLIT.warning(
         f"data.dataset {dataset.name!r} comes divided among {len(dataset.clients):,} clients, and data.partition "
         f"{partition.name!r} pools and divides it again; to keep these clients, {remedy}"
     )

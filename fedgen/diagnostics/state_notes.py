@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from torch import nn
 
 from fedgen import registry
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.models.changing import unsaved_buffers
 from fedgen.models.saved import SavedModel
@@ -83,7 +83,7 @@ def trained_local_note(federation: Federation) -> str:
     if not names or clients_send_nothing or method_chooses_local_layers:
         return ""
     if why_sent:
-        return WarningNote(
+        return Topic.MODULE_STATE.warning(
             f"model.local_tensors matches the trained parameters {list_names(names)}, which are still aggregated, as "
             f"{why_sent}"
         )
@@ -92,7 +92,9 @@ def trained_local_note(federation: Federation) -> str:
         note += ", which also fill their place in a message and count as its bytes"
     if federation.has_local_tests:
         return note
-    return WarningNote(f"{note}; to score the clients' own models, give each a test set, or set data.client_test")
+    return Topic.MODULE_STATE.warning(
+        f"{note}; to score the clients' own models, give each a test set, or set data.client_test"
+    )
 
 
 def changed_attribute_note(federation: Federation) -> str:
@@ -118,7 +120,7 @@ def initial_statistics_note(federation: Federation) -> str:
     names = [path for path, part in model.skeleton.named_modules() if _has_initial_statistics(part)]
     if not names:
         return ""
-    return WarningNote(
+    return Topic.MODULE_STATE.warning(
         f"the BatchNorm layers {list_names(names)} have their initial statistics and normalise nothing, as "
         f"training.method {federation.experiment.training.method.name!r} runs the model in evaluation mode; start from "
         "trained weights, or use GroupNorm or track_running_stats=False"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.hub import display_name, has_weights
 from fedgen.federation import Federation
@@ -22,7 +22,7 @@ def zero_rate_note(federation: Federation) -> str:
     if zero_round is None:
         return ""
     name = federation.experiment.training.schedule.name
-    return WarningNote(
+    return Topic.UNTRAINED.warning(
         f"training.schedule {name!r} reaches a learning rate of 0 in round {zero_round}, and federation.rounds = "
         f"{rounds}: nothing is trained from then on; let the schedule span the whole run"
     )
@@ -75,7 +75,7 @@ def metric_direction_note(federation: Federation) -> str:
     known_directions = evaluation.evaluator.lower_is_better
     if evaluation.leading in known_directions:  # the metric that chooses the best round
         return ""
-    return WarningNote(
+    return Topic.METRICS.warning(
         f"training.evaluate does not say in which direction {evaluation.leading!r} is better, so it cannot choose the "
         f'best round; give the function an attribute such as lower_is_better = {{"{evaluation.leading}": False}}'
     )

@@ -14,7 +14,7 @@ from itertools import cycle, islice
 
 import numpy as np
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
 from fedgen.topology.graph import Matrix
@@ -73,7 +73,7 @@ def constant_gain_note(experiment: Experiment) -> str:
     is_exposed = _uses_diffusion(experiment) and _has_robust_rule(experiment) and experiment.byzantine.has_attack
     if not is_exposed or experiment.training.method.params["half_life"]:
         return ""
-    return WarningNote(
+    return Topic.METHOD.warning(
         "exact diffusion with a constant gain adds up the bias of a persistent attack, and can end below plain "
         f"gossip; set training.method.half_life = {ROBUST_HALF_LIFE}"
     )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.federation.diffusion import constant_gain_note
@@ -41,7 +41,7 @@ def _file_notes(federation: Federation) -> list[str]:
     uses_weights = federation.experiment.gossip.mixing == "given"
     notes = [f"gossip.topology.path: {remark}" for remark in remarks if remark != UNUSED_WEIGHTS_REMARK]
     if UNUSED_WEIGHTS_REMARK in remarks and not uses_weights:
-        notes.append(WarningNote(f"gossip.topology.path: {UNUSED_WEIGHTS_REMARK}"))
+        notes.append(Topic.TOPOLOGY.warning(f"gossip.topology.path: {UNUSED_WEIGHTS_REMARK}"))
     return notes
 
 
@@ -52,7 +52,7 @@ def _names_note(federation: Federation) -> str:
     unmatched = unmatched_nodes(network.contacts(0), network.client_names)
     if not unmatched:
         return ""
-    return WarningNote(
+    return Topic.TOPOLOGY.warning(
         f"gossip.topology has a node {unmatched[0]!r}, and no client has that name, so the sorted nodes stand for the "
         "clients in their order; give the nodes exactly the clients' names to match them by name"
     )
@@ -69,7 +69,9 @@ def _weights_note(federation: Federation) -> str:
         )
     if not network.graph(0).has_weights or isinstance(network.topology, File):  # a file has its own remark
         return ""
-    return WarningNote('the edge weights of gossip.topology are unused; set gossip.mixing = "given" to mix with them')
+    return Topic.TOPOLOGY.warning(
+        'the edge weights of gossip.topology are unused; set gossip.mixing = "given" to mix with them'
+    )
 
 
 def _hub_note(federation: Federation) -> str:
@@ -100,7 +102,7 @@ def _equal_start_note(federation: Federation) -> str:
         return ""
     if not torch.equal(model.initial(federation.streams, 0), model.initial(federation.streams, 1)):
         return ""
-    return WarningNote(
+    return Topic.INITIAL_WEIGHTS.warning(
         "all peers start from the same initial weights, although gossip.seed_agreement = false"
         f"{', so variance correction has nothing to restore' if is_corrected else ''}; set it to true, or give a "
         "function that builds the module without seeding torch or loading weights"

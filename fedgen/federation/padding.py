@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.outputs import OutputForm
 from fedgen.contracts.targets import IGNORED, GivenLabels
 from fedgen.federation.watched_calls import WatchedCalls
@@ -55,7 +55,7 @@ def _padding_notes(
         return [note]
     may_have_unknown_padding = form.targets.kind == "tokens" and not has_custom_padding
     if may_have_unknown_padding and _loss_skips_positions(result["loss"], result.get("outputs"), result.get("targets")):
-        warning = WarningNote(
+        warning = Topic.METRICS.warning(
             "metrics of tokens count positions that the loss leaves out; set model.ignored_target to the padding "
             f'token, or return {IGNORED} for it in "targets"'
         )

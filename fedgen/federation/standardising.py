@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from fedgen import registry
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import SettingError
 from fedgen.settings.experiment import Experiment
@@ -26,10 +26,9 @@ def standardise_data(experiment: Experiment, dataset: Dataset) -> Dataset:
     if dataset.is_standardised:
         return dataset.single()
     if dataset.has_images and normalises_itself(experiment):
-        remark = WarningNote(
+        remark = Topic.NO_EFFECT.warning(
             f"data.standardise has no effect, as the pretrained model {experiment.model.name!r} normalises its images "
-            "itself; leave it out",
-            Topic.NO_EFFECT,
+            "itself; leave it out"
         )
         return replace(dataset, remarks=(*dataset.remarks, remark)).single()
     return dataset.standardised()

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.outputs import OutputForm, Scale
 from fedgen.contracts.targets import KINDS, Targets
 from fedgen.custom.bugs import raise_if_bug
@@ -121,7 +121,7 @@ def _refuse_or_warn(
     returns_predictions = any(key in result for key in ("outputs", "targets", "logits"))
     is_wanted = "metrics" in section.model_fields_set or returns_predictions
     text = f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
-    return (WarningNote(text),) if is_wanted else ()
+    return (Topic.METRICS.warning(text),) if is_wanted else ()
 
 
 def _find_form(

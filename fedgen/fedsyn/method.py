@@ -11,7 +11,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts import Block, Broadcast, Inbox, ReportContext, Update
 from fedgen.contracts.method import CLIENT, Traits
 from fedgen.exhibits import ReportItem, Text
@@ -192,7 +192,7 @@ class FedSyn(Generative):
         steps = self._count_typical_steps()
         if not steps or steps >= self.discriminator_steps:
             return super().notes()
-        note = WarningNote(
+        note = Topic.METHOD.warning(
             f"training.method.discriminator_steps = {self.discriminator_steps} acts like {steps}, the local steps of a "
             "typical client, as every round has a generator step; set training.steps to a multiple of it"
         )

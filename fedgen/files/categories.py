@@ -10,7 +10,7 @@ from decimal import Decimal
 import numpy as np
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError
 
 SIGNS = str.maketrans({"\u2010": "-", "\u2011": "-", "\u2212": "-", "\u2018": "'", "\u2019": "'"})
@@ -58,7 +58,9 @@ def note_similar_classes(classes: Iterable[str]) -> Iterator[str]:
     first: dict[str, str] = {}
     for name in classes:
         if any(map(str.isalpha, name)) and (other := first.setdefault(letters(name), name)) != name:
-            yield WarningNote(f"{other!r} and {name!r} are different classes; if they are one, give them the same name")
+            yield Topic.CLASSES.warning(
+                f"{other!r} and {name!r} are different classes; if they are one, give them the same name"
+            )
 
 
 CODE = re.compile("0[0-9]+|[0-9]+[eE][0-9]+")

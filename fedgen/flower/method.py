@@ -15,7 +15,7 @@ from pydantic import AfterValidator, Field
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.contracts.method import Traits
 from fedgen.custom.state_tree import read_tree, write_trees
@@ -83,7 +83,7 @@ class FlowerClients(LocalSgd):
         notes: list[str] = []
         if keys := unmentioned_keys(flatten_config(self.run_config), self.app):
             notes.append(
-                WarningNote(
+                Topic.ARGUMENTS.warning(
                     f"the ClientApp's code does not mention {', '.join(keys)} of training.method.run_config; what a "
                     f"ServerApp would send belongs in training.method.config, and {whole}"
                 )
@@ -94,7 +94,7 @@ class FlowerClients(LocalSgd):
         buffers = [name for name, buffer in module.named_buffers() if buffer.is_floating_point()]
         if constants := [name for name in buffers if name in module.state_dict() and name not in self.layout.shapes]:
             notes.append(
-                WarningNote(
+                Topic.MODULE_STATE.warning(
                     f"changes that the ClientApp makes to the buffers {', '.join(constants[:5])} are discarded; to "
                     "aggregate them, list their names in an attribute `statistics` of their module"
                 )

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.generative.bounds import output_range
 from fedgen.generative.gan import RANGES, Gan, Output
@@ -21,7 +21,7 @@ def network_notes(gan: Gan, x: Tensor) -> Iterator[str]:
     if isinstance(gan.generator, PlainGenerator):
         yield from _range_notes(_generator_range(gan), x)
         if gan.design.classes > 1 and not gan.conditional:
-            yield WarningNote(
+            yield Topic.GAN.warning(
                 "model.generator and model.discriminator do not both take labels, so a sample need not belong to the "
                 "class of its label, and TSTR accuracies mean nothing; for a conditional GAN, write forward(z, y) and "
                 "forward(x, y)"
@@ -29,12 +29,12 @@ def network_notes(gan: Gan, x: Tensor) -> Iterator[str]:
         return
     output = gan.design.form.output
     if output != "linear" and (own := _generator_range(gan)) != "linear":
-        yield WarningNote(
+        yield Topic.GAN.warning(
             f"the generator of model.networks ends in a {ACTIVATIONS[own]}, and model.output = {output!r} adds a "
             f'{ACTIVATIONS[output]}, which narrows the range of its samples; set model.output = "linear"'
         )
     if _gives_probabilities(gan):
-        yield WarningNote(
+        yield Topic.GAN.warning(
             "the discriminator of model.networks ends in a sigmoid, and its probability is taken for a logit, which "
             "spoils training; remove the sigmoid, or pass ordinary modules as model.generator and model.discriminator"
         )
@@ -44,7 +44,7 @@ def _range_notes(output: Output, x: Tensor) -> Iterator[str]:
     low, high = RANGES.get(output, (-torch.inf, torch.inf))
     least, greatest = float(x.min()), float(x.max())
     if least < low - 1e-6 or greatest > high + 1e-6:
-        yield WarningNote(
+        yield Topic.GAN.warning(
             f"model.generator ends in a {ACTIVATIONS[output]}, so its samples lie in {low:g} .. {high:g}, and those of "
             f"the data reach {least:.3g} .. {greatest:.3g}; scale the data to that range, or remove the activation"
         )

@@ -17,7 +17,7 @@ from pydantic import Field
 from fedgen.aggregation.rule_traits import is_robust
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts import RunInfo
 from fedgen.contracts.targets import TargetKind
 from fedgen.custom.bugs import raise_if_bug
@@ -223,7 +223,7 @@ class GgeurParameters(MethodWrapper):
         consequence = "no samples of them are generated"
         if self.start != "none":
             consequence += ", and the closed-form head never predicts them"
-        return WarningNote(
+        return Topic.METHOD.warning(
             f"training.wrappers 'ggeur': {withheld}; they are withheld, so {consequence}; "
             "lower minimum_count, which reveals more of single samples, or data.clients"
         )
@@ -235,11 +235,11 @@ class GgeurParameters(MethodWrapper):
         is_surely_nonlinear = is_linear is False
         samples_come_from_encoder = self.run_info.embedded
         if self._has_frozen_layers and not is_surely_linear and not samples_come_from_encoder:
-            return WarningNote(
+            return Topic.METHOD.warning(
                 f"training.wrappers 'ggeur' models the raw samples, not the head's inputs; {ENCODER_ADVICE}"
             )
         if self.start != "none" and is_surely_nonlinear:
-            return WarningNote(
+            return Topic.METHOD.warning(
                 f"training.wrappers 'ggeur': start = {self.start!r} fits a linear model to the samples, and the model "
                 "has other layers that change its predictions; pass those before the head as data.encoder, or set "
                 "start = 'none'"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from fedgen.basics.json_types import Table
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError
 from fedgen.files.keys import ABSENT, drop, get, put
 from fedgen.old_names import RENAMED_KEYS, warn
@@ -44,7 +44,7 @@ class OldKeys:
     def notes(self) -> Iterator[str]:
         for old in self.keys:
             advice = " and has no effect in this mode; leave it out" if old in self.idle else "; write it there"
-            yield WarningNote(f"{old} is now {MOVED[old]}{advice}")
+            yield Topic.LEGACY.warning(f"{old} is now {MOVED[old]}{advice}")
 
     def named(self, line: str) -> str:
         """A complaint that begins with a new key, with the old one that was written."""

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.exhibits import Table
 from fedgen.files.delimited import csv_lines
 from fedgen.parameters import Tensors
@@ -54,7 +54,7 @@ def warn_near_limit(session: Session, method: Spsa, state: Tensors) -> None:
     weights = model[session.federation.method.layout.parameters]
     warning = method.describe_near_limit(weights, Grid(float(state["unit"])))
     if warning:
-        session.journal.event("note", session.run_state.round, reason=WarningNote(warning))
+        session.journal.event("note", session.run_state.round, reason=Topic.METHOD.warning(warning))
 
 
 def _tabulate_busiest_links(links: list[LinkTraffic], steps: int) -> Table:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -86,7 +86,7 @@ def describe_rounding_noise(federation: Federation, shared: None, item: None) ->
     finding = "no derivative could be told from rounding noise"
     if estimate.ratio < inf:
         finding = f"rounding noise was {estimate.ratio:.1f} times as large as the derivatives"
-    return WarningNote(
+    return Topic.METHOD.warning(
         f"training.method.eps = {method.eps:g}: in a trial on the first client's samples, {finding}, so that SPSA will "
         f"learn slowly or not at all; raise eps or training.batch_size{precision}"
     )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fedgen import registry
 from fedgen.basics.amounts import note_unused
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.data.client_files import KEY, client_paths
 from fedgen.data.images import visible
@@ -115,7 +115,7 @@ def _note_repeated_rows(table: CellTable, owner: str, ignore: Collection[str]) -
     for (one, other), count in shared.most_common(1):
         by_chance = chance * rows[one].total() * rows[other].total()
         if count >= FEWEST_REPEATED and (count > 3 * by_chance or rows[one] == rows[other]):
-            yield WarningNote(
+            yield Topic.DUPLICATES.warning(
                 f"the files of the clients {one!r} and {other!r} have {count:,} rows in common; if one is a copy or "
                 "a merged table, remove it, as these rows count twice and may be in both the training and the test set"
             )

@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.targets import owner_indices
 from fedgen.data.test_part import draw_test_mask
@@ -46,7 +46,7 @@ def dataset_of(
 ) -> Dataset:
     """Build the data set from encoded rows and the mask test[s]. `total` is the number of rows in the file."""
     table = rows.table
-    remarks = [WarningNote(f"{settings.path}: {remark}") for remark in (*lost, *table.warnings, *rows.remarks)]
+    remarks = [Topic.TABLE.warning(f"{settings.path}: {remark}") for remark in (*lost, *table.warnings, *rows.remarks)]
     clients, client = ((), None) if roles.client is None else encode_names(_owners(table, roles.client, settings, test))
     known = partition_columns(table, roles, ~test)  # before x is copied, as it needs memory for a while
     return Dataset(

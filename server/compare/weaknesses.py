@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.runs import Run
 from fedgen.server.words import join_words, upper_first
 
-SHARED_WEIGHTS = WarningNote(
+SHARED_WEIGHTS = Topic.INITIAL_WEIGHTS.warning(
     "the seeds share their initial weights, so the spread may be too small; to vary them, pass as model.name a class "
     "or function that draws new weights, instead of an instance"
 )

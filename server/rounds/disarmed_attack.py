@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.federation.byzantine_bound import byzantine_exposure
 from fedgen.parameters import Array
 from fedgen.server.rounds.session import Session
@@ -47,4 +47,4 @@ def _warn_once(session: Session, honest: int, byzantine: int) -> None:
         session.was_attack_disarmed = True
         name = session.federation.experiment.byzantine.attack.name
         text = f"byzantine.attack {name!r} could not act at least once, so the result understates it: {reason}"
-        session.journal.event("note", session.run_state.round, reason=WarningNote(text, Topic.DISARMED))
+        session.journal.event("note", session.run_state.round, reason=Topic.DISARMED.warning(text))

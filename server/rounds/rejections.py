@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 from fedgen.basics.json_types import Table
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.server.store.journal import read_events
 from fedgen.server.words import clip_text, format_count, members_of, round_name
@@ -48,7 +48,7 @@ def describe_rejections(federation: Federation, folder: Path, records: Sequence[
     updates_were = format_count(count, f"update{whose} was", f"updates{whose} were")
     first_case = _describe_first_case(federation, folder, member=members.removesuffix("s"))
     remedy = "if they are too large or not finite, lower the learning rate and check the data"
-    return WarningNote(f"{updates_were} rejected{first_case}; {remedy}", Topic.REJECTED)
+    return Topic.REJECTED.warning(f"{updates_were} rejected{first_case}; {remedy}")
 
 
 def _describe_first_case(federation: Federation, folder: Path, member: str) -> str:
@@ -72,10 +72,9 @@ def describe_limited_attackers(federation: Federation, folder: Path, records: Se
     if not rejected_updates:
         return ""
     updates = format_count(len(rejected_updates), "update")
-    return WarningNote(
+    return Topic.LIMITED.warning(
         f"aggregation.norm_limit acted as a defence, and rejected {updates} of attackers; raise it to test the "
-        "rule alone",
-        Topic.LIMITED,
+        "rule alone"
     )
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import isfinite, isnan
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.federation import Federation
 from fedgen.server.rounds.session import Session
@@ -64,7 +64,7 @@ def _select_means(names: list[str]) -> list[str]:
 def note_undefined(session: Session, names: Iterable[str], explanation: str) -> None:
     """Warn once of each of these metrics. `explanation` ends the sentence, as `FOR_SOME_BATCHES` does."""
     for name in names:
-        warning = WarningNote(f"the {in_words(name)} is {explanation}")
+        warning = Topic.METRICS.warning(f"the {in_words(name)} is {explanation}")
         if warning not in session.noted_undefined:
             session.noted_undefined.add(warning)
             session.journal.event("note", None, reason=warning)

@@ -11,7 +11,7 @@ from math import ceil
 from typing import Literal
 
 from fedgen import registry
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.gpu_trial import custom_model_keys
@@ -121,7 +121,7 @@ def idle_gpu_notes(experiment: Experiment) -> list[str]:
     if experiment.training.device != "cpu" or "device" in experiment.training.model_fields_set or not gpus():
         return []
     return [
-        WarningNote(
+        Topic.IDLE_GPU.warning(
             'this machine has a GPU, but the default training.device = "cpu" trains on the CPU, also a module that is '
             'on a GPU; set training.device = "cuda" to use it'
         )

@@ -8,7 +8,7 @@ from math import isfinite, sqrt
 import torch
 from torch import Tensor
 
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.basics.verdict import Verdict
 from fedgen.contracts.dataset import Dataset
 from fedgen.evaluation.constant import class_counts, constant_scores
@@ -56,7 +56,7 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
         return ""  # its samples have no labels from which a classifier could learn
     if defeat := describe_gaussian_defeat(metrics):
         remedy = better_generator(federation.experiment.model_dump(), federation.dataset.input_shape)
-        return WarningNote(f"{defeat}; {remedy}", Topic.WEAK_GENERATOR)
+        return Topic.WEAK_GENERATOR.warning(f"{defeat}; {remedy}")
     if federation.alternates and len(federation.dataset.classes) == 1:  # a GAN on samples without labels
         return ""
     y, is_personalised = federation.dataset.test_y, PERSONALISED in metrics and not federation.run_info.cross_silo
@@ -78,7 +78,7 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
     if verdict is None or verdict.holds:
         return ""
     if verdict.untested:
-        return WarningNote(
+        return Topic.METRICS.warning(
             f"whether the model has learned anything could not be tested: {verdict.reason}; add more varied "
             "test samples"
         )
@@ -89,7 +89,7 @@ def compare_with_baseline(federation: Federation, records: Sequence[RoundRecord]
         scored,
         cause or _likely_cause(federation, records),
     ]
-    return WarningNote("; ".join(filter(None, parts)), Topic.NOT_LEARNED)
+    return Topic.NOT_LEARNED.warning("; ".join(filter(None, parts)))
 
 
 def _local_test_targets(federation: Federation) -> Tensor:

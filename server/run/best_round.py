@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.clients.evaluate import state_of
 from fedgen.contracts.generators import GeneratorState
 from fedgen.contracts.method import CLIENT
@@ -141,7 +141,7 @@ class BestModel:
             f"the last round has a better {metric_words(lead.by)} than {BEST}, which is chosen only among the "
             f"scheduled evaluations; use the final model, {MODEL}"
         )
-        return [WarningNote(text)]
+        return [Topic.SAVED_MODEL.warning(text)]
 
     def among(self, records: Iterable[RoundRecord]) -> Best | None:
         if self._lead is None:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.data.sample_order import packed_lists
 from fedgen.diagnostics.notes import notes
 from fedgen.diagnostics.order_notes import sample_order_note
@@ -104,7 +104,7 @@ class Deployment:
     @without_compilation()
     def notes(self, federation: Federation, of_data: bool = True) -> list[str]:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
-        problems = (WarningNote(problem.message) for problem in problems_with_earlier_runs(federation))
+        problems = (Topic.EARLIER_RUN.warning(problem.message) for problem in problems_with_earlier_runs(federation))
         about_gpus = filter(None, [federation.probe.gpu_note, *idle_gpu_notes(federation.unresolved)])
         return [*problems, *notes(federation, of_data), *filter(None, [sample_order_note(federation)]), *about_gpus]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import isfinite, log
 
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.evaluation.torch_losses import CROSS_ENTROPY_LOSSES, TorchLoss
 from fedgen.federation import Federation
 from fedgen.federation.measures import find_measure
@@ -38,7 +38,7 @@ def describe_divergence(federation: Federation, records: Sequence[RoundRecord], 
         given = (initial or {}).get("loss")
         has_gradients = federation.method_traits.gradients
         finding = _with_gradients(federation, records, given) if has_gradients else _without_gradients(records, given)
-    return WarningNote(f"{finding}; {_remedy(federation)}", Topic.DIVERGED) if finding else ""
+    return Topic.DIVERGED.warning(f"{finding}; {_remedy(federation)}") if finding else ""
 
 
 def _remedy(federation: Federation) -> str:

@@ -88,7 +88,9 @@ def closing_remarks(
     failed = {event for event, verdict in verdicts.items() if verdict.fails}
     if "collapsed" in failed and not degrades:
         remarks.append(
-            WarningNote(f"the generator has collapsed, or is not trained yet: {verdicts['collapsed'].reason}")
+            Topic.WEAK_GENERATOR.warning(
+                f"the generator has collapsed, or is not trained yet: {verdicts['collapsed'].reason}"
+            )
         )
     if divergence := describe_divergence(federation, records, initial):
         remark = compare_with_baseline(federation, records, divergence) if federation.method_traits.gradients else ""
@@ -298,7 +300,9 @@ def try_report(folder: Path, observers: Observers) -> Path | None:
         raise
     except Exception as error:
         raise_unless_custom()
-        observers.note(WarningNote(f"the report could not be written ({error}); try `fedgen report {folder}`"))
+        observers.note(
+            Topic.REPORTING.warning(f"the report could not be written ({error}); try `fedgen report {folder}`")
+        )
         return None
 
 

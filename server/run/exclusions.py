@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 
 from fedgen.basics.json_types import Table
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.server.store.journal import read_events
 from fedgen.server.words import join_words
@@ -43,15 +43,14 @@ def exclusion_note(federation: Federation, folder: Path) -> str:
     else:
         whom = f"honest clients, so the model has learned less from their data: {join_words(often)}"
     if only_filter:
-        return WarningNote(
+        return Topic.EXCLUDED.warning(
             f"'rare_inputs' excluded {whom}. Unusual inputs or rare classes can cause this, so compare with a run "
-            "without this filter",
-            Topic.EXCLUDED,
+            "without this filter"
         )
     cause = "Unusual data can cause this, so compare with another aggregation.rule"
     if federation.experiment.training.steps is None:
         cause = "Unusual data or many local steps can cause this; training.steps gives all clients the same number"
-    return WarningNote(f"the aggregation rule excluded {whom}. {cause}", Topic.EXCLUDED)
+    return Topic.EXCLUDED.warning(f"the aggregation rule excluded {whom}. {cause}")
 
 
 def _honest_senders(federation: Federation, event: Table, only_filter: bool) -> Iterator[tuple[str, bool]]:

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import raise_if_bug, raise_unless_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, StopRequested
@@ -58,7 +58,7 @@ class FinalEvaluation:
             f"the metrics were measured {after_rounds(evaluated[-1] + 1)}, and do not describe the "
             f"saved model, which has had {result.rounds:,}; finish the run to evaluate its model"
         )
-        return replace(result, warnings=(*result.warnings, WarningNote(text)))
+        return replace(result, warnings=(*result.warnings, Topic.SAVED_MODEL.warning(text)))
 
     def run(self, scorer: Scorer, loop: Loop, run_state: RunState, journal: Journal) -> None:
         """Evaluate as much as possible. An error becomes the `obstacle`, as it must not change how the run ended."""

@@ -133,7 +133,7 @@ def _with_mismatch(result: Result, mismatch: str, journal: Journal) -> Result:
     """Warn if `model()` differs from what was evaluated. That degrades a completed run."""
     if not mismatch:
         return result
-    warning = WarningNote(mismatch)
+    warning = Topic.SAVED_MODEL.warning(mismatch)
     journal.event(MISMATCH, reason=warning)
     journal.flush()
     result = replace(result, warnings=(*result.warnings, warning))
@@ -172,7 +172,7 @@ def _result(recovery: Recovery, run_state: RunState, state: State, message: str)
     initial = read_initial_metrics(recovery.folder)
     warnings = [*logged_warnings(recovery.folder)]
     if state == "degraded":
-        warnings.append(WarningNote(message, Topic.DEGRADED))
+        warnings.append(Topic.DEGRADED.warning(message))
     if state in ("completed", "degraded") and records:
         rejections = describe_rejections(recovery.federation, recovery.folder, records)
         limited = describe_limited_attackers(recovery.federation, recovery.folder, records)

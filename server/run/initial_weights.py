@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedgen.basics.json_types import Table
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom import objects
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.fingerprint import fingerprint
@@ -131,7 +131,7 @@ def finished_error(folder: Path, keys: Iterable[str] = ("model",)) -> SettingErr
 
 def substitution_warning(has_checkpoint: bool) -> WarningNote:
     effect = "The checkpoint replaces them" if has_checkpoint else "It has no checkpoint, so it starts again from these"
-    return WarningNote(
+    return Topic.INITIAL_WEIGHTS.warning(
         f"the module has other initial weights than when this run began. {effect}. To make runs repeatable, "
         f"{SEED_ADVICE}"
     )

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from fedgen import registry
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.conformity import conforming
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception, trace_in
@@ -208,7 +208,7 @@ class Observers:
         self._observers = [other for other in self._observers if other is not observer]
         why = str(error) if isinstance(error, FedgenError) else format_exception(error)
         finding = f"{type(observer).__qualname__} is dropped, and the run continues without it: {why}"
-        reason = WarningNote(f"{finding}; read the later rounds from result.records or metrics.jsonl")
+        reason = Topic.REPORTING.warning(f"{finding}; read the later rounds from result.records or metrics.jsonl")
         self._journal.event("observer_dropped", observer=_name(observer), reason=reason)
         self.warn(reason)
         self._waiting.append(partial(_pass_note, reason))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.diagnostics.state_notes import list_names
 from fedgen.federation import Federation
@@ -49,7 +49,7 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
         names = unused
     if not names:
         return ""
-    return WarningNote(f"the trained tensors {list_names(names)} never changed; {remedy}", Topic.UNCHANGED)
+    return Topic.UNCHANGED.warning(f"the trained tensors {list_names(names)} never changed; {remedy}")
 
 
 def _is_comparable(federation: Federation) -> bool:

@@ -7,7 +7,7 @@ import time
 import warnings
 from typing import TextIO
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.server.screen.panels import ScriptPanel
 from fedgen.server.screen.run_view import LiveView, PlainView, terminal_console
 from fedgen.server.screen.study_view import EVERY_S, SUCCESSFUL_STATES, LiveStudyView, PlainStudyView, StudyView
@@ -63,7 +63,7 @@ class ScriptStudyView(StudyView):
 
     def on_run_ended(self, name: str, state: str, metric: str, message: str) -> None:
         if state in ("failed", "refused"):
-            log_warning(WarningNote(f"{name}: {state}, {message}"))
+            log_warning(Topic.FAILED.warning(f"{name}: {state}, {message}"))
 
     def note(self, text: str) -> None:
         pass

@@ -62,7 +62,7 @@ def _migrate(folder: Path, result: Mapping[str, Any]) -> Iterator[WarningNote]:
     for event in events_with(folder, b" no effect"):
         reason = str(event.get("reason"))
         if event.get("event") == "note" and (subject := re.match("(.*) ha(?:s|ve) no effect", reason)):
-            yield WarningNote(reason, Topic.NO_EFFECT, re.findall(r"\b[a-z_]+\.[a-z_]+(?= =)", subject[1]))
+            yield Topic.NO_EFFECT.warning(reason, re.findall(r"\b[a-z_]+\.[a-z_]+(?= =)", subject[1]))
     for topic, pattern in OLD_MESSAGES.items():
         if found := re.search(pattern, str(result.get("message"))):
             yield WarningNote(found[0], topic)

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from flwr.app import Array, Context, Message, RecordDict
 
-from fedgen.basics.notes import Topic, WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts import Broadcast
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
@@ -299,10 +299,9 @@ class RoundRecorder:
         if self._screening.is_attack_idle:
             rounds = format_count(self._session.run_state.round, "round")
             self._control.note(
-                WarningNote(
+                Topic.DISARMED.warning(
                     f"the attack has no effect: no Byzantine client trained in an attacked one of the app's {rounds}; "
-                    "lower byzantine.start, or raise byzantine.clients",
-                    Topic.DISARMED,
+                    "lower byzantine.start, or raise byzantine.clients"
                 ),
                 about="attack",
             )

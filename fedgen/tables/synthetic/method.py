@@ -13,7 +13,7 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.basics.lazy import lazy_property
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.contracts import Block, Broadcast, Inbox, Method, PrivacyCost, ReportContext, RunInfo, Update
 from fedgen.contracts.method import EvalData, Evaluator, Traits
 from fedgen.contracts.targets import TargetKind
@@ -121,7 +121,7 @@ class Marginals(Method):
         which = f"those weaker than {hidden:.1f} (1 is the strongest)" if hidden < 0.95 else "nearly all"
         needed = 100 * ceil(rows * hidden / WEAKEST / 100)
         return (
-            WarningNote(
+            Topic.METHOD.warning(
                 f"{rows:,} training rows are few for epsilon = {self.epsilon:g}: noise hides relations of columns "
                 f"other than the label, {which}; train on about {needed:,} rows, or take a larger epsilon or "
                 "fewer columns"

@@ -50,17 +50,16 @@ def sending_notes(snapshot: ProjectSnapshot) -> Iterator[str]:
         )
     too_large = [name for name, reason in snapshot.left_out.items() if reason == TOO_LARGE]
     if too_large:
-        yield WarningNote(
+        yield Topic.PROJECT.warning(
             f"{NOTE_PREFIX}a size limit leaves out {_listed(too_large)}; if workers read these, put them on every node "
-            "at the same path, or name them in runtime.send",
-            Topic.PROJECT,
+            "at the same path, or name them in runtime.send"
         )
 
 
 def changed_file_warnings(snapshot: ProjectSnapshot) -> Iterator[WarningNote]:
     """On the driver's machine, name the input files that differ from a study's snapshot."""
     for path in changed_inputs(snapshot.files):
-        yield WarningNote(
+        yield Topic.CHANGED_INPUT.warning(
             f"{_listed([path])} has changed since the study began, so its runs may have read different versions; "
             "if they read it, repeat the study in a new folder"
         )
@@ -73,7 +72,7 @@ def lost_files_warning(written: Iterable[Path], named: set[str]) -> str:
     named.update(patterns.values())
     if not paths:
         return ""
-    return WarningNote(
+    return Topic.LOST_FILES.warning(
         f"workers wrote {_listed(paths)} into a temporary copy of your project, so all such files will be lost; write "
         "to an absolute path on a disk that the nodes share"
     )

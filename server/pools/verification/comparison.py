@@ -149,10 +149,9 @@ class Verification:
         if "seed" in differences and "loss" not in differences:  # the loss is measured before `fit`
             return f"{UNVERIFIED}: your code seeds torch differently in each process"
         if differences and here.machine != there.machine and _may_be_chance(here, there, differences):
-            return WarningNote(
+            return Topic.PROJECT.warning(
                 f"a worker's {differences[0]} differs from your program's, perhaps only as its machine draws other "
-                'random numbers; if the results look wrong, compare them with runtime.backend = "serial"',
-                Topic.PROJECT,
+                'random numbers; if the results look wrong, compare them with runtime.backend = "serial"'
             )
         if differences:
             raise _refusal(f"its {differences[0]} differs", project)
