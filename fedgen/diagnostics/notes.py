@@ -13,6 +13,7 @@ from fedgen.diagnostics import bound_notes, cohort_note, data_notes, robustness_
 from fedgen.diagnostics.finetuning_notes import finetuning_notes
 from fedgen.diagnostics.function_notes import function_notes
 from fedgen.diagnostics.module_notes import module_notes
+from fedgen.diagnostics.order_notes import sample_order_note
 from fedgen.federation import Federation
 from fedgen.federation.gossip_notes import gossip_notes
 from fedgen.federation.output_trial import output_notes
@@ -45,6 +46,7 @@ GENERAL_CHECKS: tuple[Check, ...] = (
 
 TRAINING_SAMPLE_CHECKS: tuple[Check, ...] = (
     split_notes.index_lists_note,
+    sample_order_note,
     split_notes.pooled_note,
     split_notes.random_test_note,
     data_notes.single_class_note,

@@ -7,12 +7,13 @@ The user's function returns {name: number} for a whole set of samples. It may *d
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import inf, nan
+from contextlib import suppress
+from math import inf, isclose, nan
 
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.lazy_samples import on_device
+from fedgen.basics.lazy_samples import on_device, subset
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.method import EvalData, Evaluator
 from fedgen.custom.cuda_redirection import cuda_as_host
@@ -22,6 +23,7 @@ from fedgen.custom.wrapped_functions import declared_by
 from fedgen.errors import FedgenError, SettingError, suggest
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.scalars import SetScalar, find_direction
+from fedgen.evaluation.units import Units
 from fedgen.federation.components import Components
 from fedgen.federation.custom_training import load_function
 from fedgen.machine.compilation import without_compilation
@@ -29,6 +31,8 @@ from fedgen.machine.device import HOST
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
 from fedgen.training.evaluate import KEY, EvaluateContext, EvaluateFunction
+
+SAMPLES_FOR_UNIT = 50
 
 
 class CustomEvaluation:
@@ -45,6 +49,7 @@ class CustomEvaluation:
         measures: The reported metrics, which are all other keys.
         leading: The metric that is shown first and chooses the best round.
         evaluator: Evaluates a state with the function.
+        ignores_loader, units: Whether it read no sample, and the units of its metrics, if it was tried in this process.
     """
 
     def __init__(self, components: Components, dataset: Dataset, known_names: tuple[str, ...] | None = None) -> None:
@@ -54,9 +59,14 @@ class CustomEvaluation:
         self._model = components.learner.model
         self._function = EvaluateFunction(criterion_on(function, self._model.device), self._model, training.batch_size)
         self.weight: str | None = declared_by(function, "weight", None)
+        self.ignores_loader = False
+        self.units = Units()
         if known_names is None:
-            self.names = tuple(self._try_initial_model(components, dataset))
+            result = self._try_initial_model(components, dataset)
+            self.names = tuple(result)
             _check_declarations(function, self.names)
+            self.ignores_loader = not self._function.has_read_loader
+            self.units = self._find_units(components, dataset, result)
         else:
             self.names = known_names
 
@@ -68,7 +78,9 @@ class CustomEvaluation:
         self.leading: str = declared_by(function, "leading", _default_leading_metric(list(self.measures)))
 
     @without_compilation()
-    def _try_initial_model(self, components: Components, dataset: Dataset) -> Mapping[str, float]:
+    def _try_initial_model(
+        self, components: Components, dataset: Dataset, part: slice | None = None
+    ) -> Mapping[str, float]:
         device = self._model.device
         training = components.experiment.training
         if components.method.layout != self._model.layout:
@@ -77,7 +89,8 @@ class CustomEvaluation:
                 "`evaluate` or `state_evaluator` in the method instead"
             )
         state = {"model": self._model.initial(components.streams, 0)}
-        eval_data = EvalData(dataset.x, dataset.y, on_device(dataset.test_x, device), dataset.test_y.to(device))
+        x, y = (each if part is None else subset(each, part) for each in (dataset.test_x, dataset.test_y))
+        eval_data = EvalData(dataset.x, dataset.y, on_device(x, device), y.to(device))
         try:
             with cuda_as_host(training.on_gpu and device == HOST):  # x.cuda() then works without a GPU
                 return self._evaluate_state(state, eval_data)
@@ -85,6 +98,23 @@ class CustomEvaluation:
             raise SettingError(str(error)) from error
         except Exception as error:
             raise SettingError(f"{KEY} failed on the initial model ({format_exception(error)})") from error
+
+    def _find_units(self, components: Components, dataset: Dataset, result: Mapping[str, float]) -> Units:
+        """Return the units of the function's metrics, given its result for the initial model.
+
+        With many classes, an accuracy in per cent may be below 1. If a value could be that, the function also gets
+        small parts of the test set, in which a single correct sample gives 2 %, until one decides.
+        """
+        samples = len(dataset.test_y)
+        units = Units().after(result)
+        undecided = {name for name, value in result.items() if _may_be_small_percentage(name, value, samples)}
+        with suppress(SettingError):  # the function may need whole sets
+            for first in range(0, samples if undecided and not self.ignores_loader else 0, SAMPLES_FOR_UNIT):
+                of_part = self._try_initial_model(components, dataset, slice(first, first + SAMPLES_FOR_UNIT))
+                units = units.after(of_part)
+                if not (undecided := {name for name in undecided if of_part.get(name) == 0}):
+                    break
+        return units
 
     def _evaluate_state(self, state: Tensors, eval_data: EvalData) -> Mapping[str, float]:
         """Call the function with a new module, so that nothing that it caches or changes reaches another call."""
@@ -129,6 +159,12 @@ class CustomEvaluation:
         if not 0 <= weight < inf:
             raise FedgenError(f"{KEY} returned the weight {self.weight!r} = {weight}; it must be 0 or more")
         return weight
+
+
+def _may_be_small_percentage(name: str, value: float, samples: int) -> bool:
+    """Return whether a value up to 1 is a whole number of these samples in per cent."""
+    count = value * samples / 100
+    return MetricName.of(name).is_share and 0 < value <= 1 and isclose(count, round(count), rel_tol=1e-4)
 
 
 def _default_leading_metric(names: list[str]) -> str:

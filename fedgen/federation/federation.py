@@ -37,6 +37,7 @@ from fedgen.data.embeddings import EncodedInputReader, is_fitted
 from fedgen.data.feature_skew import FeatureSkew, skewed
 from fedgen.data.poisoned_samples import SamplePoisoning
 from fedgen.errors import ErrorCollector
+from fedgen.evaluation.units import Units
 from fedgen.federation.adaptation import ATTACKERS_SAMPLES, Adaptation, adapt_attack
 from fedgen.federation.checks import check_targets
 from fedgen.federation.client_split import ClientSplit, build_feature_skew, divide_dataset
@@ -301,6 +302,11 @@ class Federation(Components):
     def leading_measure(self) -> str:
         """The metric that `training.evaluate` puts first, or ""."""
         return self.custom_evaluation.leading if self.custom_evaluation else ""
+
+    @property
+    def units(self) -> Units:
+        """The units of the metrics, as far as they are known before the first round."""
+        return self.custom_evaluation.units if self.custom_evaluation else Units()
 
     @lazy_property
     def evaluations(self) -> list[Evaluation]:

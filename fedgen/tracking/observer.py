@@ -37,6 +37,7 @@ class Plan:
         round_s: The estimated seconds per round, from a trial of a few steps; 0 if unknown.
         usage: Returns this process's totals by Ray worker, and its time outside rounds. Any thread may call it.
         leading: The metric that `training.evaluate` puts first; empty without that function.
+        in_per_cent: The metrics that a trial of that function has found to be in per cent, and not fractions.
     """
 
     experiment: Experiment
@@ -52,6 +53,7 @@ class Plan:
     round_s: float = 0.0
     usage: Callable[[], ClusterUsage] = field(default=ClusterUsage, repr=False, compare=False)
     leading: str = ""
+    in_per_cent: frozenset[str] = frozenset()
 
     @property
     def title(self) -> str:

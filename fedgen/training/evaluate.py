@@ -46,6 +46,7 @@ class HeldOutDataset(torch.utils.data.Dataset[Any]):
         self._y = y.cpu()
         self._positions = torch.arange(len(y))
         self._make_sample = model.sample_maker
+        self.was_read = False
 
     def __len__(self) -> int:
         return len(self._y)
@@ -54,6 +55,7 @@ class HeldOutDataset(torch.utils.data.Dataset[Any]):
         positions = self._positions[index.cpu() if isinstance(index, Tensor) else index]
         if positions.dim():
             return [self[position] for position in positions.tolist()]
+        self.was_read = True
         position = int(positions)
         x = self._x[position : position + 1][0]
         return self._make_sample(x.cpu().clone(), self._y[position].clone())
@@ -67,6 +69,12 @@ class HeldOutLoader:
         self._model = model
         self._x = x
         self._y = y
+        self._was_iterated = False
+
+    @property
+    def was_read(self) -> bool:
+        """Whether a batch, or a sample of `dataset`, has been requested in this process."""
+        return self._was_iterated or ("dataset" in vars(self) and self.dataset.was_read)
 
     @lazy_property
     def dataset(self) -> HeldOutDataset:
@@ -77,6 +85,7 @@ class HeldOutLoader:
         return ceil(len(self._y) / self.batch_size)
 
     def __iter__(self) -> Iterator[Any]:
+        self._was_iterated = True
         model = self._model
         if isinstance(model, TaskModel) and model.task.samples is not None:
             batches = self._x.cpu().split(self.batch_size)
@@ -86,19 +95,22 @@ class HeldOutLoader:
             yield model.batch_of(self._x[batch].clone(), self._y[batch].clone())
 
 
-@dataclass(frozen=True)
+@dataclass
 class EvaluateFunction:
     """Calls function(module, loader, context) in evaluation mode, without gradients, and always with one seed."""
 
     function: Callable[[nn.Module, HeldOutLoader, EvaluateContext], object]
     model: Model
     batch_size: int
+    has_read_loader: bool = False
 
     def __call__(self, module: nn.Module, x: Tensor, y: Tensor, context: EvaluateContext) -> dict[str, float]:
         loader = HeldOutLoader(self.model, x, y, self.batch_size)
         with own_global_generators(), torch.no_grad():
             seed_global_generators(self.model.seed)
-            return _as_numbers(self.function(module.eval(), loader, context))
+            returned = self.function(module.eval(), loader, context)
+        self.has_read_loader |= loader.was_read
+        return _as_numbers(returned)
 
 
 def _as_numbers(returned: object) -> dict[str, float]:

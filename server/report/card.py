@@ -15,6 +15,7 @@ from fedgen.server.drawing.curves import Series, by_round
 from fedgen.server.early_stopping import Points
 from fedgen.server.store.file_names import REPORT, RESOLVED, RESULT, STUDY
 from fedgen.server.store.run_folder import resume_command
+from fedgen.server.store.shown_run import with_fractions
 from fedgen.server.store.stored_run import StoredRun, points_of
 from fedgen.server.words import (
     STATE_MARKS,
@@ -96,6 +97,7 @@ def _measured_on(name: str) -> str:
 
 
 def card_of(result: Result) -> Card:
+    result = with_fractions(result)
     metrics = measures(result.metrics)
     name = leading_metric(metrics, result.leading)
     leading = "" if name is None else format_metric(name, metrics[name])

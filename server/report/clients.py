@@ -58,7 +58,7 @@ def client_table(run: RunFolder, most: int) -> ClientTable | None:
             partition.name_of(client),
             *([str(client)] if partition.owners else []),
             *([human_count(partition.samples[client])] if run.used_partition else []),
-            *(_cell(name, measured.get(client, {}).get(name, "")) for name in metrics),
+            *(_cell(run, name, measured.get(client, {}).get(name, "")) for name in metrics),
             *(human_count(times[client]) for times in counts.values()),
             *([_main_classes(partition, client)] if classes else []),
         )
@@ -111,9 +111,9 @@ def _main_classes(partition: StoredPartition, client: int) -> str:
     return ", ".join(f"{name}: {100 * count / counts.sum():.0f} %" for name, count in shares)
 
 
-def _cell(name: str, text: str) -> str:
+def _cell(run: RunFolder, name: str, text: str) -> str:
     value = parse_float(text or "")
-    return "" if value is None else human_metric(name, value)
+    return "" if value is None else human_metric(name, run.units.as_fraction(name, value))
 
 
 Key = TypeVar("Key")

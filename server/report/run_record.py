@@ -16,7 +16,8 @@ from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import EXHIBITS, EXPERIMENT, NETWORK, PARTITION, USAGE
 from fedgen.server.store.journal import read_events
 from fedgen.server.store.old_formats import AUGMENTATION, lines_of_format_0
-from fedgen.server.store.stored_run import LARGEST, Record, StoredRun
+from fedgen.server.store.shown_run import ShownRun
+from fedgen.server.store.stored_run import LARGEST, Record
 from fedgen.server.words import OUTCOMES, after_rounds, finite, format_count, measures, numbers, printable
 from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.usage import ClusterUsage
@@ -69,7 +70,7 @@ GROUPS: Mapping[str, Callable[[RoundRecord], Mapping[str, float | None]]] = {
 """{group: {name: number}} of a round."""
 
 
-class RunFolder(StoredRun):
+class RunFolder(ShownRun):
     """The folder of a finished, running or killed run. Create it with `read`."""
 
     @classmethod

@@ -66,7 +66,8 @@ def _plot_metric(federation: Federation, name: str, values: Tensor, groups: Tens
     if not is_defined.any():
         return None
     members = members_of(federation.experiment.federation.mode)  # "clients" or "peers"
-    scale = 100 if MetricName(name).is_share else 1  # a fraction is shown in percent
+    is_per_cent = federation.units.after({name: float(values[is_defined].max())}).is_per_cent(name)
+    scale = 100 if MetricName(name).is_share and not is_per_cent else 1  # a fraction is shown in per cent
     by_group = {group: values[mask & is_defined] for group, mask in groups.items()}
     curves = tuple(_quantile_curve(group, scale * part) for group, part in by_group.items() if len(part))
     caption = f"Evaluated: {int(is_defined.sum())} of {len(values)}; undefined for the others."

@@ -13,7 +13,6 @@ from fedgen.basics.json_types import Json
 from fedgen.basics.notes import Topic
 from fedgen.data.sample_order import packed_lists
 from fedgen.diagnostics.notes import notes
-from fedgen.diagnostics.order_notes import sample_order_note
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.privacy_setup import check_schema_declared
@@ -106,7 +105,7 @@ class Deployment:
         """Return the notes before the first round, optionally without those that follow from the samples alone."""
         problems = (Topic.EARLIER_RUN.warning(problem.message) for problem in problems_with_earlier_runs(federation))
         about_gpus = filter(None, [federation.probe.gpu_note, *idle_gpu_notes(federation.unresolved)])
-        return [*problems, *notes(federation, of_data), *filter(None, [sample_order_note(federation)]), *about_gpus]
+        return [*problems, *notes(federation, of_data), *about_gpus]
 
     def notes_after(self, federation: Federation, run_state: RunState) -> Sequence[str]:
         return notes_after(federation, run_state.state, counted_participants(federation, run_state))

@@ -81,6 +81,7 @@ class Opening:
             folder=self.folder,
             directions=directions(self.federation),
             leading=self.federation.leading_measure,
+            in_per_cent=self.federation.units.in_per_cent,
             first_round=first_round,
             earlier=tuple(read_rounds(self.folder)),
             earlier_s=earlier_s,

@@ -47,6 +47,7 @@ from fedgen.server.run.deployment import Deployment
 from fedgen.server.run.ending import note_end
 from fedgen.server.run.exclusions import exclusion_note
 from fedgen.server.run.finish import finish, finish_without_gpu
+from fedgen.server.run.ignored_loader import ignored_loader_note
 from fedgen.server.run.memory_report import with_memory_advice
 from fedgen.server.run.observers import Counted, Observers
 from fedgen.server.run.opening import Opening
@@ -536,12 +537,14 @@ class Runner:
             return
         metrics = score_initial_weights(session)
         if name := leading_metric(metrics, self.federation.leading_measure):
-            reason = f"before training: {format_metric(name, metrics[name])}"
+            value = self.federation.units.after(metrics).as_fraction(name, metrics[name])
+            reason = f"before training: {format_metric(name, value)}"
             self._log_event(session.journal, INITIAL_METRICS, reason, metrics=strict(metrics))
 
     def _log_final_notes(self, run_state: RunState, journal: Journal) -> None:
         self._log_notes(journal, self.deployment.notes_after(self.federation, run_state))
         journal.flush()
+        self._log_notes(journal, [*filter(None, [ignored_loader_note(self.federation, self.folder)])])
         if note := exclusion_note(self.federation, self.folder):
             self._log_event(journal, "note", note)
 

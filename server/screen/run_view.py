@@ -14,6 +14,7 @@ from fedgen.evaluation.metric_names import in_words
 from fedgen.server.screen.panels import OpenPanel, command_panel
 from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
 from fedgen.server.screen.view_base import Clock, ProgressView, Tally, say
+from fedgen.server.store.shown_run import with_fractions
 from fedgen.server.words import (
     OUTCOMES,
     STATE_MARKS,
@@ -157,6 +158,7 @@ def describe_cohort(plan: Plan) -> str:
 
 def end_line(result: Result) -> str:
     """State, metric and message of the ended run, its best round, and the path of its report or folder."""
+    result = with_fractions(result)
     metrics = measures(result.metrics)
     name = leading_metric(metrics, result.leading)
     ended = result.rounds == 0 and result.state in ("completed", "degraded")  # all that it does comes before training

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from dataclasses import asdict
 from typing import ClassVar, TextIO
 
+from fedgen.evaluation.units import Units
 from fedgen.files.progress import reporting_to
 from fedgen.server.early_stopping import Directions, Points, SelectedRound, select_round
 from fedgen.server.words import (
@@ -83,7 +84,7 @@ RECENT_ROUNDS = 50
 
 
 class Tally:
-    """Totals over the records so far; the pace counts only rounds of this process."""
+    """Totals over the records so far; the pace counts only rounds of this process. Accuracies are fractions."""
 
     def __init__(self, clock: Clock = time.monotonic) -> None:
         self.clock = clock
@@ -105,6 +106,7 @@ class Tally:
         self.down = 0
         self.histories: dict[str, Points] = {}
         self.latest: dict[str, float | str | None] = {}
+        self.units = Units()
         self.missing: tuple[str, ...] = ()
         self._failed: list[str] = []
         self.began = self.clock()
@@ -117,6 +119,7 @@ class Tally:
         self.rounds, self._is_open_ended = plan.rounds, plan.is_open_ended
         self.members = members_of(plan.experiment.federation.mode)
         self._empty()
+        self.units = Units(plan.in_per_cent).after(*(record.metrics for record in plan.earlier))
         self.forecast_s = plan.round_s
         self.began -= plan.earlier_s
         for record in plan.earlier:
@@ -152,7 +155,11 @@ class Tally:
             self.total[outcome] += count
         self.up += record.bytes.up
         self.down += record.bytes.down
-        for name, value in measures(record.metrics).items():
+        before, self.units = self.units, self.units.after(record.metrics)
+        for name, history in self.histories.items() if self.units != before else ():
+            if not before.is_per_cent(name):
+                history[:] = [(round, self.units.as_fraction(name, value)) for round, value in history]
+        for name, value in measures(self.units.as_fractions(record.metrics)).items():
             self.latest[name] = value
             if isinstance(value, float):
                 self.histories.setdefault(name, []).append((record.round, value))
