@@ -23,7 +23,7 @@ def undefended_note(federation: Federation) -> str:
     if not is_attacked or not federation.rule.linear or _method_bypasses_rule(federation):
         return ""
     rule = experiment.aggregation.rule.name
-    return f'Byzantine clients attack, and {rule!r} withstands none; aggregation.rule = "auto" is a defence'
+    return f'Byzantine clients attack, and {rule!r} withstands none; for a defence, set aggregation.rule = "auto"'
 
 
 def _method_bypasses_rule(federation: Federation) -> bool:

@@ -39,4 +39,5 @@ def importing_flower() -> Iterator[None]:
         raise SettingError(f"flwr {installed} lacks a name that fedgen needs ({error}); {INSTALL}") from error
     if release > NEWEST and installed not in _warned:
         _warned.add(installed)
-        send_to_logger(f"flwr {installed} is installed, and fedgen is tested with {TESTED}; if it fails, {INSTALL}")
+        finding = f"flwr {installed} is installed, and fedgen is tested with {TESTED}"
+        send_to_logger(f"warning: {finding}; if something fails, {INSTALL}")
