@@ -7,7 +7,7 @@ import inspect
 import re
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, lru_cache, partial
 from importlib import import_module
 from importlib.resources import files
@@ -24,7 +24,7 @@ from fedgen.basics.published_names import ALIASES, advice_for, normalise
 from fedgen.basics.published_names import HUB as HUB
 from fedgen.basics.published_names import is_pretrained as is_pretrained
 from fedgen.custom import objects
-from fedgen.custom.origin import is_custom
+from fedgen.custom.origin import is_custom, is_importable
 from fedgen.custom.paths import convert_declared_paths, declares_path
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError, nearest, suggest
@@ -199,6 +199,13 @@ def places(kind: str) -> Mapping[str, str]:
 def is_registered(kind: str, name: str) -> bool:
     """Return whether a module that is already imported has registered this name."""
     return name in _MEMBERS[kind]
+
+
+def registered_by_user(names: Collection[str]) -> set[str]:
+    """Return "module:name" of the components that code outside fedgen has registered under one of these names."""
+    members = (members[name] for members in _MEMBERS.values() for name in members.keys() & names)
+    custom = (member for member in members if is_custom(member) and hasattr(member, "__qualname__"))
+    return {f"{member.__module__}:{member.__qualname__}" for member in custom if is_importable(member)}
 
 
 def resolve_alias(kind: str, name: str) -> str:

@@ -27,7 +27,7 @@ def states_of(states: Iterable[str]) -> str:
 
 
 def join_words(words: Iterable[str]) -> str:
-    *first, last = words
+    *first, last = [*words] or [""]
     return f"{', '.join(first)} and {last}" if first else last
 
 

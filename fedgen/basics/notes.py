@@ -48,6 +48,7 @@ class Topic(StrEnum):
     NOT_REPEATABLE = "not_repeatable"
     OTHER = "other"
     OUTPUT_KIND = "output_kind"
+    PRIVACY_COST = "privacy_cost"
     PROJECT = "project"
     RANDOM_SPLIT = "random_split"
     REJECTED = "rejected"

@@ -12,6 +12,6 @@
 10. If it raises, `tracebacks` carries the user's own lines to the message, from any process.
 11. `bugs` tells fedgen's own failures from those of custom code, so that no handler hides them from the tests.
 
-Trials that run it need a whole federation, and are in `fedgen.federation`. The hashes of its source files belong to the
-run folder (`server/store/own_sources.py`). This file imports nothing, as settings are read without torch.
+Trials that run it need a whole federation, and are in `fedgen.federation`. The hashes of its source belong to the run
+folder (`server/store/code_identity.py`). This file imports nothing, as settings are read without torch.
 """

@@ -175,7 +175,7 @@ class _Walker:
             if module in imported and name in vars(sys.modules[module]):
                 self._add_variables(module, [name])
         if self._has_dynamic_imports:
-            for module in _modules_with_computable_names(imported, self.reach.strings):
+            for module in modules_with_computable_names(imported, self.reach.strings):
                 self._add_variables(module, vars(sys.modules[module]))
 
     def _add_variables(self, module: str, names: Iterable[str]) -> None:
@@ -187,7 +187,7 @@ class _Walker:
                 self._found_variables[f"{module}.{name}"] = vars(sys.modules[module])[name]
 
 
-def _modules_with_computable_names(modules: Iterable[str], strings: set[str]) -> Iterator[str]:
+def modules_with_computable_names(modules: Iterable[str], strings: set[str]) -> Iterator[str]:
     """Yield the modules whose names can be built from a prefix, as in f"nets.{kind}", or from the strings' words."""
     words = _words_in(" ".join(strings))
     prefixes = tuple(string for string in strings if string.endswith((".", "_")))

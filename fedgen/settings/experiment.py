@@ -226,7 +226,8 @@ class Experiment(SettingsInUse, Section):
             name: table for name, table in locals().items() if name in type(self).model_fields and table is not None
         }
         held: list[HeldObject] = []
-        tables, old = migrate_keys(replace_objects_by_names({**given, **unknown}, held), _receives_all)
+        written = replace_objects_by_names({**given, **unknown}, held)
+        tables, old = migrate_keys(written, _receives_all)
         if preset := preset_of(tables):
             tables = preset.expand(tables)
         try:
@@ -240,11 +241,16 @@ class Experiment(SettingsInUse, Section):
         if preset and (wrong := [*preset.conflicts(self.training, self.federation, self.privacy)]):
             raise SettingError("\n".join(wrong))
         vars(self)["_old"] = old
+        vars(self)["_written"] = written
         vars(self)["_objects"] = find_held_objects(self.model_dump)
         vars(self)["_of_results"] = objects_of_results(given)
         vars(self)["federation"] = beside(self.federation, {name: getattr(self, name) for name in HOMES})
         if self.federation.has_default_cohort:
             vars(self.federation)["cohort"] = AutomaticShare(resolve_cohort(self).cohort)
+
+    def __getstate__(self) -> dict[Any, Any]:
+        """Leave out the tables as they were written, which would change the hash of a pickled experiment."""
+        return super().__getstate__() | {"__dict__": {k: value for k, value in vars(self).items() if k != "_written"}}
 
     @property
     def old(self) -> OldKeys:
@@ -424,6 +430,7 @@ class Experiment(SettingsInUse, Section):
         merged |= {table: {**present.get(table, {}), **keys} for table, keys in tables.items()}
         changed = Experiment(**OldKeys(tuple({*self.old.keys, *old}), self.old.idle).restored(merged, tables))
         vars(changed)["_of_results"] += (*vars(self).get("_of_results", ()), *of_results)
+        vars(changed)["_written"] = _with_changes(written_by_user(self), tables)
         return with_reading_day(with_search_path(changed, self.search_path), reading_day_for(self))
 
 
@@ -443,6 +450,22 @@ def _as_tables(arguments: Table) -> Table:
         else:
             Experiment(**{name: keys})  # which says where a misplaced key belongs
             raise SettingError(f"{name}: expected a table of the keys to change, got {keys!r}")
+    return tables
+
+
+def written_by_user(experiment: Experiment) -> Table:
+    """Return the tables from which an experiment was created, without defaults; none if it was unpickled."""
+    tables: Table = vars(experiment).get("_written", {})
+    return tables
+
+
+def _with_changes(written: Table, changes: Table) -> Table:
+    """Add changed keys to the written tables. A table that was given as an object stays that object."""
+    tables = dict(written)
+    for name, keys in changes.items():
+        table = tables.get(name, {})
+        table = {"name": table} if isinstance(table, str) else table
+        tables[name] = {**table, **keys} if isinstance(table, Mapping) else table
     return tables
 
 

@@ -6,7 +6,14 @@ import argparse
 import json
 import sys
 
-from fedgen.server.commands.studies import Add, add_json_option, add_run_config, parse_runs_at_once, parse_seeds
+from fedgen.server.commands.studies import (
+    Add,
+    add_change_options,
+    add_json_option,
+    add_run_config,
+    parse_runs_at_once,
+    parse_seeds,
+)
 
 
 def add_stress(add: Add) -> None:
@@ -46,9 +53,7 @@ def add_stress(add: Add) -> None:
         "--runs-at-once", default="auto", metavar="N", help="number of concurrent runs (auto: one per CPU core or GPU)"
     )
     stress.add_argument("--address", metavar="ADDRESS", help="an existing Ray cluster, whose workers the runs share")
-    stress.add_argument(
-        "--accept-code", action="store_true", help="keep existing runs although one of your modules has changed"
-    )
+    add_change_options(stress)
     add_json_option(stress)
 
 
@@ -70,7 +75,7 @@ def _stress(parsed: argparse.Namespace) -> int:
             request = StressRequest(
                 rules, attacks, seeds, parsed.split, parsed.quick, overrides, parsed.out, parsed.metric
             )
-            result = run_stress(parsed.file, request, at_once, parsed.accept_code, view)
+            result = run_stress(parsed.file, request, at_once, parsed.accept_code, view, parsed.rerun_changed)
     except StudyStopped as stopped:
         folder = stopped.study.folder
         words = f"Stopped. The same command continues the test in {folder}."

@@ -48,9 +48,7 @@ def add_study_commands(add: Add) -> None:
     sweep.add_argument(
         "--part", metavar="K/N", help="run only the K-th of N shards of the runs, as one job of a job array"
     )
-    sweep.add_argument(
-        "--accept-code", action="store_true", help="keep existing runs although one of your modules has changed"
-    )
+    add_change_options(sweep)
     add_json_option(sweep)
 
     compare = add("compare", _compare, "compare runs in a table: mean and standard deviation over the seeds")
@@ -77,6 +75,14 @@ def add_study_commands(add: Add) -> None:
     runs = add("runs", _runs, "list the runs and studies of a folder, with their states")
     runs.add_argument("folder", metavar="FOLDER", nargs="?", default="runs", help="default: runs")
     runs.add_argument("--sort", metavar="METRIC", default="", help="sort by a metric such as accuracy, best first")
+
+
+def add_change_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that say what happens to the existing runs of a study after an edit."""
+    options = parser.add_mutually_exclusive_group()
+    help = "repeat the existing runs whose settings, data or code have changed, and keep the others"
+    options.add_argument("--rerun-changed", action="store_true", help=help)
+    options.add_argument("--accept-code", action="store_true", help="keep existing runs although your code has changed")
 
 
 def add_json_option(parser: argparse.ArgumentParser) -> None:
@@ -191,7 +197,7 @@ def _run_study(
         from fedgen.server.study.runner import StudyOptions
         from fedgen.server.study.sweep import run_sweep  # needs torch
 
-        options = StudyOptions(at_once, search_path, parsed.accept_code, _part(parsed.part))
+        options = StudyOptions(at_once, search_path, parsed.accept_code, _part(parsed.part), parsed.rerun_changed)
         try:
             study = run_sweep(tables, str(Path(parsed.file)), parsed.out, options, view)
         except StudyStopped as interrupt:

@@ -8,10 +8,11 @@ from collections.abc import Sequence
 from string import ascii_lowercase
 
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.files.keys import get
 from fedgen.server.compare.labels import without_hashes
 from fedgen.server.compare.run_warnings import PRIVACY_TOPICS
-from fedgen.server.compare.runs import Run
-from fedgen.server.words import format_count, printable
+from fedgen.server.compare.runs import Run, group_by_code
+from fedgen.server.words import format_count, join_words, printable
 
 ENDED_EARLY = "a run ended early"
 
@@ -44,11 +45,31 @@ def caveats_of(runs: Sequence[Run], metrics: Sequence[str] = ()) -> tuple[str, .
     not_finite = sum(not run.broken.isdisjoint(metrics) for run in usable)
     if not_finite:
         caveats.append(f"{not_finite} of {seeds} without a finite value")
-    if len({(run.seed, run.data) for run in usable}) > len({run.seed for run in usable}):
-        caveats.append("runs with the same seed had different data")
+    if mixture := describe_mixture(usable):
+        caveats.append(f"the runs had {mixture}")
     for run in usable:
         caveats += caveats_of_run(run)
     return tuple(dict.fromkeys(caveats))
+
+
+def describe_mixture(runs: Sequence[Run]) -> str:
+    """Say whether the runs of one row had "different data", "different code" or both; "" if they agree."""
+    begun = [run for run in runs if run.begun]
+    # A feature skew and the sites' splits change the samples with the seed.
+    follows_seed = any(
+        get(run.config, "data.feature_skew.name", "none") != "none" or _is_at_sites(run) for run in begun
+    )
+    seeds = [run.seed if follows_seed else None for run in begun]
+    differences = {
+        "data": len({(seed, run.data) for seed, run in zip(seeds, begun, strict=True)}) > len(set(seeds)),
+        "code": len(group_by_code(begun)) > 1 or any(run.has_changed_code for run in begun),
+    }
+    what = join_words(name for name, differs in differences.items() if differs)
+    return f"different {what}" if what else ""
+
+
+def _is_at_sites(run: Run) -> bool:
+    return bool(get(run.config, "data.dataset.name") == "sites")
 
 
 def caveats_of_run(run: Run) -> list[str]:

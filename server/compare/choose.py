@@ -96,12 +96,16 @@ def select_on_validation(index: Index, runs: Sequence[Run]) -> RunSelection:
     varies = any(ROUNDS in point for point in index.runs.values())
     if varies or not isinstance(selection_rounds, int) or all(rounds_of(run) <= selection_rounds for run in runs):
         return _choice_by_label(index, runs)
-    choice = _choice_by_label(index, with_settings([_truncated(run, selection_rounds) for run in runs]))
+    candidates = [run for run in runs if run.folder.name not in index.final_runs.values()]
+    choice = _choice_by_label(index, with_settings([_truncated(run, selection_rounds) for run in candidates]))
     final = index.select.get("rounds")
     if final is None:
         return choice
     by_folder = {run.folder: run for run in runs}
-    others = {run.folder for run in choice.others}
+    for run in candidates:  # one that could not be continued has a longer run beside it
+        by_folder[run.folder] = by_folder.get(run.folder.with_name(index.final_runs.get(run.folder.name, "-")), run)
+    chosen_folders = {by_folder[run.folder].folder for run in choice.runs}
+    others = {run.folder for run in choice.others} | (by_folder.keys() - chosen_folders)
     summary, *remarks = choice.sentences
     return replace(
         choice,
@@ -158,10 +162,11 @@ def _with_final_result(chosen: Run, whole: Run, final: int) -> Run:
     """Give a selected run the result of all its rounds. One that was not continued counts as stopped."""
     reached_final = rounds_of(whole) == final
     return replace(
-        _with_rounds(chosen, final),
+        whole,
+        config=put(chosen.config, ROUNDS, final),
+        settings=chosen.settings,
+        labels=chosen.labels,
+        names=chosen.names,
         state=whole.state if reached_final or not whole.is_usable else "stopped",
         message=whole.message if reached_final else f"it was not continued to {final} rounds",
-        metrics=whole.metrics,
-        points=whole.points,
-        broken=whole.broken,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from math import inf
 from pathlib import Path
 from statistics import fmean
@@ -38,12 +39,14 @@ from fedgen.server.compare.labels import (
 )
 from fedgen.server.compare.requested import requested_settings
 from fedgen.server.early_stopping import Directions, Points, select_round, unlearns
+from fedgen.server.store.code_identity import CHANGED, CodeIdentity
 from fedgen.server.store.corrections import warnings_for_run
 from fedgen.server.store.costs import Costs
-from fedgen.server.store.file_names import PARTITION, RESOLVED, RUNS, STUDY
+from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.journal import OF_LAST_ROUND
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.stored_warnings import events_with
+from fedgen.server.store.superseded import is_superseded, superseded_privacy
 from fedgen.server.words import bound_name, finite
 
 REFUSED, NOT_BEGUN = "refused", "not begun"
@@ -102,6 +105,9 @@ class Run:
         leading: The metric that `training.evaluate` puts first; empty without that function.
         requested: The settings that the rule "auto" has replaced in `config`, by dotted key.
         has_stop_event: Whether early stopping or the privacy budget ended the run.
+        identity: Its settings and data as text. Runs are repeats if these and their `code` are equal.
+        has_changed_code: Whether it was resumed with other code than it began with.
+        superseded_privacy: The privacy records of the runs that its study has superseded, by folder.
     """
 
     folder: Path
@@ -136,6 +142,9 @@ class Run:
     leading: str = ""
     requested: Mapping[str, object] = field(default_factory=dict)
     has_stop_event: bool = False
+    code: CodeIdentity = field(default_factory=CodeIdentity)
+    has_changed_code: bool = False
+    superseded_privacy: Mapping[Path, Mapping[str, Any]] = field(default_factory=dict)
 
     @property
     def requested_config(self) -> Mapping[str, Any]:
@@ -209,7 +218,11 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
         every = (*below, *(path for index in indices for path in index.folders))
         planned |= {path.resolve() for path in every} - _earlier(folder, indices)
     study_of = {folder.resolve(): index for index in studies.values() for folder in index.folders}
-    runs = [_read(folder, study_of.get(folder.resolve())) for folder in run_folders]
+    superseded = cache(superseded_privacy)
+    runs = []
+    for folder in run_folders:
+        study = study_of.get(folder.resolve())
+        runs.append(replace(_read(folder, study), superseded_privacy=superseded(study.folder) if study else {}))
     configs = complete_settings([run.config for run in runs], [run.data for run in runs])
     runs = _distinct([_with_config(run, config) for run, config in zip(runs, configs, strict=True)])
     runs += [run for index in studies.values() for run in _not_begun(index, runs)]
@@ -259,19 +272,33 @@ def _not_begun(index: Index, runs: Sequence[Run]) -> list[Run]:
 
 def _distinct(runs: Sequence[Run]) -> list[Run]:
     """Keep one run per experiment, preferably the last completed one, because repeating a seed adds no information."""
-    alike: dict[str, list[Run]] = {}
+    by_identity: dict[str, list[Run]] = {}
     for run in runs:
-        alike.setdefault(run.identity, []).append(run)
-    kept = [next((run for run in reversed(same) if run.is_usable), same[-1]) for same in alike.values()]
+        by_identity.setdefault(run.identity, []).append(run)
+    alike = [same for group in by_identity.values() for same in group_by_code(group)]
+    kept = [next((run for run in reversed(same) if run.is_usable), same[-1]) for same in alike]
     return [
         replace(run, repeats=tuple(other.folder for other in same if other is not run))
-        for run, same in zip(kept, alike.values(), strict=True)
+        for run, same in zip(kept, alike, strict=True)
     ]
+
+
+def group_by_code(runs: Sequence[Run]) -> list[list[Run]]:
+    """Group the runs that were made with the same code, variables and input files."""
+    groups: list[list[Run]] = []
+    for run in runs:
+        group = next((group for group in groups if not group[0].code.changes_to(run.code).changed), [])
+        if not group:
+            groups.append(group)
+        group.append(run)
+    return groups
 
 
 def _runs_below(folder: Path, studies: Sequence[Index]) -> list[Path]:
     """Return the run folders below a folder, first those of studies in their planned order."""
-    begun = dict.fromkeys(sorted(path.parent for path in folder.glob(f"**/{RESOLVED}")))
+    begun = dict.fromkeys(
+        sorted(file.parent for file in folder.glob(f"**/{RESOLVED}") if not is_superseded(file, folder))
+    )
     planned = [path for index in studies for path in index.folders]
     return list(dict.fromkeys([path for path in planned if path in begun]) | begun)
 
@@ -296,7 +323,8 @@ def _read(folder: Path, study: Index | None) -> Run:
         points=stored.points | stored.to_honest,
         directions={**stored.directions, **dict.fromkeys(stored.measurements, True)},
         settings={},
-        identity=json.dumps(stored.environment.get("code") or {}),
+        code=stored.code,
+        has_changed_code=CHANGED in stored.environment or stored.has_event("code_changed"),
         broken=frozenset(name for name, value in stored.metrics.items() if isinstance(value, str)),
         data=_data_hash(stored),
         outnumbered=outnumbered_in(folder, config),
@@ -310,7 +338,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         honest_rejected=stored.honest_rejected,
         auto_rule=stored.auto_rule,
         requested=requested_settings(stored),
-        has_stop_event=any(events_with(folder, f'"{event}"'.encode()) for event in OF_LAST_ROUND),
+        has_stop_event=any(map(stored.has_event, OF_LAST_ROUND)),
         automatic=stored.automatic_settings,
         warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
@@ -324,15 +352,17 @@ def _personalises(config: Mapping[str, Any]) -> bool:
 
 
 def _data_hash(stored: StoredRun) -> str:
-    """Return a hash of the samples. A cross-silo run has the server's hash and the sites' sample counts."""
+    """Return a hash of the samples. It includes the sample counts of sites, and a graph from a file."""
     sha256 = str(get(stored.environment, "data.sha256"))
+    if get(stored.config, "gossip.topology.name") == "file":
+        sha256 += f" {stored.contents(NETWORK).get('sha256')}"
     cross_silo = get(stored.config, "data.dataset.name") == "sites"
     return f"{sha256} {stored.contents(PARTITION).get('samples')}" if cross_silo else sha256
 
 
 def _with_config(run: Run, config: Mapping[str, object]) -> Run:
-    """Give a run these settings, and an identity of settings, data and code."""
-    decides_result = [result_affecting_settings(unset_other_modes(config)), run.data, run.identity]
+    """Give a run these settings, and an identity of settings and data."""
+    decides_result = [result_affecting_settings(unset_other_modes(config)), run.data]
     return replace(run, config=config, identity=json.dumps(decides_result, sort_keys=True, default=str))
 
 

@@ -16,7 +16,7 @@ from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words, meant_by
 from fedgen.files.keys import get
-from fedgen.server.compare.caveats import describe_rounds
+from fedgen.server.compare.caveats import describe_mixture, describe_rounds
 from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.labels import named_value
 from fedgen.server.compare.run_warnings import describe_warnings
@@ -24,7 +24,7 @@ from fedgen.server.compare.runs import Run, heads_in, names_of, settings_key
 from fedgen.server.compare.weaknesses import describe_scoring
 from fedgen.server.store.guarantee import model_guarantee, total_epsilon
 from fedgen.server.store.stored_run import TO_HONEST, direction_of
-from fedgen.server.words import format_count, join_words, leading_metric, members_of, printable, states_of
+from fedgen.server.words import clip_text, format_count, join_words, leading_metric, members_of, printable, states_of
 
 Spread = Literal["deviation", "interval"]
 """Standard deviation of the runs, or the 95 % confidence interval of their mean."""
@@ -88,6 +88,7 @@ class Row:
             parts.append(f"{early} ended early")
         if rejected := sum(run.honest_rejected for run in self.runs):
             parts.append(f"{format_count(rejected, 'honest update')} rejected")
+        parts.append(describe_mixture([run for run in self.runs if run.is_usable]))
         without = {metric: completed - len(estimate.values) for metric, estimate in self.estimates.items()}
         return ", ".join(
             [
@@ -224,7 +225,7 @@ def table_notes(table: RunTable) -> list[str]:
         *selection_privacy_notes(table),
         *outnumbered_notes(table),
         *rejection_notes(table),
-        *different_data_notes(table),
+        *mixture_notes(table),
         *early_stop_notes(table),
         *direction_notes(table),
     ]
@@ -283,6 +284,8 @@ def selection_privacy_notes(table: RunTable) -> list[str]:
     """State the privacy cost of all runs together, as a selection depends on every one of them."""
     runs = {run.folder: run for run in (*all_runs(table), *table.earlier) if run.points}
     records = [model_guarantee(run.privacy) for run in runs.values() for _ in (run.folder, *run.repeats)]
+    superseded = {folder: record for run in all_runs(table) for folder, record in run.superseded_privacy.items()}
+    records += map(model_guarantee, superseded.values())
     without_noise = records.count({})
     if len(records) < 2 or without_noise == len(records):
         return []
@@ -294,10 +297,8 @@ def selection_privacy_notes(table: RunTable) -> list[str]:
         f"no epsilon holds for a {unit}" if epsilon is None else f"epsilon is {epsilon:.3g} for every {unit}"
         for unit, epsilon in spent.items()
     )
-    return [
-        f"A choice among these {len(records)} runs depends on all of them: {bounds}, at delta {delta:g}, and not that "
-        "of one run."
-    ]
+    which = f"these {len(records)} runs" + (f", {len(superseded)} of them superseded," if superseded else "")
+    return [f"A choice among {which} depends on all of them: {bounds}, at delta {delta:g}, and not that of one run."]
 
 
 def outnumbered_notes(table: RunTable) -> list[str]:
@@ -343,17 +344,18 @@ def _name_rows(table: RunTable, rows: list[Row]) -> str:
     return f"{len(rows)} of {len(table.rows)} rows ({'; '.join(names)})"
 
 
-def different_data_notes(table: RunTable) -> list[str]:
-    """Name the runs of a row that differ only in their samples, as after a change to a data file."""
-    sentences = []
+def mixture_notes(table: RunTable) -> list[str]:
+    """Name the rows that average runs of different data or code, and what differs in that code."""
+    rows_by_mixture: dict[str, list[Row]] = {}
     for row in table.rows:
-        for seed in {run.seed: None for run in row.runs}:
-            alike = [run for run in row.runs if run.seed == seed]
-            if len({run.data for run in alike}) > 1:
-                sentences.append(
-                    f"{join_words([str(run.folder) for run in alike])} have the same seed but different data."
-                )
-    return sentences
+        usable = [run for run in row.runs if run.is_usable]
+        if mixture := describe_mixture(usable):
+            names = {name for run in usable for name in usable[0].code.changes_to(run.code).changed}
+            details = clip_text(join_words(sorted(names)))
+            if not details and any(run.has_changed_code for run in usable):
+                details = "it changed while a run was in progress"
+            rows_by_mixture.setdefault(f"{mixture} ({details})" if details else mixture, []).append(row)
+    return [f"In {_name_rows(table, rows)} the runs had {mixture}." for mixture, rows in rows_by_mixture.items()]
 
 
 def all_runs(table: RunTable) -> list[Run]:

@@ -12,6 +12,7 @@ from fedgen.server.drawing.canvas import ACTIVITY_COLOURS, PHASE_COLOURS, colour
 from fedgen.server.report.clients import refuses_clients
 from fedgen.server.report.header import metric_title
 from fedgen.server.report.run_record import RunFolder
+from fedgen.server.store.code_identity import ACCEPTED, FILES, USED_CODE
 from fedgen.server.store.file_names import COLUMNS
 from fedgen.server.store.stored_run import Record
 from fedgen.server.words import (
@@ -209,7 +210,7 @@ def _detail(run: RunFolder, key: str, value: object) -> str:
 
 def environment_rows(run: RunFolder) -> list[tuple[str, str]]:
     """The environment of the run, without what other parts of the report show."""
-    elsewhere = ("identity", "data", "command", "packages", "lower_is_better", "code", "pretrained")
+    elsewhere = ("identity", "data", "command", "packages", "lower_is_better", "pretrained", FILES, USED_CODE, ACCEPTED)
     rows = [
         _environment_row(name, value)
         for name, value in run.environment.items()

@@ -1,6 +1,6 @@
-"""Tests whether the variables that custom code reads, or the samples, have changed since a run began.
+"""Computes the identity of the current code and samples, which is compared with the one that a run has recorded.
 
-`resume`, the reuse of a study's runs and `Result.model` all ask here. `own_sources` compares the files.
+`resume`, the reuse of a study's runs and `Result.model` all ask here. `CodeIdentity` has the rules of the comparison.
 """
 
 from __future__ import annotations
@@ -10,37 +10,35 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import replace
+from functools import cache
 from hashlib import sha256
 from math import inf
 from pathlib import Path
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from fedgen import registry
-from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.custom.job_environment import JobValues
+from fedgen.custom.reach import find_reach
 from fedgen.custom.variables import Variables, is_user_module, variables_read_by
 from fedgen.data.custom_samples import CustomSamples
 from fedgen.errors import SettingError
+from fedgen.server.pools.project.mentions import strings_in_settings
 from fedgen.server.store import own_sources
-from fedgen.server.store.moved import FOLDER, Move, move_of
-from fedgen.server.words import clip_text, join_words
+from fedgen.server.store.code_identity import MAIN_MODULE, PLACE, PYTHON, CodeChanges, CodeIdentity
+from fedgen.server.store.moved import Move, move_of
+from fedgen.server.store.used_code import UsedCode, hash_patches, script_file, short_hash
 from fedgen.settings.experiment import Experiment
-
-Hashes = Mapping[str, str]
-"""{variable: its hash, or "" if it cannot be compared}, with `PYTHON` and `PLACE`; empty without custom code."""
-
-PYTHON, PLACE = "<python>", f"<{FOLDER}>"
-"""The keys of the Python version and of the run's folder, as hashes of code and of paths depend on them."""
 
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
-VARIABLES, ALL_SAMPLES = "variables", "all_samples_sha256"
-"""In environment.json: a run's `Hashes`, and in its "data" the hash of all custom samples."""
+ALL_SAMPLES = "all_samples_sha256"
+"""In the "data" of environment.json: the hash of all custom samples."""
 
 CHEAP_S, TRIAL_S = 3.0, 0.1
 """All custom samples are hashed if that takes at most so many seconds, as estimated once the trial has passed."""
@@ -48,107 +46,192 @@ CHEAP_S, TRIAL_S = 3.0, 0.1
 _HASHES = WeakKeyDictionary[CustomSamples, dict[tuple[float, bool], str]]()
 """The results of `_hash_all`, as the runs of a study share their samples."""
 
-_OF_STUDY: ContextVar[Hashes | None] = ContextVar("of_study", default=None)
+_OF_STUDY: ContextVar[CodeIdentity | None] = ContextVar("of_study", default=None)
 
 
-@dataclass(frozen=True)
-class CodeChanges:
-    """The variables that have `changed`, and what is `unknown`, as it cannot be compared."""
+class CustomCode(NamedTuple):
+    """The import paths and references with which an experiment names the user's code.
 
-    changed: frozenset[str] = frozenset()
-    unknown: frozenset[str] = frozenset()
+    Attributes:
+        components: Those whose variables are compared.
+        data: Those of the data set, whose samples are compared instead.
+        app: Those of a Flower app, which only the processes of its runs may import.
+        texts: All texts in the settings if there is custom code, as these may name further modules.
+    """
 
-    def __or__(self, other: CodeChanges) -> CodeChanges:
-        return CodeChanges(self.changed | other.changed, self.unknown | other.unknown)
+    components: tuple[str, ...] = ()
+    data: tuple[str, ...] = ()
+    app: tuple[str, ...] = ()
+    texts: frozenset[str] = frozenset()
 
-    def describe_changed(self, since: str) -> str:
-        return f"{_listed(self.changed)}: used by your code, and changed since {since}"
+    @classmethod
+    def of(cls, experiment: Experiment) -> CustomCode:
+        tables = experiment.model_dump(exclude={"runtime", "tracking", "experiment"})
+        names = _custom_names(tables)
+        if not names:
+            return cls()
+        texts = frozenset(strings_in_settings(tables))
+        if registry.declared_class("method", experiment.training.method.name).traits.own_data:
+            return cls(app=names, texts=texts)
+        data = _custom_names(tables["data"].pop("dataset")) if experiment.data.feature_skew.name == "none" else ()
+        return cls(_custom_names(tables), data, texts=texts)
 
-    def describe_unknown(self) -> str:
-        return f"it cannot be checked whether all that your code reads is unchanged ({_listed(self.unknown)})"
 
-    def warn_of_unknown(self) -> WarningNote:
-        return WarningNote(f"{self.describe_unknown()}; if it has changed, repeat the run in a new folder")
+def _custom_names(tables: object) -> tuple[str, ...]:
+    """Return the import paths and references of the user's code in some settings, also of registered components."""
+    registered = registry.registered_by_user(set(strings_in_settings(tables)))
+    paths = {f"{module}:{name}": module for module, name in own_sources.named_parts([tables, *registered])}
+    references = {reference for _, reference in objects.references_in(tables)}
+    user_paths = {path for path, module in paths.items() if module == MAIN_MODULE or own_sources.file_of(module)}
+    return tuple(sorted(references | user_paths))
 
 
-def _listed(words: Iterable[str]) -> str:
-    return clip_text(join_words(sorted(words)))
+def import_all(names: Iterable[str]) -> dict[str, object]:
+    """Return the objects behind import paths and references, by names such as "my_rules.middle"."""
+    values = {}
+    for name in names:
+        with suppress(SettingError):  # the run reports it
+            values[name.removeprefix(f"{MAIN_MODULE}:").replace(":", ".")] = registry.import_object("", name)
+    return values
 
 
-@dataclass
-class CurrentVariables:
-    """The variables of this process, each of which is hashed once."""
+class CurrentCode:
+    """The user's code, variables and input files as this process has them. Each is hashed only once."""
 
-    _known: dict[tuple[tuple[str, ...], Move | None, frozenset[str]], Variables] = field(default_factory=dict)
+    def __init__(self) -> None:
+        self._read_variables = cache(_read_variables)
+        self._read_sources = cache(self._hash_sources)
+        self._hash_file = cache(own_sources.hash_file)
+        self._hash_patches = cache(hash_patches)
 
-    def hashes(self, experiment: Experiment, folder: Path) -> dict[str, str]:
-        """Return the `Hashes` for a run that begins in this folder."""
+    def identity(self, experiment: Experiment, folder: Path, like: CodeIdentity | None = None) -> CodeIdentity:
+        """Return the identity of the code for a run in this folder, without its input files.
+
+        If the run has begun, its record is `like`. The hashes then take that one's form, so that they are comparable.
+        """
         if (given := _OF_STUDY.get()) is not None:
-            return dict(given)
-        names = _custom_names(experiment)
-        return {PYTHON: VERSION, PLACE: str(folder.resolve()), **self._read(names, None).hashes} if names else {}
+            return given
+        code = CustomCode.of(experiment)
+        sources = self._read_sources(code, tuple(own_sources.named_in_main(experiment)))
+        identity = replace(sources, **self._variable_fields(code.components, folder, like))
+        if like is None:
+            return identity
+        if any(objects.is_reference(name) and not objects.lookup(name) for name in (*code.components, *code.data)):
+            identity = replace(identity, definitions=None)  # without its objects, it is unknown what a run uses
+        # A recorded file that is compared as a whole, and is no longer found, is looked up by its path.
+        missing = like.files.keys() - identity.files.keys() - {MAIN_MODULE}
+        if identity.definitions is not None:
+            missing -= set(like.definitions or ())
+        others = {key: self._hash_file(Path(like.files[key]["file"])) for key in missing}
+        return replace(identity, files=identity.files | others)
 
-    def compare(self, before: Hashes, experiment: Experiment, folder: Path, only_model: bool = False) -> CodeChanges:
-        """Compare with the hashes of the run in a folder; with `only_model`, those that its model reads."""
-        names = _custom_names(experiment, only_model)
-        if not names or _OF_STUDY.get() is not None:
-            return CodeChanges()
-        if before.get(PYTHON) != VERSION:
-            return CodeChanges(unknown=frozenset({"another version of fedgen or Python recorded them"}))
-        # Earlier versions hashed every variable as a whole.
-        whole = frozenset(before) - {re.sub(r"\.\w+$|\[.*", "", name) for name in before if "." in name or "[" in name}
-        now = self._read(names, move_of(before.get(PLACE), folder), whole)
-        changed = {name for name, value in now.hashes.items() if before.get(name) not in (None, "", value)}
-        if only_model:  # its object is found by its hash, unless the user passes a module in its place
-            changed -= {name for name in now.hashes if objects.is_reference(name.replace(".", ":"))}
-        elif not changed and not now.imports_late:
-            changed = (before.keys() - {PYTHON, PLACE}) ^ now.hashes.keys()
-        unstable = {f"the run changes {name}" for name, value in now.hashes.items() if value and before.get(name) == ""}
-        if now.imports_late:
-            unstable |= {f"{name} was not yet imported" for name in now.hashes.keys() - before.keys()}
-        return CodeChanges(frozenset(changed), frozenset({*now.unknown, *unstable}))
+    def with_input_files(self, identity: CodeIdentity, experiment: Experiment) -> CodeIdentity:
+        """Add the hashes of files such as the start weights. Raises SettingError if one is missing."""
+        inputs = {key: self._hash_file(file) for key, file in own_sources.input_files(experiment)}
+        return replace(identity, files=identity.files | inputs)
 
-    def _read(self, names: tuple[str, ...], move: Move | None, whole: frozenset[str] = frozenset()) -> Variables:
-        if (names, move, whole) not in self._known:
-            roots = {}
-            for name in names:
-                with suppress(SettingError):  # the run reports it
-                    roots[name.removeprefix("__main__:").replace(":", ".")] = registry.import_object("", name)
-            imported = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
-            modules = {*imported, *own_sources.modules_of(own_sources.custom_modules({"": names}))}
-            moved = (str(move.new), str(move.old)) if move else None
-            self._known[names, move, whole] = variables_read_by(roots, modules, moved_folder=moved, hashed_whole=whole)
-        return self._known[names, move, whole]
+    def variables(self, names: tuple[str, ...], folder: Path, like: CodeIdentity) -> CodeIdentity:
+        """Return an identity with only the variables that these components read."""
+        return CodeIdentity(**self._variable_fields(names, folder, like))
+
+    def _variable_fields(self, names: tuple[str, ...], folder: Path, like: CodeIdentity | None) -> dict[str, Any]:
+        if not names:
+            return {}
+        before = like.variables if like is not None and like.variables.get(PYTHON) == VERSION else {}
+        place = before.get(PLACE) or str(folder.resolve())
+        # Earlier versions hashed every variable as a whole, rather than the fields that are read of it.
+        with_fields = {re.sub(r"\.\w+$|\[.*", "", name) for name in before if "." in name or "[" in name}
+        hashed_whole = frozenset(before) - with_fields
+        variables = self._read_variables(names, move_of(place, folder), hashed_whole)
+        return {
+            "variables": {PYTHON: VERSION, PLACE: place, **variables.hashes},
+            "portable_variables": variables.portable_hashes,
+            "imports_late": variables.imports_late,
+            "unknown": frozenset(variables.unknown),
+        }
+
+    def _hash_sources(self, code: CustomCode, names_in_script: tuple[str, ...]) -> CodeIdentity:
+        """Return an identity with only the files and statements of this code."""
+        used = UsedCode(code.texts)
+        names = [*code.components, *code.data, *code.app]
+        for module, name in _entry_points(names):
+            used.add(module, name)
+        definitions, assignments = used.hashes()
+        if code.app or not self._read_variables(code.components, None, frozenset()).is_complete:
+            definitions = {module: hashes | assignments.pop(module, {}) for module, hashes in definitions.items()}
+        files = own_sources.hash_modules([*definitions, *own_sources.custom_modules({"": names})])
+        if MAIN_MODULE in definitions:
+            files[MAIN_MODULE] = own_sources.hash_script(names_in_script)
+        in_python = [name for name, source in files.items() if source["file"].endswith(".py")]
+        return CodeIdentity(
+            files=files,
+            definitions={name: definitions.get(name, {}) for name in in_python},
+            assignments=assignments,
+            data_variables=self._hash_data_variables(code),
+            patches=self._hash_patches(),
+        )
+
+    def _hash_data_variables(self, code: CustomCode) -> str | None:
+        if not code.data:
+            return None
+        names = tuple(f"{module}:{name}" for module, name in _entry_points(code.data) if name)
+        variables = self._read_variables(names, None, frozenset())
+        hashes = variables.hashes | variables.portable_hashes
+        return short_hash(repr(sorted(hashes.items()))) if variables.is_complete else ""
+
+
+def _entry_points(names: Iterable[str]) -> Iterator[tuple[str, str | None]]:
+    """Yield (module, name) of the globals that these import paths and objects use first, or None for a whole import."""
+    for name in names:
+        module, _, attribute = name.partition(":")
+        if not objects.is_reference(name):
+            yield module, attribute
+        elif (held := objects.lookup(name)) and (modules := own_sources.modules_of(held.modules)):
+            # The reference itself hashes what the script defines.
+            yield from ((module, None) for module in sorted(held.modules & modules.keys()))
+            yield from sorted(each for each in find_reach([held.value], modules).variables if each[0] != MAIN_MODULE)
+
+
+def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: frozenset[str]) -> Variables:
+    if not names:
+        return variables_read_by({})
+    roots = import_all(names)
+    imported = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
+    files = own_sources.modules_of(own_sources.custom_modules({"": names}))
+    project_folders = {str(file.absolute().parent) for file in (*files.values(), script_file()) if file}
+    moved_folder = (str(move.new), str(move.old)) if move else None
+    return variables_read_by(roots, {*imported, *files}, moved_folder, hashed_whole, JobValues(project_folders))
 
 
 @contextmanager
-def compared_by_study(hashes: Hashes) -> Iterator[None]:
-    """Let a run record the hashes of its study's process, whose variables it has only as copies, and compare none."""
-    token = _OF_STUDY.set(hashes)
+def using_identity_of_study(identity: CodeIdentity) -> Iterator[None]:
+    """Let a run take the identity that its study has computed. It has only copies of the variables."""
+    token = _OF_STUDY.set(identity)
     try:
         yield
     finally:
         _OF_STUDY.reset(token)
 
 
-def without_unstable(before: Hashes, experiment: Experiment, folder: Path) -> dict[str, str]:
-    """Blank the hashes of the variables that the run itself has changed, such as a list of its losses."""
-    now = CurrentVariables().hashes(experiment, folder)
-    return {name: value if now.get(name) == value else "" for name, value in (now | dict(before)).items()}
+def without_unstable(identity: CodeIdentity, experiment: Experiment, folder: Path) -> dict[str, str]:
+    """Return the hashes of the variables, with "" for those that the run has changed, such as a list of its losses."""
+    before = dict(identity.variables)
+    if not before or _OF_STUDY.get() is not None:
+        return before
+    now = CurrentCode().variables(CustomCode.of(experiment).components, folder, like=identity).variables
+    return {name: value if now.get(name) == value else "" for name, value in {**now, **before}.items()}
 
 
-def _custom_names(experiment: Experiment, only_model: bool = False) -> tuple[str, ...]:
-    """Return the import paths and references of the user's code."""
-    if registry.declared_class("method", experiment.training.method.name).traits.own_data:
-        return ()  # a Flower app, which only the processes of the runs may import
-    tables = experiment.model_dump(exclude={"runtime", "tracking", "experiment"})
-    if experiment.data.feature_skew.name == "none":  # the samples are compared instead
-        del tables["data"]["dataset"]
-    tables = {"model": experiment.model.name} if only_model else tables
-    paths = {f"{module}:{name}": module for module, name in own_sources.named_parts(tables)}
-    user_modules = {"__main__", *own_sources.modules_of(paths.values())}
-    references = {reference for _, reference in objects.references_in(tables)}
-    return tuple(sorted(references | {path for path, module in paths.items() if module in user_modules}))
+def changes_of_model(identity: CodeIdentity, experiment: Experiment, folder: Path) -> CodeChanges:
+    """Compare only the variables that the model's code reads."""
+    names = _custom_names(experiment.model.name) if not CustomCode.of(experiment).app else ()
+    now = CurrentCode().variables(names, folder, like=identity)
+    # An object is found by its hash, unless the user passes a module in its place.
+    compared = {name for name in now.variables.keys() & identity.variables.keys() if not name.startswith("object.")}
+    before, after = (
+        replace(each, variables={name: each.variables[name] for name in compared}) for each in (identity, now)
+    )
+    return before.changed_variables(after) if PYTHON in compared else CodeChanges()
 
 
 def all_samples_record(dataset: Dataset) -> dict[str, str]:

@@ -40,23 +40,21 @@ from fedgen.server import experiment_file
 from fedgen.server.metric_directions import directions
 from fedgen.server.run.adjustments import ADJUSTABLE, differs, why_fixed, with_fitting_engine
 from fedgen.server.run.changes import (
-    VARIABLES,
-    CodeChanges,
-    CurrentVariables,
-    Hashes,
+    CurrentCode,
     all_samples_record,
+    changes_of_model,
     compare_samples,
     without_unstable,
 )
 from fedgen.server.run.initial_weights import OTHER_WEIGHTS, given_modules, modules_record
 from fedgen.server.run.loops import deployment_of
-from fedgen.server.store import file_names, old_formats, own_sources
+from fedgen.server.store import file_names, old_formats
+from fedgen.server.store.code_identity import ACCEPTED, CHANGED, VARIABLES, CodeChanges, CodeIdentity, is_accepted
 from fedgen.server.store.corrections import CORRECTED, began_with_fixed_transforms, correction_names
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
-from fedgen.server.store.moved import FOLDER, recorded_sources, search_path_of
-from fedgen.server.store.own_sources import Sources
+from fedgen.server.store.moved import FOLDER, search_path_of
 from fedgen.server.store.run_folder import needs_script, read_object
 from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS
 from fedgen.settings.choice import Choice, build_nested
@@ -65,6 +63,7 @@ from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment, experiment_of, reading_day_for, tables_of, with_reading_day
 from fedgen.settings.identity import stored_identities
 from fedgen.settings.old_keys import to_current_key
+from fedgen.topology.network import GossipNetwork
 from fedgen.training.server_optimizers import ScheduledOptimizer
 from fedgen.version import __version__
 
@@ -243,51 +242,57 @@ class Recorded:
                 )
         return ""
 
-    def upgrade(self, experiment: Experiment, code: Table, adjustment: Table | None = None) -> dict[str, Json]:
+    def upgrade(
+        self, experiment: Experiment, code: CodeIdentity, code_changes: CodeChanges, adjustment: Table | None = None
+    ) -> dict[str, Json]:
         """environment.json of the present format, for a run that continues with this experiment and code."""
-        now: Table = {"format": old_formats.FORMAT, "identity": experiment.identity, **code}
+        now: Table = {"format": old_formats.FORMAT, "identity": experiment.identity, **code.record()}
         now |= {FOLDER: str(self.folder.resolve()), "search_path": [*self.search_path]}
+        if code_changes.changed:
+            now[CHANGED] = sorted({*self.environment.get(CHANGED, ()), *code_changes.changed})
         if adjustment:
             latest = {**adjustment, "identity": self.environment["identity"]}
             now[ADJUSTMENTS] = [*self.environment.get(ADJUSTMENTS, []), latest]
-        return {**now, "run_id": uuid4().hex, **self.environment, **now}
+        kept = {name: value for name, value in self.environment.items() if name != ACCEPTED}
+        return {**now, "run_id": uuid4().hex, **kept, **now}
 
-    def compare_code(self, experiment: Experiment, accept: bool) -> tuple[Table, CodeChanges]:
-        """Return the present `code_record`, and the changed files or variables, which are an error unless `accept`."""
-        present, sources = CurrentVariables(), own_sources.sources(experiment)
-        files = self._changed_files(sources)
-        changes = CodeChanges(frozenset(files)) if files else self._changed_variables(present, experiment)
+    @property
+    def code(self) -> CodeIdentity:
+        """The code with which the run was made."""
+        return CodeIdentity.read(self.environment, self.folder)
+
+    def _current_code(self, experiment: Experiment) -> CodeIdentity:
+        current = CurrentCode()
+        return current.with_input_files(current.identity(experiment, self.folder, like=self.code), experiment)
+
+    def compare_code(self, experiment: Experiment, accept: bool) -> tuple[CodeIdentity, CodeChanges]:
+        """Return the identity of the current code, and its changes, which are an error unless they are accepted."""
+        now = self._current_code(experiment)
+        changes = self.code.changes_to(now)
         if OTHER_WEIGHTS in self.environment:  # their structures have been compared instead
             modules = {held.reference.replace(":", ".") for held in given_modules(experiment).values()}
             changes = replace(changes, changed=changes.changed - modules)
-        if changes.changed and not accept:
+        if changes.changed and not accept and not is_accepted(now, self.environment, self.folder):
             command = shlex.join(["fedgen", "resume", str(self.folder), "--accept-code"])
             advice = f"`{command}` (accept_code=True)"
             if needs_script(self.folder):
                 advice = f"fedgen.resume({str(self.folder)!r}, experiment=experiment, accept_code=True)"
-            what = _describe_files(files) if files else changes.describe_changed("this run began")
+            what = changes.describe_changed("this run began")
             raise SettingError(f"{what}; restore it, or continue with the changed code: {advice}")
-        return code_record(sources, present.hashes(experiment, self.folder)), changes
-
-    def _changed_files(self, sources: Sources) -> list[str]:
-        is_recorded = self.environment["code"] is not None
-        return (
-            own_sources.changed_files(recorded_sources(self.environment, self.folder), sources) if is_recorded else []
-        )
-
-    def _changed_variables(
-        self, present: CurrentVariables, experiment: Experiment, only_model: bool = False
-    ) -> CodeChanges:
-        return present.compare(self.environment.get(VARIABLES, {}), experiment, self.folder, only_model)
+        return now, changes
 
     def check_code(self, experiment: Experiment) -> None:
-        """Raise SettingError if a file of the user's has changed since the run began."""
-        if self.environment["code"] is not None and (files := self._changed_files(own_sources.sources(experiment))):
-            raise SettingError(f"{_describe_files(files)}; restore it")
+        """Raise SettingError if the user's source code or an input file has changed since the run began."""
+        if not self.environment["code"]:
+            return
+        now = replace(self._current_code(experiment), patches={})  # using a model is no continuation of its training
+        changes = self.code.changed_sources(now)
+        if changes.changed and not is_accepted(now, self.environment, self.folder):
+            raise SettingError(f"{changes.describe_changed('this run began')}; restore it")
 
     def warn_of_changed_model(self, experiment: Experiment) -> None:
         """Warn if the model's code, or a variable that it reads, has changed, as in a notebook's cell."""
-        if (changes := self._changed_variables(CurrentVariables(), experiment, only_model=True)).changed:
+        if (changes := changes_of_model(self.code, experiment, self.folder)).changed:
             what = changes.describe_changed(f"{self.folder} began")
             warnings.warn(f"{what}, so the model may not compute what it was trained to", stacklevel=2)
 
@@ -314,42 +319,34 @@ class Recorded:
                 "restore the data or start a new run"
             )
         check_order_unchanged(federation.experiment, federation.dataset, self.folder / file_names.SHARDS)
-        _check_pretrained_weights(get(self.environment, "pretrained.models", []), federation.experiment)
-        if federation.experiment.federation.mode != "gossip":
-            return
-        if federation.network.graph(0).sha256 != read_object(self.folder / file_names.NETWORK).get("sha256"):
+        if model := changed_pretrained_model(self.environment, federation.experiment):
+            raise SettingError(
+                f"the weights of {model!r} are not those with which this run began (their hash differs); "
+                "restore them, or start a new run"
+            )
+        if federation.experiment.federation.mode == "gossip" and has_other_graph(self.folder, federation.network):
             raise SettingError(
                 f"gossip.topology {federation.network.name!r} has changed since this run began (its hash differs); "
                 f"restore its file or {self.folder / file_names.NETWORK}, or start a new run"
             )
 
 
-def _check_pretrained_weights(records: list[Table], experiment: Experiment) -> None:
-    """Raise SettingError unless the experiment's pretrained models have the recorded weights."""
+def has_other_graph(folder: Path, network: GossipNetwork) -> bool:
+    return bool(network.graph(0).sha256 != read_object(folder / file_names.NETWORK).get("sha256"))
+
+
+def changed_pretrained_model(environment: Mapping[str, Any], experiment: Experiment) -> str:
+    """Return the name of a pretrained model whose weights are not those that a run has recorded, or ""."""
     weights_by_commit = {(model.name, model.revision): model.weights for model in list_hub_models(experiment)}
     # An encoder's revision may be a branch, which can move to another commit with the same weights.
     weights_by_name = {name: weights for (name, _), weights in weights_by_commit.items()}
-    for record in records:
+    for record in get(environment, "pretrained.models", []):
         name, hashes = record["name"], record["sha256"]
         weights = weights_by_commit.get((name, record["revision"]), weights_by_name.get(name, {}))
         shared = weights.keys() & hashes.keys()  # a cache may hold other copies, which are not loaded
         if any(weights[file] != hashes[file] for file in shared) or (hashes and not shared):
-            raise SettingError(
-                f"the weights of {name!r} are not those with which this run began (their hash differs); "
-                "restore them, or start a new run"
-            )
-
-
-def _describe_files(files: list[str]) -> str:
-    of_script = f"the code that your script or notebook defines (the run's {file_names.MAIN} has a copy)"
-    names = [of_script if file == file_names.MAIN else file for file in files]
-    return f"{' and '.join(names)}: changed since this run began (the hash differs)"
-
-
-def code_record(sources: Sources, hashes: Hashes) -> Table:
-    """Return what environment.json says about custom code."""
-    record: dict[str, Any] = {"code": sources, **({VARIABLES: dict(hashes)} if hashes else {})}
-    return record
+            return str(name)
+    return ""
 
 
 @contextmanager
@@ -358,8 +355,8 @@ def noting_unstable_variables(folder: Path, experiment: Experiment, environment:
     try:
         yield
     finally:
-        before = environment.get(VARIABLES, {})
-        if before and (after := without_unstable(before, experiment, folder)) != before:
+        code = CodeIdentity.read(environment, folder)
+        if (after := without_unstable(code, experiment, folder)) != code.variables:
             with suppress(FedgenError, OSError):  # the run has reported a folder that cannot be written
                 write_json(folder / file_names.ENVIRONMENT, {**environment, VARIABLES: dict(after)})
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -30,7 +31,7 @@ from fedgen.server.report.topology import network_record
 from fedgen.server.run import guard, initial_weights
 from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describe_adjustment, with_settings_of
 from fedgen.server.run.backend import uses_cluster
-from fedgen.server.run.changes import CodeChanges, CurrentVariables, compare_samples
+from fedgen.server.run.changes import CurrentCode, compare_samples
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Builder, Deployment
 from fedgen.server.run.given_objects import changes_in, register_objects, substitutes_for
@@ -38,7 +39,6 @@ from fedgen.server.run.loops import check_federation, deployment_of
 from fedgen.server.run.observers import Observers, build_observers
 from fedgen.server.run.recorded import (
     Recorded,
-    code_record,
     describe_environment,
     noting_unstable_variables,
     partition_record,
@@ -52,7 +52,9 @@ from fedgen.server.run.views import with_view
 from fedgen.server.screen.view_base import show_progress
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import file_names, own_sources, run_folder
+from fedgen.server.store.code_identity import CodeChanges
 from fedgen.server.store.corrections import warnings_for_run
+from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.conflicts import check_situation
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer
@@ -123,6 +125,8 @@ def run(
             raise SettingError('resume=True needs the folder of the run: fedgen.run(experiment, "runs/a", resume=True)')
         if resume and out is not None and (local_path(out) / file_names.RESOLVED).exists():
             return _run_again(experiment, local_path(out), observers, progress)
+        if resume and out is not None:
+            run_folder.clear_incomplete_start(local_path(out))
         folder = run_folder.choose(out, experiment.experiment.name)
         if resume:
             print_notes([f"starting a new run in {folder}"])
@@ -173,8 +177,8 @@ def _run_in_new_folder(
     interrupt = Interrupt()
     all_observers = build_observers(given_experiment, observers)
     # This call caches the hashes of the custom code's variables, before trial calls of that code can change them.
-    variables = CurrentVariables()
-    variables.hashes(given_experiment, folder)
+    current_code = CurrentCode()
+    current_code.identity(given_experiment, folder)
     with show_progress(observers):
         deployment = deployment_of(given_experiment, begins=True)
         # Only a cross-silo run calls `check` here: it validates the experiment before it contacts the sites.
@@ -182,8 +186,9 @@ def _run_in_new_folder(
         federation = _check_new_federation(experiment, build_federation)
     folder = run_folder.make(folder, named=is_folder_named)
     with run_folder.lock_folder(folder), guard.stop_on_signal(interrupt, all_observers.interrupted):
-        code = code_record(own_sources.sources(experiment), variables.hashes(experiment, folder))
-        environment = describe_environment(folder, federation, search_path, code)
+        run_folder.choose(folder, experiment.experiment.name)  # another job may have used it while this one was loading
+        code = current_code.with_input_files(current_code.identity(experiment, folder), experiment)
+        environment = describe_environment(folder, federation, search_path, code.record())
         if auto_rule := describe_auto(given_experiment, federation.experiment):  # resolved.toml has only its result
             environment["auto_rule"] = auto_rule
         if text is None:
@@ -228,7 +233,7 @@ def resume(
         overrides: New values for dotted keys of [runtime] and [tracking]. The device and the settings that save
             memory may also change, and the hash with them. Other changes that affect the result are refused.
         observers: Callbacks, in addition to those that the experiment names.
-        accept_code: Resume although the user's modules, or variables that they read, have changed.
+        accept_code: Resume although the user's code, or variables that it reads, have changed. The run records which.
         progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
 
     Returns:
@@ -305,10 +310,12 @@ def _continue_run(
             adjustment = _note_adjustment(runner, recorded, resumed_experiment, new_settings, run_state.round)
 
         # 3. The run folder, in the current format.
-        environment = recorded.upgrade(resumed_experiment, code, adjustment)
+        environment = recorded.upgrade(resumed_experiment, code, code_changes, adjustment)
         if has_other_weights or environment != recorded.environment:
             write_json(folder / file_names.ENVIRONMENT, environment)
         _restore_missing_files(runner)
+        if run_state.round < resumed_experiment.federation.rounds and not runner.recovery.stopping.reason:
+            _withdraw_result(folder)
         write_text(folder / file_names.RESOLVED, experiment_file.dump(resumed_experiment))
 
         # 4. The remaining rounds.
@@ -318,6 +325,7 @@ def _continue_run(
             noting_unstable_variables(folder, resumed_experiment, environment),
         ):
             result = runner.run(run_state)
+        shutil.rmtree(folder / file_names.EARLIER, ignore_errors=True)  # the new result has taken its place
     return replace(result, objects=resumed_experiment.objects)
 
 
@@ -369,8 +377,9 @@ def _note_changed_code(
     all_changes = code_changes | compare_samples(recorded.environment["data"], runner.federation.dataset)
     if all_changes.unknown and not is_accepted:
         runner.startup_events.add("note", all_changes.warn_of_unknown())
-    if changed_files := sorted(code_changes.changed):
-        runner.startup_events.add("code_changed", f"{' and '.join(changed_files)} changed", files=changed_files)
+    if code_changes.changed:
+        files = sorted(code_changes.files or code_changes.changed)
+        runner.startup_events.add("code_changed", code_changes.describe_changed("this run began"), files=files)
         _write_main_code(runner.folder, experiment)
 
 
@@ -385,6 +394,14 @@ def _note_adjustment(
     runner.startup_events.add("note", describe_adjustment(settings))
     runner.recovery.failed_blocks.clear()  # forgets the blocks that have failed, as blocks may have other clients now
     return {"round": round, "settings": settings}
+
+
+def _withdraw_result(folder: Path) -> None:
+    """Remove the result of a run that continues, so that it cannot count as the new one if the process is killed."""
+    if StoredRun(folder).has_finished:
+        run_folder.set_result_aside(folder)
+    else:
+        (folder / file_names.RESULT).unlink(missing_ok=True)
 
 
 def _restore_missing_files(runner: Runner) -> None:

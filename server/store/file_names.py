@@ -22,6 +22,9 @@ REPORT, FIGURES = "report.html", "figures"
 MEASUREMENTS = "measurements.json"
 AUDIT, AUDIT_PAGE = "audit.json", "audit.html"
 
+EARLIER = "earlier"
+"""The folder with the result and the models of a finished run, for as long as more rounds are being added to it."""
+
 FIRST = (ENVIRONMENT, EXPERIMENT, MAIN, PARTITION, SHARDS, COLUMNS, PREPARATION, SITES, NETWORK, RESOLVED)
 """The files that are written before anything else, all or none."""
 
@@ -36,6 +39,9 @@ NO_METRICS = ("round", "client", "byzantine", "samples", "held_back", "name")
 
 STUDY, RUNS, PRINTED = "study.json", "runs", "output.log"
 """A study's index, the folder of its runs, and their printed output."""
+
+SUPERSEDED = "superseded"
+"""The folder of a study's runs that were repeated after a change. It has a numbered folder for each such command."""
 
 STRESS = "stress.json"
 """The result of a stress test, in the folder of its study."""

@@ -1,4 +1,4 @@
-"""Hashes of the user's own modules, recorded when a run begins and compared when it is resumed."""
+"""Finds and hashes the files that an experiment names: the user's modules, the script and the input files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from symtable import SymbolTable, symtable
 from threading import Lock
-from typing import Any
 
 from fedgen import registry
 from fedgen.custom import objects
@@ -24,6 +23,7 @@ from fedgen.data.device_trace import KEY as TRACE
 from fedgen.data.index_lists import KEY
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder, locate
+from fedgen.server.store.code_identity import Sources
 from fedgen.server.store.file_names import CARD, MAIN, RESULT
 from fedgen.server.store.pickled_objects import dumps
 from fedgen.settings.experiment import Experiment
@@ -102,12 +102,7 @@ def global_names(table: SymbolTable) -> Iterator[str]:
         yield from global_names(child)
 
 
-Sources = dict[str, dict[str, str]]
-"""{module: {"file": its path, "sha256": of its contents}}; of `__main__` also "names", those that are used."""
-
 WEIGHTS, GENERATOR = "model.weights", "data.synthetic.generator"
-FILES = (WEIGHTS, GENERATOR, KEY, TRACE)
-"""Names in `Sources` of files that are no modules: two experiments may have two of one name."""
 
 NAMED = re.compile(r"([A-Za-z_][\w.]*):([A-Za-z_]\w*)")
 
@@ -115,15 +110,18 @@ _PARSING = Lock()
 """Held while a source is parsed: Python 3.11 counts the depth of all threads together, and fails when they differ."""
 
 
-def sources(experiment: Experiment) -> Sources:
-    """Hash the user's modules that an experiment names, with their imports, its start weights and its partition."""
-    files = modules_of(named_modules(experiment))
-    hashes: Sources = {name: {"file": str(file), "sha256": _digest_in_use(file)} for name, file in files.items()}
-    if names := named_in_main(experiment):
-        code = main_code(names)
-        hashes["__main__"] = {"file": MAIN, "sha256": sha256(code.encode()).hexdigest(), "names": " ".join(names)}
-    hashes |= {key: {"file": str(file), "sha256": _digest(file)} for key, file in input_files(experiment)}
-    return dict(sorted(hashes.items()))
+def hash_modules(names: Iterable[str]) -> Sources:
+    """Hash the files of the user's modules of these names, with their imports."""
+    return {name: hash_file(file) for name, file in sorted(modules_of(names).items())}
+
+
+def hash_script(names: Sequence[str]) -> dict[str, str]:
+    """Hash the statements of `__main__` that define these names."""
+    return {"file": MAIN, "sha256": sha256(main_code(names).encode()).hexdigest(), "names": " ".join(names)}
+
+
+def hash_file(file: Path) -> dict[str, str]:
+    return {"file": str(file), "sha256": sha256(file.read_bytes()).hexdigest() if file.is_file() else ""}
 
 
 def modules_of(names: Iterable[str]) -> dict[str, Path]:
@@ -137,13 +135,13 @@ def modules_of(names: Iterable[str]) -> dict[str, Path]:
             continue
         seen.add(name)
         waiting.append(name.rpartition(".")[0])  # the package is imported too
-        file = _file_of(name)
+        file = file_of(name)
         if file is None:
             continue
         files_by_module[name] = file
         if file.suffix == ".py":
             package = name if file.name == "__init__.py" else name.rpartition(".")[0]
-            waiting += _imports(file.read_bytes(), package)
+            waiting += imports_in(file.read_bytes(), package)
     return files_by_module
 
 
@@ -197,33 +195,6 @@ def named_in_main(experiment: Experiment) -> list[str]:
     return sorted({name for module, name in parts if module == "__main__"})
 
 
-def changed_files(before: Mapping[str, Any], now: Sources) -> list[str]:
-    """The files that have changed or are missing; if there are none, the new ones."""
-    differing = [
-        now[name]["file"] if name in now else source["file"]
-        for name, source in before.items()
-        if (now[name]["sha256"] if name in now else _digest(Path(source["file"]))) != source["sha256"]
-    ]
-    return differing or [source["file"] for name, source in now.items() if name not in before]
-
-
-HASHES_AT_STUDY_START: dict[Path, str] = {}
-"""In the process of a study's run, the hashes that the files of modules had when the study took its snapshot."""
-
-
-def hash_modules(experiments: Iterable[Experiment]) -> dict[Path, str]:
-    names = {name for experiment in experiments for name in named_modules(experiment)}
-    return {file: _digest(file) for file in modules_of(names).values()}
-
-
-def _digest_in_use(file: Path) -> str:
-    return HASHES_AT_STUDY_START.get(file) or _digest(file)
-
-
-def _digest(file: Path) -> str:
-    return sha256(file.read_bytes()).hexdigest() if file.is_file() else ""
-
-
 def named_parts(value: object) -> Iterator[tuple[str, str]]:
     """Yield (module, name) of each "module:name" in nested tables and lists."""
     if isinstance(value, str):
@@ -237,14 +208,18 @@ def named_parts(value: object) -> Iterator[tuple[str, str]]:
             yield from named_parts(item)
 
 
-def _imports(source: bytes, package: str) -> Iterator[str]:
-    """Names that a module imports anywhere in its code; some are members of modules, not modules."""
+def parse_source(source: str | bytes) -> ast.Module:
+    """Parse a module. One that is no valid Python counts as empty, as its import reports that."""
     try:
         with _PARSING:
-            tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # reported when it is imported
-        return
-    for node in ast.walk(tree):
+            return ast.parse(source)
+    except (SyntaxError, ValueError):
+        return ast.Module(body=[], type_ignores=[])
+
+
+def imports_in(source: bytes, package: str) -> Iterator[str]:
+    """Names that a module imports anywhere in its code; some are members of modules, not modules."""
+    for node in ast.walk(parse_source(source)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -256,7 +231,7 @@ def _imports(source: bytes, package: str) -> Iterator[str]:
             yield from (f"{origin}.{alias.name}" for alias in node.names)
 
 
-def _file_of(name: str) -> Path | None:
+def file_of(name: str) -> Path | None:
     """The file of one of the user's own modules, else None."""
     top = name.partition(".")[0]
     if top in sys.stdlib_module_names or top == "fedgen" or (home := _origin(top)) is None or not is_user_code(home):

@@ -81,6 +81,37 @@ def choose(out: str | Path | None, name: str) -> Path:
     return folder
 
 
+def clear_incomplete_start(folder: Path) -> None:
+    """Delete the files of a run that was killed while it wrote its first files, so that it can start again."""
+    existing = {name for name in file_names.ALL if (folder / name).exists()}
+    if file_names.ENVIRONMENT not in existing or not existing <= {*file_names.FIRST} - {file_names.RESOLVED}:
+        return
+    with lock_folder(folder):
+        if "run_id" in read_object(folder / file_names.ENVIRONMENT) and not (folder / file_names.RESOLVED).exists():
+            for name in reversed(file_names.FIRST):  # environment.json identifies the others, so it goes last
+                (folder / name).unlink(missing_ok=True)
+
+
+def set_result_aside(folder: Path) -> None:
+    """Move the result of a finished run into a subfolder, with its models, before it gets more rounds."""
+    earlier = folder / file_names.EARLIER
+    with writing(earlier):
+        earlier.mkdir(exist_ok=True)
+        for name in (file_names.MODEL, file_names.BEST):
+            (earlier / name).unlink(missing_ok=True)
+            if (folder / name).is_file():
+                _link_or_copy(folder / name, earlier / name)
+        (folder / file_names.RESULT).replace(earlier / file_names.RESULT)
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    """A link suffices, as a run replaces its files instead of writing into them."""
+    try:
+        target.hardlink_to(source)
+    except OSError:
+        shutil.copyfile(source, target)
+
+
 def make(folder: Path, named: bool) -> Path:
     """Create the folder with its parents. If a folder with a default name exists, use the next name, NAME-TIME-2."""
     new = folder
@@ -112,8 +143,10 @@ def lock_folder(folder: Path) -> Iterator[None]:
     with file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
+        except (BlockingIOError, PermissionError) as error:
             raise SettingError(f"run folder {folder} is in use by another process") from error
+        except OSError:
+            pass  # the file system has no locks, so the folder stays unprotected
         file.seek(0)
         left = file.read().decode("utf-8", "replace").strip()
         if left and Path(left) != ray_home():

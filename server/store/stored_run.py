@@ -20,6 +20,7 @@ from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
 from fedgen.server.early_stopping import Directions, Points, SelectedRound, best, select_round, unlearns
 from fedgen.server.store import old_formats
+from fedgen.server.store.code_identity import CodeIdentity
 from fedgen.server.store.file_names import (
     COLUMNS,
     ENVIRONMENT,
@@ -32,9 +33,9 @@ from fedgen.server.store.file_names import (
     STUDY,
 )
 from fedgen.server.store.guarantee import WITHHELD, with_epsilon, withhold
-from fedgen.server.store.journal import read_lines, read_rounds
+from fedgen.server.store.journal import OF_LAST_ROUND, read_lines, read_rounds
 from fedgen.server.store.run_folder import read_object, state_without_result
-from fedgen.server.store.stored_warnings import stored_warnings
+from fedgen.server.store.stored_warnings import events_with, stored_warnings
 from fedgen.server.words import measures, members_of, numbers, printable
 from fedgen.tracking.record import RoundRecord, final_metrics, strict
 
@@ -106,7 +107,19 @@ class StoredRun:
         """The result, and the state without one, which is asked for first: what ends in between has a result."""
         state = state_without_result(self.folder)
         contents = self.contents(RESULT)
-        return dict(old_formats.result(contents)) if contents else {}, state
+        result = dict(old_formats.result(contents)) if contents else {}
+        return {} if self._precedes_extension(result) else result, state
+
+    def _precedes_extension(self, result: Record) -> bool:
+        """Return whether a result is that of fewer rounds, which earlier versions left in place while adding some."""
+        rounds, planned_rounds = result.get("rounds"), self.setting("federation", "rounds") if result else None
+        is_short = isinstance(rounds, int) and isinstance(planned_rounds, int) and rounds < planned_rounds
+        if not is_short or result.get("state") not in ("completed", "degraded"):
+            return False
+        return self.has_event("resumed") and not any(map(self.has_event, OF_LAST_ROUND))
+
+    def has_event(self, name: str) -> bool:
+        return any(event.get("event") == name for event in events_with(self.folder, f'"{name}"'.encode()))
 
     @property
     def result(self) -> Record:
@@ -178,6 +191,11 @@ class StoredRun:
         """The `AUTOMATIC` settings that no resume has changed."""
         adjusted = {key for each in self.environment.get("adjustments", ()) for key in get(each, "settings", ())}
         return frozenset(self.environment.get(AUTOMATIC, ())) - adjusted
+
+    @lazy_property
+    def code(self) -> CodeIdentity:
+        """The code with which the run was made."""
+        return CodeIdentity.read(self.environment, self.folder)
 
     @property
     def members(self) -> str:
@@ -259,7 +277,9 @@ class Index:
         labels: {dotted key, its suffix, or KEY.values.VALUE: display text}.
         metrics, against, target: What the tables and plots show, as in [sweep].
         other_labels: By run, the labels under which it is also a candidate of the selection.
-        variables: By run, {name: hash} of the variables that its custom code read when it began.
+        variables: By run, {name: hash} of the variables that its custom code read. Only earlier versions add to it.
+        final_runs: {candidate: the run of `select.rounds` that stands beside it}, if it could not be continued.
+        resets_parameters: Whether the study keeps the runs of a version in which swept components lost parameters.
         division: With `--part`, {key of a run: the number of its part} for the runs of all parts.
         warnings: What the last command warned of about the study itself, rather than about one of its runs.
     """
@@ -285,6 +305,8 @@ class Index:
     other_labels: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     division: Mapping[str, int] = field(default_factory=dict)
     warnings: tuple[str, ...] = ()
+    final_runs: Mapping[str, str] = field(default_factory=dict)
+    resets_parameters: bool = False
 
     @property
     def folders(self) -> list[Path]:
@@ -321,6 +343,8 @@ class Index:
                 other_labels={str(name): tuple(each) for name, each in contents.get("other_labels", {}).items()},
                 division={str(key): int(part) for key, part in contents.get("division", {}).items()},
                 warnings=tuple(map(str, contents.get("warnings", ()))),
+                final_runs={str(name): str(final) for name, final in contents.get("final_runs", {}).items()},
+                resets_parameters=bool(contents.get("resets_parameters", True)),
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise SettingError(f"{folder / STUDY} is damaged ({type(error).__name__}: {error})") from error

@@ -17,17 +17,17 @@ from pathlib import Path
 from fedgen import registry
 from fedgen.aggregation.function import FunctionRule
 from fedgen.attacks.function import FunctionAttack
+from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.origin import names_custom_code
-from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.server.store import file_names
-from fedgen.server.store.run_folder import read_object
-from fedgen.server.store.stored_run import Index
-from fedgen.server.study.matching import LEGACY_ARGUMENTS_KEY
+from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.study.matching import LEGACY_ARGUMENTS_KEY, ROUNDS_KEY
 from fedgen.server.study.plan import PlannedRun, compute_run_id
 from fedgen.settings.experiment import Experiment
 
 USE_ANOTHER_FOLDER = "name another folder with --out (out= in Python)"
+RERUN_CHANGED = "repeat those runs with --rerun-changed (rerun_changed=True)"
 
 
 def begun_folders(index: Index) -> list[Path]:
@@ -37,34 +37,37 @@ def begun_folders(index: Index) -> list[Path]:
 
 def is_done(folder: Path, run: PlannedRun) -> bool:
     """Return whether a run has all of its rounds, or has stopped early as its experiment specifies."""
-    run_folder = folder / file_names.RUNS / run.name
-    try:
-        state = read_object(run_folder / file_names.RESULT).get("state")
-    except SettingError:
-        return False
-    if state not in ("completed", "degraded"):
-        return False
-    has_original_rounds = run.name.endswith(run.id)
-    return has_original_rounds or _read_planned_rounds(run_folder) >= run.experiment.federation.rounds
+    rounds = read_rounds(folder, run)
+    has_enough_rounds = rounds is not None and rounds >= run.experiment.federation.rounds
+    return has_enough_rounds and StoredRun(folder / file_names.RUNS / run.name).has_finished
 
 
 def was_continued(folder: Path, run: PlannedRun) -> bool:
     """Return whether `sweep.select.rounds` has extended a run, which has therefore completed the requested rounds."""
-    run_folder = folder / file_names.RUNS / run.name
-    has_begun = (run_folder / file_names.RESOLVED).is_file()
-    return has_begun and _read_planned_rounds(run_folder) > run.experiment.federation.rounds
+    return (read_rounds(folder, run) or 0) > run.experiment.federation.rounds
 
 
-def legacy_notes(folder: Path, runs: Sequence[PlannedRun]) -> list[str]:
+def read_rounds(folder: Path, run: PlannedRun, file_name: str = file_names.RESOLVED) -> int | None:
+    """Return the rounds in a run's stored settings, whether or not it has completed them; None if it has not begun."""
+    try:
+        tables = tomllib.loads((folder / file_names.RUNS / run.name / file_name).read_text("utf-8"))
+    except (OSError, ValueError):
+        return None
+    rounds: int | None = get(tables, ROUNDS_KEY)
+    return rounds
+
+
+def legacy_notes(folder: Path, runs: Sequence[PlannedRun]) -> list[WarningNote]:
     """Return a note if some of these runs began with the arguments that earlier versions passed to functions."""
     count = sum(_calls_function(run.experiment) and _began_as_legacy(folder, run) for run in runs)
     if not count:
         return []
-    return [
+    text = (
         f"an earlier version began {count} of these {len(runs)} runs; their custom rule or attack keeps the arguments "
         f"of that version ({LEGACY_ARGUMENTS_KEY}, see docs/upgrading.md); to repeat them with the current ones, "
         f"{USE_ANOTHER_FOLDER}"
-    ]
+    )
+    return [Topic.LEGACY.warning(text)]
 
 
 def _calls_function(experiment: Experiment) -> bool:
@@ -88,9 +91,3 @@ def with_rounds(run: PlannedRun, rounds: int) -> PlannedRun:
     """Return the run with this number of rounds, under the same name."""
     experiment = run.experiment.replace(federation={"rounds": rounds})
     return replace(run, id=compute_run_id(experiment, rounds), experiment=experiment)
-
-
-def _read_planned_rounds(run_folder: Path) -> int:
-    """Return the number of rounds in a run's stored settings, whether or not it has completed them."""
-    planned: int = tomllib.loads((run_folder / file_names.RESOLVED).read_text("utf-8"))["federation"]["rounds"]
-    return planned

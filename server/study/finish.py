@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.files.atomic import write_json
 from fedgen.server.pools.project.notes import changed_file_warnings
 from fedgen.server.screen.study_view import StudyView
@@ -14,6 +14,7 @@ from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.guarantee import SEARCH, privacy_cost_of_search
 from fedgen.server.store.stored_run import Index
+from fedgen.server.store.superseded import superseded_privacy
 from fedgen.server.study.measurements import MEASURED_AFTER_RUNS, measure_runs
 from fedgen.server.study.project import StudyProject
 from fedgen.server.study.study import Study
@@ -24,7 +25,7 @@ def add_measurements(folder: Path, metrics: Sequence[str], view: StudyView) -> N
     if MEASURED_AFTER_RUNS.keys().isdisjoint(metrics):
         return
     for failure in measure_runs(Study.open(folder).selected, metrics):
-        view.alert(WarningNote(failure))
+        view.alert(Topic.METRICS.warning(failure))
         _store_warning(folder, failure)
 
 
@@ -55,11 +56,12 @@ def _store_warning(folder: Path, warning: str) -> None:
 def _record_search_cost(study: Study) -> None:
     """Add to each run's privacy record the cost of the other runs, because selecting one run depends on all of them."""
     evaluated = [run for run in study.runs if run.points]  # the points of its learning curve
-    if len(evaluated) < 2:
+    records = {run.folder: run.privacy for run in evaluated} | superseded_privacy(study.folder)
+    if len(records) < 2:
         return
-    for run in evaluated:
-        if run.privacy and run.state != "running":
-            privacy_of_others = [other.privacy for other in evaluated if other is not run]
-            search = privacy_cost_of_search(run.privacy, privacy_of_others)
-            path = run.folder / file_names.PRIVACY
+    running = {run.folder for run in evaluated if run.state == "running"}
+    for folder, record in records.items():
+        if record and folder not in running:
+            search = privacy_cost_of_search(record, [other for key, other in records.items() if key != folder])
+            path = folder / file_names.PRIVACY
             write_json(path, {**run_folder.read_object(path), SEARCH: search})

@@ -10,7 +10,7 @@ The index is stored as study.json. Besides the display options of [sweep], it ha
 - `longer`: the runs that were continued for more rounds, by their new ids.
 - `other_labels`: the labels of the duplicates that were merged into a run.
 - `refused`: the runs that could not begin, with the reasons.
-- `variables`: the hashes of the variables that each run's custom code read when it began.
+- `final_runs`: the runs of `select.rounds` that stand beside their candidates, which could not be continued.
 - `division`: with `--part`, the part to which each run belongs.
 
 If a second command adds lr = 0.3 to a study of lr = 0.1 and 0.2, `build_index` makes the `new` index of that command,
@@ -19,7 +19,7 @@ checks that the settings other than lr are those of the `stored` index, and merg
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -32,22 +32,54 @@ from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.common_settings import changed_common_settings
+from fedgen.server.study.earlier_runs import RERUN_CHANGED, begun_folders
 from fedgen.server.study.matching import ROUNDS_KEY
 from fedgen.server.study.plan import PlannedRun
 from fedgen.server.study.table import Sweep
+from fedgen.server.words import format_count
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.record import strict
 
 
-def build_index(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> Index:
-    """Build the index, including earlier commands' runs. Raises SettingError if their common settings differ."""
+def build_index(
+    folder: Path, runs: Sequence[PlannedRun], sweep: Sweep, current_names: Collection[str], drops_other_settings: bool
+) -> tuple[Index, dict[str, str]]:
+    """Build the index, including earlier commands' runs. Raises SettingError if their common settings differ.
+
+    With `drops_other_settings`, it then lists only the `current_names` instead. The other runs that have begun are
+    returned as {run: what has changed}.
+    """
     new = _index_of_runs(folder, runs, sweep)
     if not (folder / file_names.STUDY).exists():
         run_folder.choose(folder, new.name)  # refuses the folder of a run
-        return new
+        return new, {}
     stored = Index.read(folder)
-    _check_common_settings(stored, new, runs[0].experiment)
-    return _merge(stored, new, runs)
+    changes = _describe_changed_settings(stored, new, runs[0].experiment)
+    if not changes:
+        return _merge(stored, new, runs), {}
+    outdated = [run.name for run in begun_folders(stored) if run.name not in current_names]
+    if not drops_other_settings:
+        raise SettingError(
+            f"{folder} has a study of other settings: {changes}; this affects {format_count(len(outdated), 'run')}; "
+            f"{RERUN_CHANGED}, name another folder with --out, or let these settings vary"
+        )
+    return _merge(_restricted_to(stored, current_names), new, runs), dict.fromkeys(outdated, changes)
+
+
+def with_final_runs(index: Index, final_runs: Mapping[str, PlannedRun]) -> Index:
+    """Add the runs of `select.rounds` that start beside these candidates."""
+    points = {run.name: index.runs[candidate] for candidate, run in final_runs.items()}
+    differences = {
+        run.name: {**index.unlike[candidate], ROUNDS_KEY: run.experiment.federation.rounds}
+        for candidate, run in final_runs.items()
+    }
+    return replace(
+        index,
+        runs={**index.runs, **points},
+        unlike={**index.unlike, **differences},
+        asked=(*index.asked, *points),
+        final_runs={**index.final_runs, **{candidate: run.name for candidate, run in final_runs.items()}},
+    )
 
 
 def read_index_bytes(folder: Path) -> bytes:
@@ -91,8 +123,8 @@ def _index_of_runs(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> In
     )
 
 
-def _check_common_settings(stored: Index, new: Index, experiment: Experiment) -> None:
-    """Raise SettingError if a setting has changed that varies in neither index."""
+def _describe_changed_settings(stored: Index, new: Index, experiment: Experiment) -> str:
+    """Name the settings that have changed and vary in neither index, or return ""."""
     # The version of the data reader may differ too, as a study compares the samples that it gives instead.
     varying_keys = {"data.dataset.reading"}
     for point in (*stored.runs.values(), *new.runs.values()):
@@ -103,11 +135,19 @@ def _check_common_settings(stored: Index, new: Index, experiment: Experiment) ->
         if not varies and not _has_more_rounds(key, old_value, new_value):
             before, now = format_distinctly([old_value, new_value])
             changes.append(f"{key} was {before}, is {now}")
-    if changes:
-        raise SettingError(
-            f"{new.folder} has a study of other settings: {'; '.join(changes)}; name another folder with --out, or let "
-            "these settings vary"
-        )
+    return "; ".join(changes)
+
+
+def _restricted_to(index: Index, names: Collection[str]) -> Index:
+    """Return the index without its other runs. Their axes go too, as the new command lists those of its own runs."""
+    return replace(
+        index,
+        axes=(),
+        runs={name: point for name, point in index.runs.items() if name in names},
+        unlike={name: settings for name, settings in index.unlike.items() if name in names},
+        refused={name: reason for name, reason in index.refused.items() if name in names},
+        longer={run_id: name for run_id, name in index.longer.items() if name in names},
+    )
 
 
 def _has_more_rounds(key: str, old: object, new: object) -> bool:

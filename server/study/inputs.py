@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
+
+import numpy as np
+from torch import Tensor
 
 from fedgen.basics.json_types import Table
 from fedgen.custom.naming import replace_objects_by_names
 from fedgen.custom.objects import HeldObject, references_in
+from fedgen.custom.short_forms import is_json
 from fedgen.errors import SettingError
 from fedgen.server.experiment_file import module_folder_of, read_text
 from fedgen.server.run.given_objects import register_objects
 from fedgen.settings.choice import with_default_optimizer
-from fedgen.settings.experiment import QUIET_IF_WRITTEN, Experiment, tables_of
+from fedgen.settings.experiment import QUIET_IF_WRITTEN, Experiment, tables_of, written_by_user
 from fedgen.settings.sections import TrainingSection
 
 CHECKPOINTS = 4
@@ -53,6 +58,18 @@ def _explicit_tables(experiment: Experiment) -> Table:
     return experiment.old.restored(explicit, changed={})  # under the deprecated keys, if the user wrote those
 
 
+def written_tables(experiment: Experiment, fallback: Table) -> Table:
+    """Return the tables as the user wrote them, so that defaults follow the swept settings as they do in a file.
+
+    `fallback` provides the tables that were given as objects, and all if the written ones give another experiment.
+    """
+    written = {name: table if is_json(table) else fallback[name] for name, table in written_by_user(experiment).items()}
+    with suppress(SettingError):
+        if Experiment(**deepcopy(written)).model_dump() == experiment.model_dump():
+            return deepcopy(written)
+    return fallback
+
+
 def with_study_defaults(tables: Table) -> Table:
     """Add the defaults that make many short runs cheaper: fewer checkpoints, and no work on reports during a run."""
     rounds = tables.get("federation", {}).get("rounds", Experiment().federation.rounds)
@@ -82,12 +99,22 @@ def replace_objects_in_value_lists(argument: object, held: list[HeldObject]) -> 
 def _replace_objects_under(key: str, values: object, held: list[HeldObject]) -> object:
     if isinstance(values, Mapping):  # the key continues in a nested table
         return {name: _replace_objects_under(f"{key}.{name}", nested, held) for name, nested in values.items()}
-    if not isinstance(values, list | tuple):  # such as the count of a random search
+    values = as_plain_list(values)
+    if not isinstance(values, list):  # such as the count of a random search
         return values
     names = [replace_objects_by_names(value, held, key) for value in values]
     if key.startswith("data"):
         _check_data_sets_differ(key, values, names)
-    return names if isinstance(values, list) else tuple(names)
+    return names
+
+
+def as_plain_list(values: object) -> object:
+    """Convert a tuple, a range or an array to a list, and NumPy's numbers to Python's. Other values are unchanged."""
+    if isinstance(values, np.ndarray | np.generic | Tensor):
+        return values.tolist()
+    if isinstance(values, list | tuple | range):
+        return [value.item() if isinstance(value, np.generic) else value for value in values]
+    return values
 
 
 def _check_data_sets_differ(key: str, data_sets: Sequence[object], names: Sequence[object]) -> None:

@@ -1,4 +1,4 @@
-"""Warns if a study keeps the defaults of the earlier version of fedgen that began it."""
+"""Warns if a study keeps the defaults or the plan of the earlier version of fedgen that began it."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from collections import Counter
 from collections.abc import Sequence
 
 from fedgen.basics.json_types import Table
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.server.compare.differences import as_hashable, result_affecting_settings
 from fedgen.server.compare.runs import changed_settings
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import PlannedRun
+from fedgen.server.words import join_words
 from fedgen.settings import completion
 from fedgen.settings.choice import format_value
 from fedgen.settings.experiment import Experiment
@@ -24,11 +26,34 @@ def kept_default_warnings(
         kept = _replaced_defaults(planned_run, matched_run) | stored.differing_stored_values(matched_run)
         counts.update(f"{key} = {format_value(value)}" for key, value in kept.items())
     return [
-        WarningNote(
+        Topic.LEGACY.warning(
             f"an earlier version began this study, so {count} of its {len(matched)} runs keep {setting}; write "
             "that setting, or name another folder for the current default"
         )
         for setting, count in counts.items()
+    ]
+
+
+def reset_parameter_warnings(planned: Sequence[PlannedRun], earlier_plan: Sequence[PlannedRun]) -> list[WarningNote]:
+    """Warn if a study keeps the `earlier_plan`, in which swept components have other parameters than `planned`."""
+    kept: Table = {}
+    count = 0
+    by_point = {as_hashable(run.point): run for run in planned}
+    for earlier in earlier_plan:
+        run = by_point.get(as_hashable(earlier.point), earlier)
+        if run.id != earlier.id:
+            count += 1
+            settings = (result_affecting_settings(each.experiment.model_dump(mode="json")) for each in (run, earlier))
+            kept |= changed_settings(*settings)
+    if not count:
+        return []
+    values = join_words(f"{key} = {format_value(value)}" for key, value in kept.items() if value is not None)
+    return [
+        Topic.LEGACY.warning(
+            f"an earlier version began this study, so {count} of its {len(earlier_plan)} runs keep "
+            f"{values or 'defaults'} instead of what the experiment gives the swept components; write these as tables "
+            "with their parameters, or name another folder"
+        )
     ]
 
 

@@ -25,6 +25,7 @@ from fedgen.basics.json_types import Table
 from fedgen.server.compare.differences import result_affecting_settings
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index
+from fedgen.server.store.superseded import superseded_runs
 from fedgen.server.study.plan import PlannedRun, compute_run_id, short_id
 from fedgen.server.study.stored_settings import StoredSettings
 from fedgen.settings import completion
@@ -43,13 +44,14 @@ class StoredRuns:
 
     def __init__(self, folder: Path) -> None:
         exists = (folder / file_names.STUDY).exists()
-        self._index = Index.read(folder) if exists else Index(folder, name="", base={}, axes=(), runs={})
-        self._settings_by_name = {name: StoredSettings.read(self._index, name) for name in self._index.runs}
+        self.index = Index.read(folder) if exists else Index(folder, name="", base={}, axes=(), runs={})
+        self._settings_by_name = {name: StoredSettings.read(self.index, name) for name in self.index.runs}
         all_stored = self._settings_by_name.values()
-        self._earlier_defaults = {default for run in all_stored for default in run.earlier_defaults}
+        superseded = filter(None, map(StoredSettings.of_folder, superseded_runs(folder)))  # their defaults stay too
+        self._earlier_defaults = {default for run in (*all_stored, *superseded) for default in run.earlier_defaults}
         # This has one set of keys for each version that has stored runs here: those which that version lacked.
         self._missing_keys_per_version = {run.keys_added_later for run in all_stored}
-        self._names_by_id = _group_names_by_id(self._index)
+        self._names_by_id = _group_names_by_id(self.index)
 
     def match(self, planned: Sequence[PlannedRun]) -> list[PlannedRun]:
         """Return the runs with the study's defaults. One that has a match, even with fewer rounds, takes its name."""
@@ -95,10 +97,10 @@ class StoredRuns:
 
     def _continuable_round_counts(self, runs: Sequence[PlannedRun]) -> list[int]:
         """Return the numbers of rounds of the stored runs. If a sweep varies that number, no run is continued."""
-        swept_settings_by_name = self._index.runs
+        swept_settings_by_name = self.index.runs
         were_rounds_swept = any(ROUNDS_KEY in settings for settings in swept_settings_by_name.values())
         are_rounds_swept = any(ROUNDS_KEY in run.point for run in runs)
-        return [] if were_rounds_swept or are_rounds_swept else _stored_round_counts(self._index)
+        return [] if were_rounds_swept or are_rounds_swept else _stored_round_counts(self.index)
 
     def _find_candidates(self, experiment: Experiment, round_counts: Sequence[int]) -> Iterator[str]:
         """Yield the stored runs with an id that any version gives the experiment, those with most rounds first."""
@@ -116,7 +118,7 @@ class StoredRuns:
     def differing_stored_values(self, run: PlannedRun) -> Table:
         """Return {dotted key: stored value} of the settings in which a matched run differs from its folder."""
         stored = self._settings_by_name.get(run.name)
-        if stored is None or not (self._index.folder / file_names.RUNS / run.name).is_dir():
+        if stored is None or not (self.index.folder / file_names.RUNS / run.name).is_dir():
             return {}
         reported_elsewhere = {LEGACY_ARGUMENTS_KEY, *DATA_READER_KEYS}
         keys = stored.differing_keys(run.experiment) - reported_elsewhere

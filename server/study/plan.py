@@ -19,6 +19,7 @@ from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.labels import format_distinctly, short_names
 from fedgen.server.study.conditions import Point, Tables, check_conditions, check_labels
 from fedgen.server.study.points import enumerate_points
+from fedgen.server.study.swept_names import with_own_parameters
 from fedgen.server.study.table import Sweep, parse_sweep
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
@@ -46,15 +47,21 @@ class PlannedRun:
         return replace(self, name=prefix + self.id)
 
 
-def plan_runs(tables: Mapping[str, object], sweep: Sweep, source: str) -> list[PlannedRun]:
-    """Validate and return the distinct runs of a sweep, seed by seed. `tables` must not include [sweep]."""
+def plan_runs(
+    tables: Mapping[str, object], sweep: Sweep, source: str, keeps_parameters: bool = True
+) -> list[PlannedRun]:
+    """Validate and return the distinct runs of a sweep, seed by seed. `tables` must not include [sweep].
+
+    Without `keeps_parameters`, even the name of the experiment's own component starts from its defaults.
+    """
     common = _with_defaults(tables, source)
     runs: dict[str, PlannedRun] = {}
     named_points = _name_points(list(enumerate_points(sweep, common)), sweep)
     errors = _PointErrors(source)
     for name, point in named_points:
         try:
-            experiment = _build_experiment(tables, source, point)
+            settings = with_own_parameters(point, tables, common) if keeps_parameters else point
+            experiment = _build_experiment(tables, source, settings)
         except SettingError as error:
             errors.add(name, error)
             continue
@@ -137,11 +144,12 @@ class _PointErrors:
 
 def plan_first_run(tables: Tables, sweep: Sweep, source: str) -> tuple[str, Experiment]:
     """Return the name and the experiment of a sweep's first run, without checking the others."""
-    point = next(enumerate_points(sweep, _with_defaults(tables, source)), None)
+    common = _with_defaults(tables, source)
+    point = next(enumerate_points(sweep, common), None)
     if point is None:
         raise _nothing_left(source)
     name, _ = _name_points([point], sweep)[0]
-    return name, _build_experiment(tables, source, point)
+    return name, _build_experiment(tables, source, with_own_parameters(point, tables, common))
 
 
 def _nothing_left(source: str) -> SettingError:

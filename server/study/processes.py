@@ -10,7 +10,7 @@ import os
 import shutil
 import signal
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -31,7 +31,7 @@ from fedgen.server.pools.ray_workers import workers_kept
 from fedgen.server.pools.verification.verdicts import VERDICT_FOLDER
 from fedgen.server.pools.worker_output import copying_output
 from fedgen.server.screen.warning_log import sending_warnings_to
-from fedgen.server.store import own_sources
+from fedgen.server.store.code_identity import CodeIdentity
 from fedgen.server.store.file_names import RESOLVED
 from fedgen.server.study.messages import Ended, MessageSender, format_leading_metric
 
@@ -50,10 +50,9 @@ class RunJob:
         search_path: The folders of the user's modules.
         snapshot: The project in the form that the receiving process installs. It is added when the job is sent.
         cluster: The Ray cluster that the study's program has joined, if any.
-        accept_code: Whether a stored run may continue although the user's code has changed.
         writes_report: Whether the run gets a report when it ends.
         hides_test_metrics: Whether test metrics are kept out of the progress messages.
-        sources, variables: The hashes of the user's files and variables, for the run to record.
+        code: The identity of the user's code when the study started, for the run to record.
         gpus: The number of this machine's GPUs, of which the run may get one.
         verdict_folder: Where the study's processes share their comparisons with workers. It is added with the snapshot.
         study_project: Makes the `snapshot`. It is removed when the job is sent.
@@ -65,11 +64,9 @@ class RunJob:
     search_path: tuple[str, ...]
     snapshot: ProjectSnapshot | None = None
     cluster: JoinedCluster | None = None
-    accept_code: bool = False
     writes_report: bool = False
     hides_test_metrics: bool = False
-    sources: Mapping[Path, str] = field(default_factory=dict)
-    variables: Mapping[str, str] = field(default_factory=dict)
+    code: CodeIdentity = field(default_factory=CodeIdentity)
     gpus: int = 0
     verdict_folder: Path | None = None
     study_project: StudyProject | None = None
@@ -87,7 +84,6 @@ def _prepare(job: RunJob) -> None:
     """Give this process the study's project and cluster."""
     if job.cluster is not None:
         job.cluster.adopt()  # so that its runs connect to the same cluster
-    own_sources.HASHES_AT_STUDY_START.update(job.sources)
     VERDICT_FOLDER.set(job.verdict_folder)
     if job.snapshot is not None:
         install_for_next_run(job.snapshot)
@@ -104,14 +100,14 @@ def _answer(call: ProcessCall) -> object:
 def run_job(job: RunJob, connection: Connection) -> Ended:
     """Execute a run to its end, from its checkpoint if it has one."""
     from fedgen.server.report.page import write_report
-    from fedgen.server.run.changes import compared_by_study
+    from fedgen.server.run.changes import using_identity_of_study
     from fedgen.server.run.result import RunFailed, RunStopped
 
     sender = MessageSender(job.name, connection, job.hides_test_metrics)
     try:
         _prepare(job)
         with (
-            compared_by_study(job.variables),  # the run records these hashes, and does not check them again
+            using_identity_of_study(job.code),
             copying_output(sender.on_output),
             reporting_to(sender.on_preparation),
             sending_warnings_to(sender.on_warning),
@@ -146,7 +142,7 @@ def _start_or_resume(job: RunJob, sender: MessageSender) -> Result:
             rounds=job.experiment.federation.rounds,
             overrides=_resume_overrides(job.experiment),
             observers=[sender],
-            accept_code=job.accept_code,
+            accept_code=True,  # the study has compared it
             progress=False,
         )
     shutil.rmtree(job.folder, ignore_errors=True)  # left by an attempt that cannot be resumed

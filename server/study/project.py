@@ -20,7 +20,7 @@ from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.project.snapshot import for_experiment, take_snapshot
 from fedgen.server.pools.verification.comparison import Trial, Verification, code_to_verify
 from fedgen.server.run.backend import uses_cluster
-from fedgen.server.store.own_sources import by_value, hash_modules, named_in_main
+from fedgen.server.store.own_sources import by_value, named_in_main
 from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.server.study.preloading import await_preloading
 from fedgen.settings.experiment import Experiment
@@ -31,7 +31,6 @@ class StudyProject:
 
     Attributes:
         initial_snapshot: The snapshot from the study's start. It has variables only if a run uses a cluster.
-        sources: The hashes of the modules' files at that time.
     """
 
     def __init__(self, experiments: Sequence[Experiment], search_path: Sequence[str]) -> None:
@@ -41,7 +40,6 @@ class StudyProject:
         self._verified_code: set[str] = set()
         for_cluster = any(map(uses_cluster, experiments))
         self.initial_snapshot = take_snapshot(experiments, search_path, for_cluster, for_forks=not for_cluster)
-        self.sources = hash_modules(experiments)
 
     @lazy_property
     def _snapshot_with_variables(self) -> ProjectSnapshot:

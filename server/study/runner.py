@@ -7,9 +7,10 @@ study's `index`, which is stored as study.json, lists the names of all runs.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from fedgen.basics.json_types import Table
 from fedgen.basics.lazy import lazy_property
 from fedgen.files.reading_day import reading_day
 from fedgen.machine.device import chosen_gpu, device_name
@@ -18,11 +19,13 @@ from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.run.backend import uses_cluster
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
+from fedgen.server.store.code_identity import CodeIdentity
 from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.concurrency import AtOnce, count_concurrent_runs, gpus_to_divide, names_cluster, size_of_job
 from fedgen.server.study.earlier_runs import begun_folders, is_done, was_continued, with_rounds
 from fedgen.server.study.hub_revisions import HubRevisions
+from fedgen.server.study.index import with_final_runs
 from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_expected
 from fedgen.server.study.messages import Ended, RunMessage, RunWarning
 from fedgen.server.study.plan import PlannedRun
@@ -41,9 +44,11 @@ class StudyOptions:
     """How a study is executed.
 
     Attributes:
-        runs_at_once, accept_code: As in `fedgen.sweep`.
+        runs_at_once, accept_code, rerun_changed: As in `fedgen.sweep`.
         search_path: The folders of the user's modules.
         part: (k, n) executes only the k-th of n shares of the runs.
+        keeps_parameters: The name of the experiment's own component keeps its parameters (`swept_names.py`).
+        earlier_tables: The tables into which versions up to 0.5 converted an `Experiment`.
         names_runs_by_label: Name runs by label and seed alone.
         hides_test_metrics: Show no test metric, and write no comparison.
         is_expected: Selects the warnings that are not shown.
@@ -53,6 +58,9 @@ class StudyOptions:
     search_path: Sequence[str] = ()
     accept_code: bool = False
     part: tuple[int, int] = (1, 1)
+    rerun_changed: bool = False
+    keeps_parameters: bool = True
+    earlier_tables: Table | None = None
     names_runs_by_label: bool = False
     hides_test_metrics: bool = False
     is_expected: IsExpected = lambda config, warning: False
@@ -66,6 +74,8 @@ class StudyOptions:
 class StudyRunner:
     """Executes the planned `runs` of a study. With `writes_report_at_end`, each gets an HTML report.
 
+    `identities` has the identity of the code for each run, by its name.
+
     Attributes:
         refused: The name of a run that could not begin -> the reason.
     """
@@ -74,6 +84,7 @@ class StudyRunner:
         self,
         index: Index,
         runs: Sequence[PlannedRun],
+        identities: Mapping[str, CodeIdentity],
         options: StudyOptions,
         view: StudyView,
         interrupt: Interrupt,
@@ -81,6 +92,7 @@ class StudyRunner:
     ) -> None:
         self.index = index
         self.runs = runs
+        self.identities = identities
         self.options = options
         self.view = view
         self.interrupt = interrupt
@@ -103,20 +115,37 @@ class StudyRunner:
         days = (reading_day_of(run_folder.read_object(folder / file_names.ENVIRONMENT)) for folder in begun)
         return min(days, default=reading_day().isoformat())
 
-    def run_study(self, name: str, selection: SelectSection | None) -> None:
-        """Execute the runs that are not done. Then extend the best ones on validation data to `selection.rounds`."""
-        index = self.index
-        folder = index.folder
-        index.write()
+    def run_study(self, name: str, selection: SelectSection | None, final_runs: Mapping[str, PlannedRun]) -> None:
+        """Execute the runs that are not done. Then bring the best ones on validation data to `selection.rounds`."""
+        folder = self.index.folder
+        self.index.write()
         # A run that an earlier selection has continued is already past the planned rounds.
         pending = [run for run in self.runs if not is_done(folder, run) and not was_continued(folder, run)]
         self._execute(name, self.runs, pending)
         if selection and selection.rounds and not self.interrupt.requested:
-            chosen = _extend_selected_runs(Study.open(folder), self.runs, selection)
+            chosen = self._plan_chosen_runs(selection.on, selection.rounds, final_runs)
             self._execute("chosen runs", chosen, pending=[run for run in chosen if not is_done(folder, run)])
         # This command has tried the runs in `index.asked` again, so their earlier refusals no longer hold.
-        refused_earlier = {run: reason for run, reason in index.refused.items() if run not in index.asked}
-        replace(index, refused=refused_earlier | self.refused).write()
+        refused_earlier = {run: reason for run, reason in self.index.refused.items() if run not in self.index.asked}
+        replace(self.index, refused=refused_earlier | self.refused).write()
+
+    def _plan_chosen_runs(self, metric: str, rounds: int, final_runs: Mapping[str, PlannedRun]) -> list[PlannedRun]:
+        """Return the selected runs with all their rounds: continued, or as the new run in `final_runs`."""
+        study = Study.open(self.index.folder)
+        candidate_of = {final: candidate for candidate, final in self.index.final_runs.items()}
+        selected = [run for run in study.selected if metric in run.metrics or run.folder.name in candidate_of]
+        names = {candidate_of.get(run.folder.name, run.folder.name) for run in selected}
+        chosen = [run for run in self.runs if run.name in names]
+        # An earlier version may have continued a run that would now start again.
+        restarted = {
+            run.name: final_runs[run.name]
+            for run in chosen
+            if run.name in final_runs and not is_done(self.index.folder, with_rounds(run, rounds))
+        }
+        self.experiments |= {run.name: run.experiment for run in restarted.values()}
+        self.index = with_final_runs(self.index, restarted)
+        self.index.write()
+        return [restarted.get(run.name) or with_rounds(run, rounds) for run in chosen]
 
     def _execute(self, title: str, runs: Sequence[PlannedRun], pending: Sequence[PlannedRun]) -> None:
         """Execute `pending`, the subset of `runs` that is not done yet, and show the progress."""
@@ -168,18 +197,8 @@ class StudyRunner:
             search_path=tuple(self.options.search_path),
             study_project=self.project,
             cluster=JoinedCluster.of_this_process() if uses_cluster(experiment) else None,
-            accept_code=self.options.accept_code,
             writes_report=self.writes_report_at_end,
             hides_test_metrics=self.options.hides_test_metrics,
-            sources=self.project.sources,
-            variables=self.index.variables.get(run.name, {}),
+            code=self.identities[run.name],
             gpus=gpus_to_divide(experiment),
         )
-
-
-def _extend_selected_runs(study: Study, runs: Sequence[PlannedRun], select: SelectSection) -> list[PlannedRun]:
-    """Return the selected runs, extended to `select.rounds`."""
-    assert select.rounds is not None
-    rounds = select.rounds
-    chosen = {run.folder.name for run in study.selected if select.on in run.metrics}
-    return [with_rounds(run, rounds) for run in runs if run.name in chosen]

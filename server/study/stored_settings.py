@@ -45,10 +45,14 @@ class StoredSettings:
     @classmethod
     def read(cls, index: Index, run_name: str) -> StoredSettings:
         """Read the settings from the run's folder, or else from the study's index, which lists every planned run."""
-        folder = index.folder / file_names.RUNS / run_name
+        settings = cls.of_folder(index.folder / file_names.RUNS / run_name)
+        return settings or cls._from_tables(_tables_from_index(index, run_name), earlier_defaults=set())
+
+    @classmethod
+    def of_folder(cls, folder: Path) -> StoredSettings | None:
         tables = _tables_from_folder(folder)
         if tables is None:
-            return cls._from_tables(_tables_from_index(index, run_name), earlier_defaults=set())
+            return None
         # A run records the changes of defaults that preceded it. If it has such an old value, the user chose that.
         preceding_changes = StoredRun(folder).environment.get(CHANGED_DEFAULTS, ())
         return cls._from_tables(tables, completion.earlier_defaults(tables, preceding_changes))

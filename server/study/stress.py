@@ -56,6 +56,7 @@ def stress(
     overrides: Mapping[str, object] | None = None,
     out: str | Path | None = None,
     runs_at_once: AtOnce = "auto",
+    rerun_changed: bool = False,
     accept_code: bool = False,
     metric: str = "",
     progress: bool = True,
@@ -76,7 +77,10 @@ def stress(
         overrides: Values that replace those of the experiment, by dotted key.
         out: The folder of the test. Runs that it already holds are reused. Default: runs/NAME-stress.
         runs_at_once: The number of concurrent runs; "auto" for one per CPU core, or one per GPU if they train on GPUs.
-        accept_code: Keep existing runs although the user's modules have changed.
+        rerun_changed: Repeat the existing runs whose settings, data, input files or code have changed, and keep the
+            others. The superseded runs move to a subfolder. Without it, changed runs are refused.
+        accept_code: Keep existing runs although the user's code, or variables that it reads, have changed. The runs
+            record this, so it is needed only once for each edit.
         metric: The metric that is scored, optionally with its better direction as "NAME:min" or "NAME:max". Default:
             the accuracy, or else the leading metric.
         progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
@@ -99,7 +103,7 @@ def stress(
         metric=metric,
     )
     with study_view(progress) as view:
-        result = run_stress(experiment, request, runs_at_once, accept_code, view)
+        result = run_stress(experiment, request, runs_at_once, accept_code, view, rerun_changed)
         view.end(f"{result.state}, see {result.page}")
     return result
 
@@ -114,6 +118,7 @@ def run_stress(
     runs_at_once: AtOnce,
     accept_code: bool,
     view: StudyView,
+    rerun_changed: bool = False,
 ) -> StressResult:
     """Run the missing runs of a stress test, and write its results. Raises the same errors as `stress`."""
     keep_fork_server()  # it must start before a custom model uses a GPU, after which this process cannot fork
@@ -130,7 +135,14 @@ def run_stress(
     seeds = _list_seeds(request, experiment, source)
     default_name = f"{experiment.experiment.name}-stress{'-quick' if request.quick else ''}"
     folder = local_path(request.out or Path("runs") / default_name)
-    options = StudyOptions(runs_at_once, search_path, accept_code, names_runs_by_label=True)
+    options = StudyOptions(
+        runs_at_once,
+        search_path,
+        accept_code,
+        rerun_changed=rerun_changed,
+        names_runs_by_label=True,
+        keeps_parameters=False,
+    )
     runner = CaseRunner(tables, source, seeds, folder, options, view)
 
     # 2. Plan the cases.

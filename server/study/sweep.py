@@ -7,18 +7,16 @@ for stress tests. `tables` is the experiment as nested dictionaries, and `source
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from numbers import Real
 from pathlib import Path
-from typing import Any, NamedTuple, Never
+from typing import Any, Never
 
 from fedgen import registry
-from fedgen.basics.notes import WarningNote
 from fedgen.custom.naming import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
-from fedgen.files.local_path import local_path
 from fedgen.machine.ray_task import passing_on_task_resources
 from fedgen.server.pools.fork_server import keep_fork_server
 from fedgen.server.pools.pool import Interrupt
@@ -26,29 +24,19 @@ from fedgen.server.run import guard as signals
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import run_folder
-from fedgen.server.store.stored_run import Index
+from fedgen.server.store.superseded import supersede
+from fedgen.server.study.command_plan import CommandPlan, plan_command
 from fedgen.server.study.concurrency import AtOnce
 from fedgen.server.study.earlier_runs import legacy_notes
 from fedgen.server.study.finish import add_measurements, warn_of_changed_files, write_results
-from fedgen.server.study.index import build_index, check_index_unchanged, read_index_bytes
-from fedgen.server.study.inputs import read_tables, replace_objects_in_value_lists, with_study_defaults
-from fedgen.server.study.kept_defaults import kept_default_warnings
-from fedgen.server.study.matching import StoredRuns
-from fedgen.server.study.overrides import keys_named_in_sweep
-from fedgen.server.study.parts import select_part
-from fedgen.server.study.plan import PlannedRun, plan_runs
+from fedgen.server.study.index import check_index_unchanged
+from fedgen.server.study.inputs import as_plain_list, read_tables, replace_objects_in_value_lists, written_tables
 from fedgen.server.study.runner import StudyOptions, StudyRunner
 from fedgen.server.study.study import Study, StudyStopped
-from fedgen.server.study.table import Sweep, parse_sweep
-from fedgen.server.study.unchanged import check_unchanged
+from fedgen.server.study.table import parse_sweep
+from fedgen.server.study.unchanged import RunComparison, announce_repeats
 from fedgen.server.study.views import study_view
 from fedgen.settings.experiment import Experiment, Keys
-from fedgen.settings.old_keys import OldKeys, old_keys
-
-UNUSED_SELECT_ROUNDS = WarningNote(
-    "sweep.select.rounds is unused with --part: no job sees all candidates, so none is continued; run the study "
-    "without --part, or raise federation.rounds instead"
-)
 
 FROM_FILE: Any = ...
 """The default of an argument that replaces a key of [sweep]. It is not None, which removes the key."""
@@ -59,6 +47,7 @@ def sweep(
     *,
     out: str | Path | None = None,
     runs_at_once: AtOnce = "auto",
+    rerun_changed: bool = False,
     accept_code: bool = False,
     progress: bool = True,
     grid: Keys = FROM_FILE,
@@ -86,7 +75,10 @@ def sweep(
         out: The folder of the study. Runs that it already holds are kept. Default: runs/NAME.
         runs_at_once: The number of concurrent runs; "auto" for one per CPU core, or one per GPU if they train on GPUs,
             also on a cluster as far as its memory allows.
-        accept_code: Keep existing runs although the user's modules, or variables that they read, have changed.
+        rerun_changed: Repeat the existing runs whose settings, data, input files or code have changed, and keep the
+            others. The superseded runs move to a subfolder. Without it, changed runs are refused.
+        accept_code: Keep existing runs although the user's code, or variables that it reads, have changed. The runs
+            record this, so it is needed only once for each edit.
         progress: Show the progress on stderr, or in the notebook. Warnings are shown in any case.
         grid: Lists of values by dotted key, such as {"training.optimizer.lr": [0.01, 0.1]}; all combinations are run.
         seeds: The number of seeds, counted from 0, or a list of seeds.
@@ -133,9 +125,12 @@ def sweep(
         tables, source, search_path = read_tables(experiment)
         # `_held` keeps the user's objects alive while settings refer to them by name.
         sweep_keys, _held = _convert_arguments(arguments)
+        options = StudyOptions(runs_at_once, search_path, accept_code, rerun_changed=rerun_changed)
+        if isinstance(experiment, Experiment):
+            options = replace(options, earlier_tables=tables)
+            tables = written_tables(experiment, fallback=tables)
         if sweep_keys:
             tables["sweep"] = {**tables.get("sweep", {}), **sweep_keys}
-        options = StudyOptions(runs_at_once, search_path, accept_code)
         study = run_sweep(tables, source, out, options, view)
         view.end(f"{study.state}, see {study.page}")
     return study
@@ -151,7 +146,7 @@ def _convert_arguments(arguments: Mapping[str, object]) -> tuple[dict[str, objec
         if key in ("grid", "zip", "random"):  # these have a list of values for each setting
             sweep_keys[key] = replace_objects_in_value_lists(value, held)
         else:
-            sweep_keys[key] = replace_objects_by_names(value, held)
+            sweep_keys[key] = replace_objects_by_names(as_plain_list(value), held)
     return sweep_keys, held
 
 
@@ -166,27 +161,34 @@ def run_sweep(
     sweep_table = parse_sweep(tables.get("sweep", {}), source)
     _check_runs_at_once(options.runs_at_once)
 
-    # 1. Plan the runs, and check that those which the folder already has can be kept.
-    plan = _plan_part(tables, sweep_table, source, out, options)
-    index, notes_on_unhashable_inputs = check_unchanged(plan.study_index, plan.runs, options.accept_code)
-    folder = index.folder
+    # 1. Plan the runs, and compare those that the folder already has with the current code and data.
+    plan = plan_command(tables, sweep_table, source, out, options)
+    folder = plan.study_index.folder
+    comparison = RunComparison.of(plan.study_index, [*plan.runs, *plan.final_runs.values()])
+    superseded = _decide_on_changes(plan, comparison, options)
 
     # 2. Show and store the warnings about the study as a whole.
-    reuse_warnings = [*notes_on_unhashable_inputs, *legacy_notes(folder, plan.runs)]
+    kept_runs = [run for run in plan.runs if run.name not in superseded]
+    reuse_warnings = [*(() if options.accept_code else comparison.unknown_notes()), *legacy_notes(folder, kept_runs)]
     for warning in reuse_warnings:
-        view.alert(WarningNote(warning))  # a script gets these as Python warnings, which it can turn into errors
-    print_notes(plan.setting_warnings)  # these are only logged, like the warnings of a run
-    index = replace(index, warnings=(*reuse_warnings, *plan.setting_warnings))
+        view.alert(warning)  # a script gets these as Python warnings, which it can turn into errors
+    logged_warnings = [*plan.setting_warnings, *(comparison.acceptance_warnings() if options.accept_code else ())]
+    print_notes([*logged_warnings, *plan.notes, *announce_repeats(folder, superseded)])
+    index = replace(plan.study_index, warnings=(*reuse_warnings, *logged_warnings))
 
     # 3. Execute the missing runs, and write the comparison.
     interrupt = Interrupt()
     selection = None if options.is_divided else sweep_table.select  # no part sees all candidates
     writes_report_at_end = "report" not in tables.get("tracking", {})  # otherwise each run follows tracking.report
-    runner = StudyRunner(index, plan.runs, options, view, interrupt, writes_report_at_end)
+    identities = comparison.identities(superseded)
+    runner = StudyRunner(index, plan.runs, identities, options, view, interrupt, writes_report_at_end)
     folder.mkdir(parents=True, exist_ok=True)
     with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, view.note):
         check_index_unchanged(folder, plan.stored_index_bytes)
-        runner.run_study(plan.name, selection)
+        supersede(folder, superseded)
+        if options.accept_code:
+            comparison.record_acceptance()
+        runner.run_study(plan.name, selection, plan.final_runs)
         if not interrupt.requested:
             add_measurements(folder, sweep_table.metrics, view)
         warn_of_changed_files(folder, runner.project)
@@ -204,67 +206,11 @@ def _check_runs_at_once(value: object) -> None:
         raise SettingError(f'runs_at_once: expected "auto" or a number from 1, got {value!r}')
 
 
-class _PartPlan(NamedTuple):
-    """What one command has to do: the whole study, or with `--part` its share of the runs.
-
-    Attributes:
-        name: The name of the study, which is that of its first experiment.
-        runs: The runs of this command, including those that are done.
-        study_index: The new contents of study.json, which also lists the runs of earlier commands.
-        setting_warnings: Warnings about defaults kept from an earlier version, and about deprecated or unused keys.
-        stored_index_bytes: The contents of study.json on which this plan is based.
-    """
-
-    name: str
-    runs: list[PlannedRun]
-    study_index: Index
-    setting_warnings: Sequence[str]
-    stored_index_bytes: bytes
-
-
-def _plan_part(
-    tables: Mapping[str, Any], sweep_table: Sweep, source: str, out: str | Path | None, options: StudyOptions
-) -> _PartPlan:
-    """Expand the sweep, match its runs with the stored ones, and select those of this part."""
-    base = {name: dict(table) if isinstance(table, Mapping) else table for name, table in tables.items()}
-    base.pop("sweep", None)
-    planned = plan_runs(with_study_defaults(base), sweep_table, source)
-    if options.names_runs_by_label:
-        planned = [run.named_by_label() for run in planned]
-    first_experiment = planned[0].experiment
-    _check_selection_rounds(sweep_table, first_experiment)
-    study_name = first_experiment.experiment.name
-    folder = local_path(out) if out is not None else Path("runs") / study_name
-
-    stored_index_bytes = read_index_bytes(folder)
-    stored_runs = StoredRuns(folder)
-    matched = stored_runs.match(planned)  # the same runs, with the names and defaults of those that are stored
-    part_number, part_count = options.part
-    runs_of_part, part_by_run = select_part(folder, matched, part_number, part_count)
-    index = build_index(folder, runs_of_part, sweep_table)
-    # The index also records the runs that only `earlier` commands have planned, and the `division` into parts.
-    no_longer_planned = index.runs.keys() - {run.name for run in matched}
-    index = replace(index, earlier=tuple(sorted(no_longer_planned)), division=part_by_run)
-
-    warnings = [*kept_default_warnings(stored_runs, planned, matched), *_old_key_warnings(tables, first_experiment)]
-    if options.is_divided and sweep_table.select and sweep_table.select.rounds:
-        warnings.append(UNUSED_SELECT_ROUNDS)
-    return _PartPlan(study_name, runs_of_part, index, warnings, stored_index_bytes)
-
-
-def _old_key_warnings(tables: Mapping[str, Any], experiment: Experiment) -> Iterator[str]:
-    """Warn of the deprecated keys in [sweep], except those of the experiment, of which its runs warn."""
-    deprecated_in_sweep = old_keys(keys_named_in_sweep(tables.get("sweep", {})))
-    only_in_sweep = tuple(key for key in deprecated_in_sweep if key not in experiment.old.keys)
-    return OldKeys(only_in_sweep).notes()
-
-
-def _check_selection_rounds(table: Sweep, experiment: Experiment) -> None:
-    """Raise SettingError unless the selected runs are continued to more rounds than all candidates get."""
-    first = experiment.federation.rounds
-    final = table.select.rounds if table.select else None
-    if final and final <= first:
-        raise SettingError(
-            f"sweep.select.rounds = {final}: expected more than federation.rounds = {first}, after which the runs are "
-            "selected"
-        )
+def _decide_on_changes(plan: CommandPlan, comparison: RunComparison, options: StudyOptions) -> dict[str, str]:
+    """Return {run: reason} of the stored runs that are superseded. Raises SettingError if changed runs are refused."""
+    if options.rerun_changed and options.accept_code:
+        raise SettingError("rerun_changed repeats the runs of changed code, and accept_code keeps them; give only one")
+    if options.rerun_changed:
+        return comparison.reasons | plan.other_settings
+    comparison.check_unchanged(options.accept_code)
+    return {}

@@ -1,104 +1,162 @@
-"""Checks that the code and the data of a study are those with which its stored runs began.
+"""Compares the stored runs of a study with the current code and data, and decides what happens to those that differ.
 
-Three things are compared by their hashes:
-
-1. The user's source files, whose hashes are in each run's folder.
-2. The samples, whose hash is there too (`unchanged_data.py`).
-3. The variables that custom code reads, such as a global LR. Their hashes are in the study's index.
-
-A comparison gives `CodeChanges`, also for samples. What has `changed` is refused. What is `unknown`, because it cannot
-be hashed, only gets a note.
+A changed run is refused, unless `rerun_changed` repeats it or `accept_code` keeps it. What is *unknown*, because it
+cannot be hashed, only gets a note. Only the runs that the command plans are compared.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
-from hashlib import sha256
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 
-from fedgen.errors import SettingError
-from fedgen.server.run.changes import CodeChanges, CurrentVariables
-from fedgen.server.store import file_names, own_sources
-from fedgen.server.store.moved import recorded_sources
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.errors import MOST_SHOWN, SettingError
+from fedgen.federation.samples import reusing_data
+from fedgen.files.atomic import write_json
+from fedgen.server.run.changes import CurrentCode
+from fedgen.server.store import file_names
+from fedgen.server.store.code_identity import ACCEPTED, CodeChanges, CodeIdentity, is_accepted
 from fedgen.server.store.run_folder import read_object
-from fedgen.server.store.stored_run import Index
-from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
+from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.store.superseded import next_destination
+from fedgen.server.study.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER
 from fedgen.server.study.plan import PlannedRun
-from fedgen.server.study.unchanged_data import check_data
+from fedgen.server.study.unchanged_data import DataCheck
+from fedgen.server.words import format_count
 
-REMEDY = f"{USE_ANOTHER_FOLDER}, or keep those runs with --accept-code (accept_code=True)"
 
+@dataclass
+class RunComparison:
+    """How the planned runs of a study differ from its stored ones. All mappings are by the name of the run.
 
-def check_unchanged(index: Index, runs: Sequence[PlannedRun], accept_code: bool) -> tuple[Index, list[str]]:
-    """Return the index with the hashes for the runs that have not begun, and notes on what could not be compared.
-
-    Raises SettingError if data or (unless `accept_code`) code or its variables have changed since a run began.
+    Attributes:
+        folder: The folder of the study.
+        for_new_run: The identity of the current code, for a run that begins.
+        for_stored_run: The same in the form of each stored run's record.
+        changed_code: What has changed in the code, variables and input files of a run.
+        changed_data: What has changed in its samples, graph or pretrained weights.
+        unknown: All that could not be compared.
     """
-    if not accept_code:
-        _check_source_files(index, runs)
-    changes = check_data(index, runs)
-    variable_changes, hashes = _compare_variables(index, runs)
-    changes |= variable_changes
-    if changes.changed and not accept_code:
-        description = changes.describe_changed(f"the runs in {index.folder} were made")
-        raise SettingError(f"{description}; {REMEDY}")
+
+    folder: Path
+    for_new_run: dict[str, CodeIdentity] = field(default_factory=dict)
+    for_stored_run: dict[str, CodeIdentity] = field(default_factory=dict)
+    changed_code: dict[str, CodeChanges] = field(default_factory=dict)
+    changed_data: dict[str, str] = field(default_factory=dict)
+    unknown: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, index: Index, runs: Sequence[PlannedRun]) -> RunComparison:
+        comparison = cls(index.folder)
+        current = CurrentCode()
+        stored_runs = []
+        for run in runs:
+            folder = index.folder / file_names.RUNS / run.name
+            comparison.for_new_run[run.name] = current.identity(run.experiment, folder)
+            if (folder / file_names.RESOLVED).is_file():
+                stored = StoredRun(folder, strict=True)
+                comparison._compare_code(run, stored, current, index.variables.get(run.name, {}))
+                stored_runs.append((run, stored))
+        # The data come last, as loading them may change variables of the user's.
+        data_check = DataCheck(since=comparison._since)
+        with reusing_data():
+            changes = {run.name: data_check.describe_change(run, stored) for run, stored in stored_runs}
+        comparison.changed_data = {name: change for name, change in changes.items() if change}
+        comparison.unknown |= data_check.unknown
+        return comparison
+
+    def _compare_code(
+        self, run: PlannedRun, stored: StoredRun, current: CurrentCode, variables_in_index: Mapping[str, str]
+    ) -> None:
+        before = replace(stored.code, variables=stored.code.variables or variables_in_index)
+        now = current.with_input_files(current.identity(run.experiment, stored.folder, like=before), run.experiment)
+        self.for_stored_run[run.name] = now
+        changes = before.changes_to(now)
+        self.unknown |= changes.unknown
+        if changes.changed and not is_accepted(now, stored.environment, stored.folder):
+            self.changed_code[run.name] = changes
+
+    @property
+    def _since(self) -> str:
+        return f"the runs in {self.folder} were made"
+
+    @property
+    def reasons(self) -> dict[str, str]:
+        """What has changed, for each run that differs."""
+        of_code = {name: changes.describe_changed(self._since) for name, changes in self.changed_code.items()}
+        return of_code | self.changed_data
+
+    def identities(self, superseded: Collection[str]) -> dict[str, CodeIdentity]:
+        """Return the identity that each run records when it begins or continues."""
+        return self.for_new_run | {name: code for name, code in self.for_stored_run.items() if name not in superseded}
+
+    def check_unchanged(self, accepts_code: bool) -> None:
+        """Raise SettingError if the data or, unless it is accepted, the code of a run has changed."""
+        if self.changed_data:
+            change = "; ".join(dict.fromkeys(self.changed_data.values()))
+            affected = self._describe_runs(self.changed_data)
+            raise SettingError(f"{change}; this affects {affected}; {RERUN_CHANGED}, or {USE_ANOTHER_FOLDER}")
+        if self.changed_code and not accepts_code:
+            raise SettingError(
+                f"{self._describe_code_changes()}; this affects {self._describe_runs(self.changed_code)}; "
+                f"{RERUN_CHANGED}, keep them with --accept-code (accept_code=True), or {USE_ANOTHER_FOLDER}"
+            )
+
+    def acceptance_warnings(self) -> list[WarningNote]:
+        """Name the changes for which `accept_code` keeps runs."""
+        if not self.changed_code:
+            return []
+        return [
+            Topic.STUDY.warning(
+                f"{self._describe_code_changes()}; accept_code keeps the results of the earlier code for "
+                f"{self._describe_runs(self.changed_code)}. This is recorded, so leave accept_code out from now on"
+            )
+        ]
+
+    def record_acceptance(self) -> None:
+        """Note in each run with changed code that it also stands for the current code."""
+        for name in self.changed_code:
+            path = self.folder / file_names.RUNS / name / file_names.ENVIRONMENT
+            write_json(path, {**read_object(path), ACCEPTED: self.for_stored_run[name].record()})
+
+    def unknown_notes(self) -> list[WarningNote]:
+        """Say what could not be compared, if any stored run is kept."""
+        if not self.unknown or self.for_stored_run.keys() <= self.reasons.keys():
+            return []
+        unknown = CodeChanges(unknown=self.unknown).describe_unknown()
+        text = f"the runs in {self.folder} are reused, but {unknown}; if it has changed, {USE_ANOTHER_FOLDER}"
+        return [Topic.UNCHECKED.warning(text)]
+
+    def _describe_code_changes(self) -> str:
+        all_changes = CodeChanges()
+        for changes in self.changed_code.values():
+            all_changes |= changes
+        return all_changes.describe_changed(self._since)
+
+    def _describe_runs(self, changed: Mapping[str, object]) -> str:
+        """Count and name runs, as in "6 of the 24 stored runs, such as rule=ours,seed=0-3fa9c1d2e4"."""
+        example = f"{'such as ' if len(changed) > 1 else ''}{next(iter(changed))}"
+        return f"{len(changed)} of {format_count(len(self.for_stored_run), 'stored run')} ({example})"
+
+
+def announce_repeats(folder: Path, reasons: Mapping[str, str]) -> list[str]:
+    """Say which runs are superseded and why, given {run: reason}, and warn if some are private."""
+    names_by_reason = defaultdict[str, list[str]](list)
+    for name, reason in reasons.items():
+        names_by_reason[reason].append(name)
     notes = []
-    if changes.unknown and not accept_code:
-        unknown = changes.describe_unknown()
-        notes.append(f"the runs in {index.folder} are reused, but {unknown}; if it has changed, {USE_ANOTHER_FOLDER}")
-    return replace(index, variables=hashes), notes
-
-
-def _compare_variables(index: Index, runs: Sequence[PlannedRun]) -> tuple[CodeChanges, dict[str, Mapping[str, str]]]:
-    """Return the changes since the runs began, and {run: {variable: hash}} with current hashes for the new runs."""
-    changes = CodeChanges()
-    hashes = dict(index.variables)
-    variables = CurrentVariables()
-    for run in runs:
-        folder = index.folder / file_names.RUNS / run.name
-        has_begun = (folder / file_names.RESOLVED).is_file()
-        if has_begun:
-            changes |= variables.compare(hashes.get(run.name, {}), run.experiment, folder)
-        elif current_hashes := variables.hashes(run.experiment, folder):
-            hashes[run.name] = current_hashes
-    return changes, hashes
-
-
-def _check_source_files(index: Index, runs: Sequence[PlannedRun]) -> None:
-    """Raise SettingError if the user's source code has changed since a run began."""
-    folders = begun_folders(index)
-    if not folders:
-        return
-    # Runs that name the same modules have the same sources, so one of them is enough.
-    experiments_by_modules = {own_sources.named_modules(run.experiment): run.experiment for run in runs}
-    current_sources: own_sources.Sources = {}
-    for experiment in experiments_by_modules.values():
-        current_sources |= own_sources.sources(experiment)
-    for folder in folders:
-        recorded_code = recorded_sources(read_object(folder / file_names.ENVIRONMENT), folder)
-        changed = sorted(changed_sources(recorded_code, current_sources))
-        if changed:
-            raise SettingError(f"{' and '.join(changed)}: changed since the runs in {index.folder} were made; {REMEDY}")
-
-
-def changed_sources(recorded: object, current: own_sources.Sources) -> Iterator[str]:
-    """Yield the files, and the names from a notebook or script, whose source has changed.
-
-    Both arguments have an entry for each module and each input file, and one for the script:
-
-        "my_models":      {"file": "/project/my_models.py", "sha256": ...}
-        "model.weights":  {"file": "/project/start.pt", "sha256": ...}
-        "__main__":       {"names": "Net loss", "sha256": ...}
-    """
-    if not isinstance(recorded, Mapping):
-        return
-    for key, source in recorded.items():
-        is_input_file = key in own_sources.FILES
-        if key == "__main__":  # only the definitions that the experiment names are hashed
-            names = source["names"].split()
-            if sha256(own_sources.main_code(names).encode()).hexdigest() != source["sha256"]:
-                yield from names
-        elif is_input_file or key not in current:  # runs may use different files, so check the recorded path
-            yield from own_sources.changed_files(before={key: source}, now={})
-        else:  # a module that is still in use, and may now be imported from another path
-            yield from own_sources.changed_files(before={key: source}, now={key: current[key]})
+    for reason, names in names_by_reason.items():
+        shown = names if len(names) <= MOST_SHOWN + 1 else [*names[:MOST_SHOWN], f"{len(names) - MOST_SHOWN} more"]
+        moved = f"moving {format_count(len(names), 'run')} to {next_destination(folder)}, and running again"
+        notes.append("\n  ".join([f"{reason}; {moved}:", *shown]))
+    private_count = sum(bool(StoredRun(folder / file_names.RUNS / name).privacy) for name in reasons)
+    if private_count:
+        notes.append(
+            Topic.PRIVACY_COST.warning(
+                f"repeating {format_count(private_count, 'private run')} spends privacy again, as superseded runs "
+                "still count in the epsilon of the study; to spend less, develop your code on public data"
+            )
+        )
+    return notes

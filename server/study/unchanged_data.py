@@ -1,4 +1,4 @@
-"""Checks that the samples of a study are those with which its stored runs began.
+"""Compares the samples, the graph and the pretrained weights of a study with those that its stored runs recorded.
 
 Each run has recorded the hash of its samples, after any feature skew. They are loaded again for one run of each data
 set. Built-in readers have versions (`data.dataset.reading`), so the samples can differ although the files are the same.
@@ -8,60 +8,91 @@ That case gets its own message.
 from __future__ import annotations
 
 import json
-import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.errors import SettingError
 from fedgen.federation.client_split import divide_dataset
+from fedgen.federation.partitioning import check_order_unchanged
 from fedgen.federation.samples import load_dataset
-from fedgen.server.experiment_file import read_text
-from fedgen.server.run.changes import CodeChanges, compare_samples
-from fedgen.server.run.recorded import Recorded
+from fedgen.files.keys import get
+from fedgen.server.run.changes import ALL_SAMPLES, compare_samples
+from fedgen.server.run.recorded import Recorded, changed_pretrained_model, has_other_graph
 from fedgen.server.store import file_names
 from fedgen.server.store.old_formats import reading_day_of
-from fedgen.server.store.run_folder import read_object
-from fedgen.server.store.stored_run import Index
-from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
+from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER
 from fedgen.server.study.plan import PlannedRun
 from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day
+from fedgen.topology.network import network_of
 
 
-def check_data(index: Index, runs: Sequence[PlannedRun]) -> CodeChanges:
-    """Raise SettingError if samples have changed since a run began. Return what cannot be compared."""
-    changes = CodeChanges()
-    for folder in _one_folder_per_data_set(index):
-        environment = read_object(folder / file_names.ENVIRONMENT)
-        stored = parse_experiment(read_text(folder / file_names.RESOLVED), str(folder / file_names.RESOLVED))
-        # Dates in tabular data are read relative to a day, which must be that of the stored run.
-        experiment = with_reading_day(_with_planned_reader(stored, runs), reading_day_of(environment))
-        dataset = _load_samples(experiment, folder)
-        changes |= compare_samples(environment["data"], dataset)
+class DataCheck:
+    """Compares the data of stored runs. `since` ends its messages, and `unknown` collects what it cannot compare."""
+
+    def __init__(self, since: str) -> None:
+        self.unknown = frozenset[str]()
+        self._since = since
+        self._changes_by_data: dict[str, str] = {}
+
+    def describe_change(self, run: PlannedRun, stored: StoredRun) -> str:
+        """Say what has changed since the stored run began, or return ""."""
+        keys = ("dataset", "partition.name", "standardise", "standardise_images")
+        settings = [get(stored.config, f"data.{key}") for key in keys]
+        hashes = [get(stored.environment, key) for key in ("data.sha256", f"data.{ALL_SAMPLES}", "pretrained.models")]
+        key = json.dumps([settings, hashes, run.experiment.runtime.data_dir], default=str)
+        if key not in self._changes_by_data:
+            self._changes_by_data[key] = self._compare_samples_and_weights(run.experiment, stored)
+        return self._changes_by_data[key] or self._compare_graph(run.experiment, stored)
+
+    def _compare_samples_and_weights(self, planned: Experiment, stored: StoredRun) -> str:
+        experiment = _stored_experiment_reading_as(planned, stored)
+        if model := changed_pretrained_model(stored.environment, experiment):
+            return f"the weights of {model!r} have changed since {self._since}"
+        dataset = _load_samples(experiment, stored.folder)
+        changes = compare_samples(stored.environment["data"], dataset)
+        self.unknown |= changes.unknown
         if not changes.changed:
-            continue
-        recorded_hash = environment["data"]["sha256"]
+            return _describe_other_order(experiment, dataset, stored.folder)
+        recorded_hash = stored.environment["data"]["sha256"]
         has_other_hash = recorded_hash != dataset.sha256  # that of custom samples covers only some of them
-        if has_other_hash and recorded_hash in _hashes_of_earlier_readers(experiment, folder):
+        if has_other_hash and recorded_hash in _hashes_of_earlier_readers(experiment, stored.folder):
             raise SettingError(
-                f"data.dataset {dataset.name!r} is parsed differently than when the runs in {index.folder} "
-                f"were made: resume them one by one, which keeps their samples, or {USE_ANOTHER_FOLDER}"
+                f"data.dataset {dataset.name!r} is parsed differently than when {self._since}: resume them one by one, "
+                f"which keeps their samples, or {USE_ANOTHER_FOLDER}"
             )
-        raise SettingError(
-            f"data.dataset {dataset.name!r} has changed since the runs in {index.folder} were made; restore "
-            f"the data, or {USE_ANOTHER_FOLDER}"
-        )
-    return changes
+        return f"data.dataset {dataset.name!r} has changed since {self._since}"
+
+    def _compare_graph(self, planned: Experiment, stored: StoredRun) -> str:
+        topology = planned.gossip.topology
+        if topology.name != "file" or not (stored.folder / file_names.NETWORK).is_file():
+            return ""
+        network = network_of(planned, stored.contents(file_names.PARTITION).get("owners", ()))
+        if not has_other_graph(stored.folder, network):
+            return ""
+        return f"the graph in {topology.params['path']} has changed since {self._since}"
 
 
-def _one_folder_per_data_set(index: Index) -> list[Path]:
-    folders: dict[str, Path] = {}
-    for folder in begun_folders(index):
-        data = tomllib.loads((folder / file_names.RESOLVED).read_text("utf-8"))["data"]
-        settings = [data["dataset"], data["standardise"], data.get("standardise_images")]
-        folders.setdefault(json.dumps(settings, default=str), folder)
-    return list(folders.values())
+def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path) -> str:
+    try:
+        check_order_unchanged(experiment, dataset, folder / file_names.SHARDS)
+    except SettingError:
+        return f"the file of data.dataset {dataset.name!r} has another order, so data.partition selects other samples"
+    return ""
+
+
+def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
+    """Return a stored run's experiment with the data folder and the version of the reader that are planned now."""
+    experiment = parse_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
+    experiment = experiment.replace(runtime={"data_dir": planned.runtime.data_dir})
+    dataset = planned.data.dataset
+    if "reading" in dataset.params and dataset.name == experiment.data.dataset.name:
+        with_planned_reader = {**experiment.data.dataset.model_dump(), "reading": dataset.params["reading"]}
+        experiment = experiment.replace(data={"dataset": with_planned_reader})
+    # Dates in tabular data are read relative to a day, which must be that of the stored run.
+    return with_reading_day(experiment, reading_day_of(stored.environment))
 
 
 def _load_samples(experiment: Experiment, folder: Path) -> Dataset:
@@ -72,16 +103,6 @@ def _load_samples(experiment: Experiment, folder: Path) -> Dataset:
     as_begun = Recorded.read(folder).experiment(changes={})  # with the split of the version that began the run
     skewed_dataset, _ = divide_dataset(as_begun, dataset)
     return skewed_dataset
-
-
-def _with_planned_reader(experiment: Experiment, runs: Sequence[PlannedRun]) -> Experiment:
-    """Give a stored experiment the version of the data reader that the planned runs would use, if they agree."""
-    stored = experiment.data.dataset
-    planned = [run.experiment.data.dataset for run in runs]
-    versions = {dataset.params.get("reading") for dataset in planned if dataset.name == stored.name} - {None}
-    if len(versions) != 1:
-        return experiment
-    return experiment.replace(data={"dataset": {**stored.model_dump(), "reading": versions.pop()}})
 
 
 def _hashes_of_earlier_readers(experiment: Experiment, folder: Path) -> Iterator[str]:

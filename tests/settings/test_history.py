@@ -11,9 +11,9 @@ from fedgen.files.keys import put
 from fedgen.server.commands.reference import historical_table, key_table, listing
 from fedgen.server.experiment_file import dump
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS
+from fedgen.server.study.command_plan import plan_command
 from fedgen.server.study.plan import short_id
 from fedgen.server.study.runner import StudyOptions
-from fedgen.server.study.sweep import _plan_part
 from fedgen.server.study.table import parse_sweep
 from fedgen.settings import frozen_hash
 from fedgen.settings.completion import historical_notes, with_equivalent_defaults
@@ -56,7 +56,8 @@ def test_a_historical_setting_has_a_note_and_is_listed_only_for_upgrades():
 
 def plan(tables, folder, **sweep):
     """Return the runs, the index and the warnings of a study, without executing it."""
-    return _plan_part(tables, parse_sweep(sweep, "test"), "test", folder, StudyOptions())[1:4]
+    plan = plan_command(tables, parse_sweep(sweep, "test"), "test", folder, StudyOptions())
+    return plan.runs, plan.study_index, plan.setting_warnings
 
 
 def store_earlier_study(tables, folder, absent="", **sweep):

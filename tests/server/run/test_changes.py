@@ -108,7 +108,7 @@ def test_options_that_are_passed_on_count_as_a_whole(start):
 def test_a_study_that_recorded_whole_options_is_reused(start, monkeypatch):
     with monkeypatch.context() as earlier_version:
         earlier_version.setattr("fedgen.custom.variables.fields_read", lambda *_: {})
-        assert f"{NAME}.OPTIONS" in next(iter(start(sweep).index.variables.values()))
+        assert f"{NAME}.OPTIONS" in start(sweep).runs[0].code.variables
     start(sweep)
     sys.modules[NAME].OPTIONS.step = 0.2
     with pytest.raises(SettingError, match=r"OPTIONS: .*changed"):

@@ -214,7 +214,7 @@ def test_changed_custom_code_is_refused_without_accept_code(
     code = json.loads((tmp_path / "run" / "environment.json").read_text())["code"]
     assert set(code) == {"own_net", "own_parts", "own_parts.layers", "own_parts.sizes"}
     third = tmp_path / "own_parts" / "sizes.py"
-    third.write_text("ALL = (16,)  # the same, but who knows\n")
+    third.write_text("ALL = (16,)\nprint('the same, but who knows')\n")
     command = ["resume", str(tmp_path / "run")]
     assert main(command) == 2
     message = capsys.readouterr().err
@@ -235,9 +235,10 @@ def test_source_that_is_gone_is_named(own_net: Path, tiny: Any, tmp_path: Path) 
 
 def test_installed_modules_do_not_count_as_custom_code(tiny: Any) -> None:
     from fedgen.custom.origin import is_user_code
-    from fedgen.server.store.own_sources import sources
+    from fedgen.server.run.changes import CurrentCode
 
-    assert sources(tiny(model={"name": "logistic", "metrics": ["torch.nn.functional:mse_loss"]})) == {}
+    experiment = tiny(model={"name": "logistic", "metrics": ["torch.nn.functional:mse_loss"]})
+    assert CurrentCode().identity(experiment, Path("run")).files == {}
     for installed in (pytest.__file__, json.__file__, registry.__file__, main.__code__.co_filename, "<string>"):
         assert not is_user_code(installed)
     assert is_user_code(__file__)

@@ -31,7 +31,8 @@ from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.journal import read_lines
 from fedgen.server.store.old_formats import FORMAT
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.unchanged import check_unchanged
+from fedgen.server.study.plan import PlannedRun
+from fedgen.server.study.unchanged import RunComparison
 from fedgen.settings.experiment import Experiment
 
 CORRECTED = ("c6ccffd/gan",)
@@ -235,7 +236,7 @@ def test_a_study_does_not_mix_data_reader_versions(tmp_path: Path) -> None:
     copied("c6ccffd/pictures", tmp_path).rename(runs / "first")
     index = Index(tmp_path / "study", "study", base={}, axes=(), runs={"first": {}})
     with pytest.raises(SettingError, match=r"'pictures'.*parsed differently.*study"):
-        check_unchanged(index, [], accept_code=False)
+        RunComparison.of(index, [PlannedRun("id", "first", {}, load_experiment(runs / "first" / "experiment.toml"))])
 
 
 def test_reports_show_what_an_earlier_format_kept_of_generated_samples(tmp_path: Path) -> None:

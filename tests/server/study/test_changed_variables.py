@@ -100,10 +100,15 @@ def test_a_sweep_refuses_a_change_and_notes_runs_without_hashes(loop, tmp_path):
     loop.study_settings.RATE = 0.2
     with pytest.raises(SettingError, match=r"study_settings\.RATE.*accept_code"):
         study()
-    path = tmp_path / "study" / "study.json"
-    path.write_text(
-        json.dumps({key: value for key, value in json.loads(path.read_text()).items() if key != "variables"})
-    )
+    [path] = tmp_path.glob("study/runs/*/environment.json")
+    environment = json.loads(path.read_text())
+    variables, _ = environment.pop("variables"), environment.pop("used_code")
+    path.write_text(json.dumps(environment))
+    index = tmp_path / "study" / "study.json"  # which had the only copy in earlier versions
+    index.write_text(json.dumps(json.loads(index.read_text()) | {"variables": {path.parent.name: variables}}))
+    with pytest.raises(SettingError, match=r"study_settings\.RATE"):
+        study()
+    index.write_text(json.dumps(json.loads(index.read_text()) | {"variables": {}}))
     with pytest.warns(UserWarning, match="cannot be checked"):
         assert study().state == "completed"
 

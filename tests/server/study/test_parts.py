@@ -6,21 +6,21 @@ from itertools import permutations
 import pytest
 
 from fedgen.errors import SettingError
+from fedgen.server.study.command_plan import plan_command
 from fedgen.server.study.runner import StudyOptions
-from fedgen.server.study.sweep import _plan_part
 from fedgen.server.study.table import parse_sweep
 
 
 def begin(folder, part, rates, seeds=2, rounds=1, earlier_version=False):
     """Plan one part and write its index, as a job does first. Return its (rate, seed) pairs."""
     sweep = parse_sweep({"grid": {"training.optimizer.lr": rates}, "seeds": seeds}, "test")
-    _, runs, index, *_ = _plan_part({"federation": {"rounds": rounds}}, sweep, "test", folder, StudyOptions(part=part))
-    index.write()
+    plan = plan_command({"federation": {"rounds": rounds}}, sweep, "test", folder, StudyOptions(part=part))
+    plan.study_index.write()
     if earlier_version:
         stored = json.loads((folder / "study.json").read_text())
         del stored["division"]
         (folder / "study.json").write_text(json.dumps(stored))
-    return [(run.experiment.training.optimizer.params["lr"], run.experiment.experiment.seed) for run in runs]
+    return [(run.experiment.training.optimizer.params["lr"], run.experiment.experiment.seed) for run in plan.runs]
 
 
 def assert_divided(parts, total):

@@ -11,7 +11,6 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -33,7 +32,6 @@ from fedgen.server.study.points import _quantile_value, enumerate_points
 from fedgen.server.study.study import Study
 from fedgen.server.study.sweep import sweep
 from fedgen.server.study.table import dotted_items, parse_sweep
-from fedgen.server.study.unchanged import changed_sources
 from fedgen.settings.experiment import Experiment, parse_experiment
 
 pytestmark = pytest.mark.usefixtures("empty_pdfs")
@@ -63,11 +61,11 @@ def test_a_grid_is_every_combination_the_first_seed_first() -> None:
 def test_a_command_that_ends_during_the_planning_keeps_its_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def finish_other_command(index: Index, *arguments: object) -> tuple[Index, list[str]]:
+    def finish_other_command(*arguments: object) -> dict[str, str]:
         Index(tmp_path, "study", {}, (), {"other-run": {}}).write()
-        return index, []
+        return {}
 
-    monkeypatch.setattr("fedgen.server.study.sweep.check_unchanged", finish_other_command)
+    monkeypatch.setattr("fedgen.server.study.sweep._decide_on_changes", finish_other_command)
     with pytest.raises(SettingError, match="another command"):
         sweep(Experiment(**SMALL, runtime={"backend": "serial"}), out=tmp_path, progress=False)
     assert list(Index.read(tmp_path).runs) == ["other-run"]
@@ -354,7 +352,7 @@ def test_a_study_refuses_changed_code_or_data(tmp_path: Path) -> None:
     assert sweep(file, out=out).state == "completed"
     code.write_text("def middle(updates, f):\n    return updates.mean(0)\n")
     with pytest.raises(SettingError, match=r"studied_rule\.py: changed since .* --accept-code"):
-        sweep(file, out=out, seeds=[7])
+        sweep(file, out=out, seeds=[0, 7])
     rows.write_text(rows.read_text().replace("20,no", "20,yes"))
     with pytest.raises(SettingError, match=r"data\.dataset .* has changed since"):
         sweep(file, out=out, accept_code=True)
@@ -370,16 +368,6 @@ def test_a_study_with_feature_skew_continues_only_with_the_same_data(tiny, tmp_p
     rows.write_text(rows.read_text().replace("20.5,no", "20.5,yes"))
     with pytest.raises(SettingError, match=r"data\.dataset .* has changed since"):
         sweep(experiment, out=tmp_path / "study", seeds=[1, 2])
-
-
-def test_runs_may_begin_with_different_weights(tmp_path: Path) -> None:
-    files = [tmp_path / "a", tmp_path / "b"]
-    for file in files:
-        file.write_text(file.name)
-    first, second = ({"file": str(file), "sha256": sha256(file.read_bytes()).hexdigest()} for file in files)
-    assert list(changed_sources({"model.weights": first}, {"model.weights": second})) == []
-    files[0].write_text("other")
-    assert list(changed_sources({"model.weights": first}, {"model.weights": second})) == [str(files[0])]
 
 
 @pytest.mark.extra

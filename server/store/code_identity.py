@@ -1,0 +1,214 @@
+"""The code, variables and input files of a run, as hashes, and the comparison of two such records.
+
+With its settings and its data, this is the identity of a run. `resume`, studies and `compare` all compare by it.
+`server/run/changes.py` computes the record of the current code. This module needs no torch.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.custom.job_environment import describes_job
+from fedgen.server.store.file_names import MAIN
+from fedgen.server.store.moved import FOLDER, recorded_sources
+from fedgen.server.words import clip_text, join_words
+
+MAIN_MODULE = "__main__"
+
+Sources = dict[str, dict[str, str]]
+"""{module or setting: {"file": its path, "sha256": of its contents}}; of `__main__` also "names", those in use."""
+
+StatementHashes = dict[str, dict[str, str]]
+"""{module: {name: the hash of the statements that bind it}}, with `EFFECTS` and `NAMES`."""
+
+EFFECTS, NAMES = "<effects>", "<names>"
+"""The keys of what a module executes on import, and of the list of its names if code may use any of them."""
+
+Hashes = Mapping[str, str]
+"""{variable: its hash, or "" if it cannot be compared}, with `PYTHON` and `PLACE`; empty without custom code."""
+
+PYTHON, PLACE = "<python>", f"<{FOLDER}>"
+"""The keys of the Python version and of the run's folder, as hashes of code and of paths depend on them."""
+
+FILES, VARIABLES, USED_CODE = "code", "variables", "used_code"
+"""In environment.json: the parts of a `CodeIdentity`. Versions up to 0.5 did not write the last one."""
+
+ACCEPTED, CHANGED = "accepted_code", "changed_code"
+"""In environment.json: later code for which a study keeps the run, and what has changed while the run was resumed."""
+
+ENVIRONMENT_VARIABLE = re.compile(r"os\.environ\['(.*)'\]")
+
+
+@dataclass(frozen=True)
+class CodeChanges:
+    """What has `changed`, the `files` that hold it, and what is `unknown`, as it cannot be compared."""
+
+    changed: frozenset[str] = frozenset()
+    unknown: frozenset[str] = frozenset()
+    files: frozenset[str] = frozenset()
+
+    def __or__(self, other: CodeChanges) -> CodeChanges:
+        return CodeChanges(self.changed | other.changed, self.unknown | other.unknown, self.files | other.files)
+
+    def describe_changed(self, since: str) -> str:
+        if not self.files:
+            return f"{_listed(self.changed)}: used by your code, and changed since {since}"
+        files = {"the code that your script or notebook defines" if file == MAIN else file for file in self.files}
+        names = self.changed - self.files
+        return f"{_listed(files)}: changed since {since} ({_listed(names) or 'the hash differs'})"
+
+    def describe_unknown(self) -> str:
+        return f"it cannot be checked whether all that your code reads is unchanged ({_listed(self.unknown)})"
+
+    def warn_of_unknown(self) -> WarningNote:
+        return Topic.UNCHECKED.warning(f"{self.describe_unknown()}; if it has changed, repeat the run in a new folder")
+
+
+def _listed(words: Iterable[str]) -> str:
+    return clip_text(join_words(sorted(words)))
+
+
+@dataclass(frozen=True)
+class CodeIdentity:
+    """The hashes of all that a run takes from outside its settings and its samples.
+
+    Attributes:
+        files: The user's modules and input files, each as a whole.
+        variables: The values that the code reads (`fedgen/custom/variables.py`).
+        portable_variables: Their second hashes, which are equal in other jobs and folders.
+        definitions: The statements that the run may use (`used_code.py`); None if an earlier version has made the
+            record. A module without an entry is compared as a whole.
+        assignments: The further statements that matter only if `variables` cannot be compared.
+        data_variables: One hash of the values that a custom data set reads, or "" if some cannot be hashed.
+        patches: By the name of the script, the changes that it makes to libraries.
+        imports_late: Whether a function imports one of the user's modules, so that a call may add variables.
+        unknown: The inputs of the current code that cannot be hashed. They are not stored.
+    """
+
+    files: Sources = field(default_factory=dict)
+    variables: Hashes = field(default_factory=dict)
+    portable_variables: Hashes = field(default_factory=dict)
+    definitions: StatementHashes | None = None
+    assignments: StatementHashes = field(default_factory=dict)
+    data_variables: str | None = None
+    patches: Mapping[str, str] = field(default_factory=dict)
+    imports_late: bool = False
+    unknown: frozenset[str] = frozenset()
+
+    @classmethod
+    def read(cls, environment: Mapping[str, Any], folder: Path) -> CodeIdentity:
+        """Read the record of the run in a folder, with the present paths of the files that have moved with it."""
+        used_code = {name: value for name, value in environment.get(USED_CODE, {}).items() if name in _USED_CODE_FIELDS}
+        return cls(recorded_sources(environment, folder), environment.get(VARIABLES, {}), **used_code)
+
+    def record(self) -> dict[str, Any]:
+        """Return the entries for environment.json."""
+        used_code = {name: getattr(self, name) for name in _USED_CODE_FIELDS}
+        return {
+            FILES: self.files,
+            **({VARIABLES: dict(self.variables)} if self.variables else {}),
+            USED_CODE: used_code,
+        }
+
+    def changes_to(self, other: CodeIdentity) -> CodeChanges:
+        """Compare with a later record, or with that of another run."""
+        return self.changed_sources(other) | self.changed_variables(other)
+
+    def changed_sources(self, other: CodeIdentity) -> CodeChanges:
+        """Compare the statements and the input files."""
+        changed = set[str]()
+        files = set[str]()
+        for key in self.files.keys() & other.files.keys():
+            if names := self._changed_in(key, other):
+                changed |= names
+                files.add(other.files[key]["file"])
+        if not changed:  # otherwise these follow from the changes
+            changed |= self._used_by_only_one(other)
+            files |= changed
+        for script in self.patches.keys() & other.patches.keys():
+            if self.patches[script] != other.patches[script]:
+                changed.add("its patches of libraries")
+                files.add(script)
+        return CodeChanges(frozenset(changed), files=frozenset(files))
+
+    def _used_by_only_one(self, other: CodeIdentity) -> set[str]:
+        """Return the files of the modules that only one record uses. If some are gone, they explain the others."""
+        if self.definitions is None or other.definitions is None:  # earlier versions recorded other modules
+            return set()
+        definitions, sources = self.definitions | other.definitions, self.files | other.files
+        files = {sources[key]["file"] for key in self.files.keys() ^ other.files.keys() if definitions.get(key)}
+        return {file for file in files if not Path(file).exists()} or files
+
+    def _changed_in(self, key: str, other: CodeIdentity) -> set[str]:
+        """Return the changed names of one module, or its file if it is compared as a whole."""
+        before, after = self.files[key], other.files[key]
+        old_names, new_names = (self.definitions or {}).get(key), (other.definitions or {}).get(key)
+        is_same_file = before["sha256"] == after["sha256"]
+        if old_names is None or new_names is None:
+            # The hash of a script covers whole statements such as its main block, and their comments.
+            is_covered = key == MAIN_MODULE and self.variables and not other.unknown and self._compares_values(other)
+            return set() if is_same_file or is_covered else {after["file"]}
+        if is_same_file and key != MAIN_MODULE:
+            return set()
+        old_hashes = {EFFECTS: "", **self.assignments.get(key, {}), **old_names}
+        new_hashes = {EFFECTS: "", **other.assignments.get(key, {}), **new_names}
+        # A name that only one record has was reached through a statement or a value that differs too.
+        names = old_hashes.keys() & new_hashes.keys()
+        if self._compares_values(other) and self.data_variables == other.data_variables != "":
+            names &= {*old_names, *new_names}
+        return {_describe_name(key, name) for name in names if old_hashes[name] != new_hashes[name]}
+
+    def _compares_values(self, other: CodeIdentity) -> bool:
+        are_all_hashed = all(self.variables.values()) and all(other.variables.values())
+        return are_all_hashed and self.variables.get(PYTHON) == other.variables.get(PYTHON)
+
+    def changed_variables(self, other: CodeIdentity) -> CodeChanges:
+        """Compare the values that the code reads."""
+        if not other.variables:
+            return CodeChanges()
+        if self.variables.get(PYTHON) != other.variables[PYTHON]:
+            return CodeChanges(unknown=frozenset({"another version of fedgen or Python recorded them"}))
+        before, after = self._compared_variables(), other._compared_variables()
+        common = before.keys() & after.keys()
+        unstable = {name for name in common if not (self.variables[name] and other.variables[name])}
+        changed = {name for name in common - unstable if before[name].isdisjoint(after[name])}
+        unknown = {*other.unknown, *(f"the run changes {name}" for name in unstable if other.variables[name])}
+        if self.imports_late or other.imports_late:
+            unknown |= {f"{name} was not yet imported" for name in after.keys() - before.keys()}
+        elif not changed:
+            changed = before.keys() ^ after.keys()
+            if self.definitions is None or other.definitions is None:  # earlier versions found other variables
+                changed = set(filter(ENVIRONMENT_VARIABLE.fullmatch, changed))
+        return CodeChanges(frozenset(changed), frozenset(unknown))
+
+    def _compared_variables(self) -> dict[str, set[str]]:
+        """Return the one or two hashes of each variable that may affect a result."""
+        hashes = {}
+        for name, value in self.variables.items():
+            environment_variable = ENVIRONMENT_VARIABLE.fullmatch(name)
+            if name not in (PYTHON, PLACE) and not (environment_variable and describes_job(environment_variable[1])):
+                hashes[name] = {value, self.portable_variables.get(name, value)}
+        return hashes
+
+
+_USED_CODE_FIELDS = ("definitions", "assignments", "portable_variables", "data_variables", "patches", "imports_late")
+
+
+def is_accepted(current: CodeIdentity, environment: Mapping[str, Any], folder: Path) -> bool:
+    """Return whether a study has accepted the current code for the run with this environment.json."""
+    accepted = environment.get(ACCEPTED)
+    return accepted is not None and not CodeIdentity.read(accepted, folder).changes_to(current).changed
+
+
+def _describe_name(module: str, name: str) -> str:
+    owner = "the script" if module == MAIN_MODULE else module
+    if name == EFFECTS:
+        return f"what {owner} executes on import"
+    if name == NAMES:
+        return f"the names in {owner}"
+    return name if module == MAIN_MODULE else f"{module}.{name}"

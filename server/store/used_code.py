@@ -1,0 +1,296 @@
+"""Finds and hashes the statements of the user's source that a run may use. Nothing is imported or executed.
+
+The search starts at the names in the settings, and follows the global names in each statement, also through imports.
+Where it cannot tell what is used, it takes more:
+
+- The effects of every module that is imported count, with all that they use.
+- All of a module counts if code passes it on, as in `getattr(rules, name)`, or looks up names as `globals()` does.
+
+What only an assignment leads to is listed apart. `CONFIG = {"lr": 0.1, "seeds": 3}` is better compared by the values
+that the run reads of it (`fedgen/custom/variables.py`), and its text matters only if these cannot be compared.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import IntEnum
+from functools import cache, lru_cache
+from hashlib import sha256
+from pathlib import Path
+from symtable import symtable
+
+from fedgen.clients.project.imports import import_folder_of
+from fedgen.custom.origin import is_user_code
+from fedgen.custom.reach import modules_with_computable_names
+from fedgen.server.store import own_sources
+from fedgen.server.store.code_identity import EFFECTS, MAIN_MODULE, NAMES, StatementHashes
+from fedgen.server.store.module_source import (
+    Definition,
+    ModuleSource,
+    describe,
+    dotted_name,
+    imported_names,
+    loaded_modules,
+    read_source,
+)
+
+LOOKUPS_IN_MODULE = {"globals", "eval", "exec"}
+LOOKUPS_ANYWHERE = re.compile(r"sys\.modules\b.*|.*\b(__globals__|__subclasses__|f_globals)\b.*")
+IMPORTS_BY_NAME = {"import_module", "__import__"}
+STARTS_RUNS = re.compile(r"fedgen\.(run|resume|sweep|stress)")
+
+PATCHED_LIBRARIES = {"fedgen", "numpy", "peft", "torch", "torchvision", "transformers"}
+CONFIGURES_TORCH = re.compile(r"torch\.(set_default_dtype|set_float32_matmul_precision|.*register_module_\w+)")
+
+
+class Use(IntEnum):
+    """How a statement was reached. A higher use includes the lower ones."""
+
+    VALUE = 1  # through an assignment whose value is hashed
+    CODE = 2  # through definitions alone
+    UNHASHED = 3  # through an effect or a computed name, so that no hash of a value covers it
+
+
+class UsedCode:
+    """The statements that were found so far. `strings` are the texts of the settings, which may name modules."""
+
+    def __init__(self, strings: Collection[str] = ()) -> None:
+        self._strings = strings
+        self._sources: dict[str, ModuleSource] = {}
+        self._uses: dict[tuple[str, str], Use] = {}  # by (module, name)
+        self._followed_imports = set[tuple[str, tuple[str, ...], Use]]()
+        self._uses_all_modules = False
+        self._file_of = cache(own_sources.file_of)
+
+    def add(self, module: str, name: str | None = None) -> None:
+        """Add a module's effects, and one of its names, with all that these use."""
+        self._import(module)
+        if name is not None and module in self._sources:
+            self._use(module, (name,), Use.CODE)
+
+    def add_patches(self, module: str) -> list[str]:
+        """Add what a module's patches of libraries use, but not its other effects. Return these patches as text."""
+        source = self._read(module)
+        patches = [*_find_patches(source)]
+        if patches:
+            self._sources[module] = source
+        for patch in patches:
+            self._follow(module, patch, Use.UNHASHED)
+        return [describe(patch) for patch in patches]
+
+    def hashes(self) -> tuple[StatementHashes, StatementHashes]:
+        """Return the hashes of the statements that are always compared, and of those that hashes of values cover."""
+        while self._uses_all_modules and (remaining := [m for m in self._sources if (m, NAMES) not in self._uses]):
+            self._use_whole(remaining[0])
+        definitions: StatementHashes = {module: {} for module in sorted(self._sources)}
+        assignments = defaultdict[str, dict[str, str]](dict)
+        for (module, name), use in sorted(self._uses.items()):
+            source = self._sources[module]
+            if name == EFFECTS:
+                parts: list[object] = [*source.effects]
+            elif name == NAMES:
+                parts = [*sorted({*source.bindings, *source.imports})]
+            else:
+                parts = [*source.bindings.get(name, ()), *sorted(set(source.imports.get(name, ())))]
+            (assignments if use == Use.VALUE else definitions)[module][name] = short_hash(describe(parts))
+        return definitions, dict(assignments)
+
+    def _read(self, module: str) -> ModuleSource:
+        if module == MAIN_MODULE:
+            package = getattr(sys.modules[MAIN_MODULE], "__package__", None) or ""
+            return read_source(tuple(own_sources.main_texts()), package, is_script=True)
+        file = self._file_of(module)
+        assert file is not None
+        package = module if file.name == "__init__.py" else module.rpartition(".")[0]
+        return read_source((file.read_bytes(),), package)
+
+    def _import(self, dotted: str) -> None:
+        """Add the effects of the user's modules among "a", "a.b" and "a.b.c", and of those that they import."""
+        parts = dotted.split(".")
+        for module in (".".join(parts[: count + 1]) for count in range(len(parts))):
+            if module in self._sources or not self._is_user_module(module):
+                continue
+            source = self._sources[module] = self._read(module)
+            if module != MAIN_MODULE:
+                for imported in source.imported_modules():
+                    self._import(imported)
+            if source.effects:
+                self._uses[module, EFFECTS] = Use.UNHASHED
+            for statement in source.effects:
+                self._follow(module, statement, Use.UNHASHED)
+
+    def _is_user_module(self, module: str) -> bool:
+        file = None if module == MAIN_MODULE else self._file_of(module)
+        return module == MAIN_MODULE or (file is not None and file.suffix == ".py")
+
+    def _use(self, module: str, dotted: tuple[str, ...], use: Use) -> None:
+        """Add a global name of a module. The further parts of `dotted` are the attributes that are read of it."""
+        source = self._sources[module]
+        name, *attributes = dotted
+        statements = source.bindings.get(name, [])
+        if use == Use.CODE and not all(isinstance(statement, Definition) for statement in statements):
+            use = Use.VALUE
+        if (statements or name in source.imports) and self._uses.get((module, name), 0) < use:
+            self._uses[module, name] = use
+            for statement in statements:
+                self._follow(module, statement, use)
+        if (module, dotted, use) not in self._followed_imports:
+            self._followed_imports.add((module, dotted, use))
+            for target in source.imports.get(name, ()):
+                self._use_imported([*target.split("."), *attributes], use)
+            for target in source.imports.get("*", ()):
+                self._use_imported([*target.split("."), *dotted], use)
+
+    def _use_imported(self, parts: Sequence[str], use: Use) -> None:
+        """Add what a dotted name such as lab.rules.SCALE stands for, if it begins with one of the user's modules."""
+        dotted = ".".join(parts)
+        self._import(dotted)
+        self._uses_all_modules |= bool(LOOKUPS_ANYWHERE.fullmatch(dotted))
+        owner = dotted.removesuffix(".__dict__")
+        for module in [*self._sources]:
+            if f"{module}.".startswith(f"{owner}."):  # the code holds this module, or its package
+                self._use_whole(module)
+            elif dotted.startswith(f"{module}."):
+                self._use(module, tuple(parts[module.count(".") + 1 :]), use)
+
+    def _use_whole(self, module: str) -> None:
+        if (module, NAMES) in self._uses:
+            return
+        self._uses[module, NAMES] = Use.UNHASHED
+        source = self._sources[module]
+        for name in sorted({*source.bindings, *source.imports} - {"*"}):
+            if not (module == MAIN_MODULE and _starts_runs(source, source.bindings.get(name, ()))):
+                self._use(module, (name,), Use.UNHASHED)
+        for target in source.imports.get("*", ()):
+            self._use_imported(target.split("."), Use.UNHASHED)
+
+    def _follow(self, module: str, statement: ast.stmt, use: Use) -> None:
+        """Add all that a statement uses."""
+        source = self._sources[module]
+        inner_imports = defaultdict[str, list[str]](list)
+        for node in ast.walk(statement):
+            for loaded in loaded_modules(node, source.package):
+                self._import(loaded)
+            for name, target in imported_names(node, source.package):
+                inner_imports[name].append(target)
+            self._uses_all_modules |= _collects_subclasses(node)
+        global_names = _global_names(statement)
+        for dotted in _dotted_names(statement):
+            name, *attributes = dotted
+            for target in inner_imports.get(name, ()):
+                self._use_imported([*target.split("."), *attributes], use)
+            if name in global_names:
+                self._use(module, dotted, use)
+            if name in global_names and name in LOOKUPS_IN_MODULE:
+                self._use_whole(module)
+            if dotted[-1] in IMPORTS_BY_NAME:
+                self._use_modules_named_by_text(module)
+            self._uses_all_modules |= bool(LOOKUPS_ANYWHERE.fullmatch(".".join(dotted)))
+
+    def _use_modules_named_by_text(self, module: str) -> None:
+        """Add the modules whose names this module may compute from its texts and those of the settings."""
+        nodes = (node for statement in self._sources[module].statements for node in ast.walk(statement))
+        strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+        script = script_file()
+        file = script if module == MAIN_MODULE else self._file_of(module)
+        root = Path.cwd() if file is None else import_folder_of(module, file)
+        files = (path for pattern in ("*.py", "*/*.py", "*/*/*.py") for path in root.glob(pattern) if path != script)
+        names = {".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__") for path in files}
+        for name in sorted(modules_with_computable_names(names, {*strings, *self._strings})):
+            self._use_imported(name.split("."), Use.UNHASHED)
+
+
+def script_file() -> Path | None:
+    """Return the user's script that this process executes, if any."""
+    file = getattr(sys.modules[MAIN_MODULE], "__file__", None)
+    return Path(file).absolute() if file and is_user_code(file) and Path(file).is_file() else None
+
+
+def hash_patches() -> dict[str, str]:
+    """Return {name of the script: hash} of the changes that it, and the modules that it imports, make to libraries.
+
+    These affect every run of the script, also one without custom components.
+    """
+    script = script_file()
+    if script is None:
+        return {}
+    used = UsedCode()
+    modules = own_sources.modules_of(own_sources.imports_in(script.read_bytes(), package=""))
+    names = [MAIN_MODULE, *sorted(name for name, file in modules.items() if file.suffix == ".py")]
+    patches = [patch for name in names for patch in used.add_patches(name)]
+    return {script.name: short_hash(repr([patches, used.hashes()]))}
+
+
+def short_hash(text: str) -> str:
+    return sha256(text.encode(errors="backslashreplace")).hexdigest()[:12]
+
+
+def _find_patches(source: ModuleSource) -> Iterator[ast.stmt]:
+    """Yield the statements at any depth that set an attribute of a library, or configure how torch computes."""
+    nodes = [node for statement in source.statements for node in ast.walk(statement)]
+    imports = dict(binding for node in nodes for binding in imported_names(node, source.package))
+
+    def full_name(node: ast.AST) -> str:
+        first, *attributes = dotted_name(node) or ("",)
+        return ".".join([imports[first], *attributes]) if first in imports else ""
+
+    for node in nodes:
+        match node:
+            case ast.Assign(targets=[ast.Attribute() as target]) | ast.AugAssign(target=ast.Attribute() as target):
+                patched = full_name(target)
+            case ast.Expr(value=ast.Call(func=ast.Name(id="setattr"), args=[owner, *_])):
+                patched = full_name(owner)
+            case ast.Expr(value=ast.Call(func=function)) if CONFIGURES_TORCH.fullmatch(full_name(function)):
+                patched = "torch"
+            case _:
+                continue
+        if patched.partition(".")[0] in PATCHED_LIBRARIES:
+            yield node
+
+
+def _starts_runs(source: ModuleSource, statements: Iterable[ast.stmt]) -> bool:
+    """Return whether these statements of a script call fedgen, as a run cannot use what starts it."""
+    for first, *attributes in (dotted for statement in statements for dotted in _dotted_names(statement)):
+        if any(STARTS_RUNS.fullmatch(".".join([target, *attributes])) for target in source.imports.get(first, ())):
+            return True
+    return False
+
+
+def _collects_subclasses(node: ast.AST) -> bool:
+    """Return whether a node lets a class know its subclasses, which code can then use without naming them."""
+    match node:
+        case ast.FunctionDef(name="__init_subclass__"):
+            return True
+        case ast.keyword(arg="metaclass", value=metaclass):
+            return dotted_name(metaclass)[-1:] != ("ABCMeta",)
+    return False
+
+
+def _dotted_names(node: ast.AST) -> Iterator[tuple[str, ...]]:
+    """Yield the longest expressions of the form `a.b.c` within a node."""
+    if dotted := dotted_name(node):
+        yield dotted
+        return
+    if isinstance(node, ast.Attribute):  # of a computed object, as in `type(self).__subclasses__`
+        yield "", node.attr
+    for child in ast.iter_child_nodes(node):
+        yield from _dotted_names(child)
+
+
+@lru_cache(maxsize=4096)
+def _global_names(statement: ast.stmt) -> set[str]:
+    """Return the names in a statement, except the local variables of its functions."""
+    evaluated_in_classes = (
+        each for node in ast.walk(statement) if isinstance(node, ast.ClassDef) for each in node.body
+    )
+    names = set[str]()
+    for part in (statement, *evaluated_in_classes):
+        try:
+            names.update(own_sources.global_names(symtable(ast.unparse(part), "<source>", "exec")))
+        except SyntaxError:  # it is valid only in its context
+            names.update(dotted[0] for dotted in _dotted_names(part))
+    return names
