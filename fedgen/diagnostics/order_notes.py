@@ -20,10 +20,16 @@ def sample_order_note(federation: Federation) -> str:
     recorded = order_of_lists(experiment)
     order = counted_file_order(experiment, dataset)
     counted = f"the lists of data.partition count the samples of {dataset.name!r}"
+    is_from_load_data = partition == "indices" and dataset.file_order.digest in RETURNED_ORDERS
+    if order is None and is_from_load_data:
+        return Topic.SAMPLE_ORDER.warning(
+            f"{counted} in sorted order, as this run has data.legacy_order, but fedgen.load_data has returned them in "
+            "the order of their file; if the lists come from it, set data.legacy_order = true for it too"
+        )
     if order is None:
         why = "an earlier version wrote them" if recorded == SORTED else "data.legacy_order is set"
         return Note(f"{counted} in sorted order, as {why}", Topic.SAMPLE_ORDER)
-    if recorded == order.digest or (partition == "indices" and order.digest in RETURNED_ORDERS):
+    if recorded == order.digest or is_from_load_data:
         return ""
     if recorded:
         return Topic.SAMPLE_ORDER.warning(
@@ -37,7 +43,7 @@ def sample_order_note(federation: Federation) -> str:
             "by the publisher's files"
         )
     return Note(
-        f"{counted} in the order of its file; if they were computed from fedgen.load_data before "
-        "0.6, set data.legacy_order = true",
+        f"{counted} in the order of its file; if they were computed from fedgen.load_data before 0.6, set "
+        "data.legacy_order = true",
         Topic.SAMPLE_ORDER,
     )

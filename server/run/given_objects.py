@@ -70,7 +70,9 @@ def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[st
         if key in ("federation.rounds", *ADJUSTABLE) or key.startswith(MAY_CHANGE):
             continue
         why = ""
-        if any(objects.references_in([value, begun.get(key)])):
+        if key == "data.partition.lists" and stored.data.legacy_order:
+            why = "; if the lists come from fedgen.load_data, data.legacy_order = true gives it its earlier order"
+        elif any(objects.references_in([value, begun.get(key)])):
             why = (
                 "; an object counts by its code, the variables that it reads, its data and its initial weights, so "
                 "call torch.manual_seed before you create a module"

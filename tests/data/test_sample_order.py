@@ -32,9 +32,9 @@ def write_mnist(folder, order=slice(None)):
 
 
 @pytest.fixture
-def experiment(tiny, tmp_path, monkeypatch):
+def experiment(tiny, tmp_path):
     """experiment(partition, **data) -> an experiment on a small MNIST file. A string names a file of lists."""
-    monkeypatch.setattr(order_notes, "RETURNED_ORDERS", set())
+    order_notes.RETURNED_ORDERS.clear()
     write_mnist(tmp_path)
     (tmp_path / "lists.json").write_text(json.dumps(LISTS))
 
@@ -104,8 +104,8 @@ def test_stored_shards_select_their_samples_again(experiment, tmp_path, name):
 
 
 def test_lists_of_unknown_origin_get_a_note_or_a_warning(experiment, tmp_path):
-    def level(partition):
-        note = order_notes.sample_order_note(Federation(experiment(partition)))
+    def level(partition, **data):
+        note = order_notes.sample_order_note(Federation(experiment(partition, **data)))
         return note and ("warning" if isinstance(note, WarningNote) else "note")
 
     federation = Federation(experiment())
@@ -113,7 +113,8 @@ def test_lists_of_unknown_origin_get_a_note_or_a_warning(experiment, tmp_path):
     assert [*map(level, ["lists.json", LISTS, "shards.json.gz", {"name": "iid"}])] == ["note", "note", "", ""]
     write_mnist(tmp_path, LABELS.argsort())
     assert [*map(level, ["lists.json", LISTS, "shards.json.gz"])] == ["warning"] * 3
-    order_notes.RETURNED_ORDERS.add(Federation(experiment()).dataset.file_order.digest)  # as `load_data` does
+    fedgen.load_data(experiment())
+    assert level(LISTS, legacy_order=True) == "warning"
     assert [*map(level, ["lists.json", LISTS])] == ["warning", ""]
 
 
