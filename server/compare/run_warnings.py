@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.files.keys import get
@@ -86,22 +87,25 @@ def warning_groups(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> 
     winners = {run.folder for run in (runs if chosen is None else chosen)}
     shared = {each for run in runs if run.folder in winners for each in run.warnings}
     shared = {each for each in shared if each.topic not in BAD_OUTCOME_TOPICS}
+    attacked = _attacked_for_comparison(runs)
     warnings = [
         (run, each)
         for run in runs
         for each in run.warnings
         if run.folder in winners or each in shared or each.topic in KEPT_FOR_ALL_CANDIDATES
-        if not (each.topic in HARM_TOPICS and _measures_attack(run))
+        if not (each.topic in HARM_TOPICS and run.folder in attacked)
     ]
     for seeds in filter(share_initial_weights, by_settings.values()):
         warnings += [(run, SHARED_WEIGHTS) for run in seeds]
     return group_warnings((run.folder.name if has_distinct_names else str(run.folder), each) for run, each in warnings)
 
 
-def _measures_attack(run: Run) -> bool:
-    """Return whether a run is attacked in a comparison of rules or attacks, whose table shows the harm."""
-    is_attacked = get(run.config, "byzantine.clients") and get(run.config, "byzantine.attack.name") != "none"
-    return bool(is_attacked) and any(key.startswith(("aggregation.", "byzantine.")) for key in run.settings)
+def _attacked_for_comparison(runs: Sequence[Run]) -> set[Path]:
+    """Return the folders of the attacked runs if the runs compare rules or attacks, whose harm the table shows."""
+    if len({repr((run.config.get("aggregation"), run.config.get("byzantine"))) for run in runs}) < 2:
+        return set()
+    with_attackers = [run for run in runs if get(run.config, "byzantine.clients")]
+    return {run.folder for run in with_attackers if get(run.config, "byzantine.attack.name") != "none"}
 
 
 def describe_warnings(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> tuple[WarningNote, ...]:

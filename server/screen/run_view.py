@@ -114,7 +114,7 @@ class PlainView(ProgressView):
 
     def end(self, result: Result) -> None:
         self._release()
-        self._say(end_line(result))
+        self._say(end_line(result, repeats_warnings=self.is_of_command))
 
     def _release(self) -> None:
         line = self._unsaid
@@ -156,7 +156,7 @@ def describe_cohort(plan: Plan) -> str:
     return f", {experiment.cohort_size:,} of {format_count(experiment.data.clients, 'client')} per round"
 
 
-def end_line(result: Result) -> str:
+def end_line(result: Result, repeats_warnings: bool = True) -> str:
     """State, metric and message of the ended run, its best round, and the path of its report or folder."""
     result = with_fractions(result)
     metrics = measures(result.metrics)
@@ -167,7 +167,7 @@ def end_line(result: Result) -> str:
     text = f"{STATE_MARKS[result.state]} {result.state}{after} in {seconds}"
     if name is not None:
         text += f", {format_metric(name, metrics[name])}"
-    if message := without_warnings(result.message, result.warnings):  # the logger has shown them
+    if message := without_warnings(result.message, () if repeats_warnings else result.warnings):
         text += f": {message}"
     remarks = [f"report: {result.report}" if result.report else f"folder: {result.folder}"]
     if result.best is not None and name in result.best.metrics:
