@@ -22,7 +22,11 @@ def directions(federation: Federation) -> dict[str, bool]:
     """{reported metric: whether a lower value is better}, without metrics that declare nothing."""
     known = {name: bool(lower) for name, lower in reported_metrics(federation).items() if lower is not None}
     if federation.experiment.federation.mode == "gossip":
-        known |= {each: known[name] for name in known for each in worst_case_names(name)}
+        of_peers = dict(known)
+        known |= {each: lower for name, lower in of_peers.items() for each in worst_case_names(name)}
+        if federation.experiment.gossip.evaluate_mean_model:
+            held_out = (name for name in map(MetricName.of, of_peers) if name.split != "train")
+            known |= {str(name.over("mean_model")): known[str(name)] for name in held_out if name.statistic == "mean"}
     return known
 
 

@@ -57,6 +57,7 @@ Split = Literal["test", "validation", "train"]
 
 Statistic = Literal[
     "mean",
+    "mean_model",
     "p10",
     "worst",
     "client",

@@ -275,7 +275,7 @@ TABLE: Mapping[str, PolicyRow] = {
         "virtual_time", availability_period_s=None, trace=None, trace_start_s="auto", deadline_s=None, tick_s=None
     ),
     **_settings("gossip", "mixing self_weight protocol seed_agreement", topology=PolicyRow(kind="topology")),
-    **_simulation_only("gossip", clock="rounds", hops=1, signatures=None),
+    **_simulation_only("gossip", clock="rounds", hops=1, signatures=None, evaluate_mean_model=False),
     # Earlier runs have stored 0.2.
     "gossip.consensus_step": PolicyRow(Values(lambda step: step in ("auto", 0.2), f"{SIMULATED}; leave it out")),
     **_simulation_only(

@@ -108,6 +108,7 @@ OF_MODE: Mapping[str, tuple[str, ...]] = {
             f"gossip.{key}"
             for key in ("topology", "mixing", "self_weight", "protocol", "consensus_step", "seed_agreement")
         ),
+        "gossip.evaluate_mean_model",
         "gossip.hops",
         "gossip.signatures",
         "gossip.clock",

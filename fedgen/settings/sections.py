@@ -542,6 +542,9 @@ class GossipSection(ReadWhereTheyWere, Section):
         "auto", description="consensus step size (gamma) of CHOCO-SGD, with training.compression; auto: by compressor"
     )
     seed_agreement: bool = Field(False, description="all peers start from the same initial model")
+    evaluate_mean_model: Annotated[bool, Since("0.6", before=False)] = Field(
+        False, description="also evaluate the mean of the honest peers' models, as mean_model_accuracy and the like"
+    )
     hops: Count = Field(1, description="spsa: number of links that a message crosses per round")
     signatures: bool | None = Field(
         None, description="spsa: count a 64-byte signature with every message; default: true with Byzantine peers"

@@ -18,7 +18,7 @@ from fedgen.server.rounds.client_tests import evaluate_clients
 from fedgen.server.rounds.finish import RoundResult, finish_round
 from fedgen.server.rounds.links import Transfers
 from fedgen.server.rounds.loop import Stopwatch
-from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers
+from fedgen.server.rounds.measures import average_over_peers, evaluate_all_peers, evaluate_mean_model
 from fedgen.server.rounds.method_evaluation import run_method_evaluator_on_peers
 from fedgen.server.rounds.peer_merging import PeersAfterMerge
 from fedgen.server.rounds.peer_statistics import average_diagnostics, consensus_distance, mean_variances
@@ -146,4 +146,6 @@ def summarise_peers(
     """Return the metrics over the peers counted[k], given {metric: float64[N]} of every peer."""
     metrics = average_over_peers(session, by_peer, counted)
     metrics |= evaluate_clients(session, state, pending_states, counted=counted)
+    if session.federation.experiment.gossip.evaluate_mean_model:
+        metrics |= evaluate_mean_model(session, state, counted)
     return metrics | {"consensus_distance": consensus_distance(session.peer_storage, state["model"], counted)}

@@ -14,14 +14,16 @@ from collections.abc import Callable, Iterable, Sequence
 import torch
 from torch import Tensor
 
-from fedgen.clients.evaluate import PeersMetrics, PeersToEvaluate, SampleRange, evaluate_peers, evaluate_state
+from fedgen.clients.evaluate import PeersMetrics, PeersToEvaluate, SampleRange, evaluate_peers, evaluate_state, state_of
 from fedgen.evaluation.measure import BLOCK, finish_metric, tally_of
+from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.scalars import leaves_out_batches
 from fedgen.federation import Federation
 from fedgen.federation.evaluation_sets import Evaluation, with_domain_means
-from fedgen.parameters import Tensors
+from fedgen.parameters import Tensors, canonical
 from fedgen.server.metric_directions import directions, worst_case_names
 from fedgen.server.pools.pool import TaskItems
+from fedgen.server.rounds.peer_statistics import mean_row
 from fedgen.server.rounds.pending_state import PendingState, client_state_after_commit
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.undefined import FOR_SOME_BATCHES, FOR_SOME_PARTICIPANTS, may_be_undefined, note_undefined
@@ -45,6 +47,20 @@ def evaluate_server(session: Session, state: Tensors) -> Metrics:
         if tally is not None:
             session.tallies[name] = tally
     return reduce_to_metrics(session.federation, blocks_of_set=lambda set_number, _: blocks_by_set[set_number])
+
+
+def evaluate_mean_model(session: Session, state: Tensors, peers: Tensor) -> Metrics:
+    """Return the metrics of the mean of these peers' models, which is the model that a gossip run saves."""
+    federation = session.federation
+    models = federation.for_evaluation(state)["model"]
+    mean = session.peer_storage.to_rows(models, peers).map(mean_row).collect()[0]
+    tables = {
+        name: value for name, value in state.items() if name not in ("model", federation.method_traits.running_mean)
+    }
+    mean_state = {**state_of(federation, tables, int(peers[0])), "model": canonical(mean)}
+    blocks_by_set = _measure_samples(session, mean_state)
+    metrics = reduce_to_metrics(federation, blocks_of_set=lambda set_number, _: blocks_by_set[set_number])
+    return {str(MetricName.of(name).over("mean_model")): value for name, value in metrics.items()}
 
 
 def _measure_samples(session: Session, state: Tensors) -> list[list[Tensors]]:
