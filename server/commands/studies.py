@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import shlex
 import sys
 import tomllib
 from collections import Counter
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from fedgen.server.compare.choose import RunSelection
     from fedgen.server.compare.runs import Run
     from fedgen.server.compare.scales import Axis, Sides
+    from fedgen.server.store.stored_run import Index
     from fedgen.server.study.concurrency import AtOnce
     from fedgen.server.study.study import Study
 
@@ -54,7 +56,11 @@ def add_study_commands(add: Add) -> None:
     compare = add("compare", _compare, "compare runs in a table: mean and standard deviation over the seeds")
     compare.add_argument("folders", metavar="FOLDER", nargs="+", help="runs, studies, or folders that contain them")
     compare.add_argument(
-        "--metric", action="append", default=[], metavar="NAME", help="default: accuracy, if the runs have it"
+        "--metric",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="such as loss, or last_5_loss for its mean over five evaluations; default: accuracy",
     )
     compare.add_argument(
         "--interval",
@@ -243,18 +249,23 @@ def parse_seeds(text: str) -> int | list[int]:
 
 def _compare(parsed: argparse.Namespace) -> int:
     from fedgen.server.compare.formats import as_lines
-    from fedgen.server.compare.runs import read_runs, without_dropped_runs
+    from fedgen.server.compare.runs import read_runs, study_in, without_dropped_runs
     from fedgen.server.compare.table import left_out, remarks, table_of, with_client_columns
     from fedgen.server.compare.targets import with_cost_columns
 
     folders = [Path(folder) for folder in parsed.folders]
     every = read_runs(folders)
-    runs = _select(without_dropped_runs(every), folders, parsed.select, parsed.on)
+    study = study_in(folders)
+    runs = _select(without_dropped_runs(every), folders, study, parsed.select, parsed.on)
+    if study is not None and study.division and not parsed.metric:  # no part has written the table of the whole
+        parsed.metric = list(study.metrics)
+        parsed.against = parsed.against or study.against
+        parsed.target = study.target if parsed.target is None else parsed.target
     spread, at = "interval" if parsed.interval else "deviation", "chosen" if parsed.chosen else "last"
     table = table_of(runs, parsed.metric, spread, at, [run for run in every if run.earlier])  # type: ignore[arg-type]
     shown = table if parsed.metric else with_client_columns(table)
     table, shown = (with_cost_columns(each, parsed.against, parsed.target) for each in (table, shown))
-    axes, sides = _axes(table.runs, folders, parsed.rows, parsed.columns)
+    axes, sides = _axes(table.runs, study, parsed.rows, parsed.columns)
     for run in table.runs:
         if run.repeats:
             others = f" and {len(run.repeats) - 1} others repeat" if len(run.repeats) > 1 else " repeats"
@@ -271,16 +282,15 @@ def _compare(parsed: argparse.Namespace) -> int:
 
 
 def _select(
-    runs: list[Run], folders: Sequence[Path], select: str | None, on: str | None
+    runs: list[Run], folders: Sequence[Path], study: Index | None, select: str | None, on: str | None
 ) -> Sequence[Run] | RunSelection:
     """The runs whose settings are chosen as asked for, or as the study itself chooses them."""
     from fedgen.errors import SettingError
     from fedgen.evaluation.metric_names import in_words
     from fedgen.server.compare.choose import choice_of, select_on_validation
     from fedgen.server.compare.labels import column_headings
-    from fedgen.server.compare.runs import labels_in
-    from fedgen.server.store.file_names import RUNS, STUDY
-    from fedgen.server.store.stored_run import Index
+    from fedgen.server.compare.runs import labels_in, studies_below
+    from fedgen.server.store.file_names import RUNS
 
     if on is not None and not select:
         raise SettingError(f"--on {on}: names what --select chooses by; name the settings to choose with --select")
@@ -288,24 +298,21 @@ def _select(
         return choice_of(
             runs, on or "validation_accuracy", [_key(word.strip(), runs, "--select") for word in select.split(",")]
         )
-    if len(folders) > 1 or not (folders[0] / STUDY).is_file() or not (rule := (index := Index.read(folders[0])).select):
+    if study is None or not (rule := study.select):
         return runs
     over = ", ".join(column_headings(rule["over"], [run.config for run in runs], labels_in(runs)).values())
-    every = f"`fedgen compare {folders[0] / RUNS}` has all runs"
+    homes = [str(part.folder / RUNS) for folder in folders for part in studies_below(folder)]
+    every = f"`{shlex.join(['fedgen', 'compare', *homes])}` has all runs"
     print(f"{over}: chosen by {in_words(rule['on'])}; {every}", file=sys.stderr)
-    return select_on_validation(index, runs)
+    return select_on_validation(study, runs)
 
 
 def _axes(
-    runs: Sequence[Run], folders: Sequence[Path], rows: str | None, columns: str | None
+    runs: Sequence[Run], study: Index | None, rows: str | None, columns: str | None
 ) -> tuple[Sequence[Axis], Sides]:
     """Return the study's groups of varied settings, and the rows and columns of the options or else of the study."""
     from fedgen.server.compare.scales import Sides
-    from fedgen.server.store.file_names import STUDY
-    from fedgen.server.store.stored_run import Index
 
-    studies = [Index.read(folder) for folder in folders if (folder / STUDY).is_file()]
-    study = studies[0] if len(studies) == len(folders) == 1 else None
     options = (("--rows", rows), ("--columns", columns))
     asked = [tuple(_key(key, runs, option) for key in (keys or "").split("+") if key) for option, keys in options]
     if study is not None and not any(asked):

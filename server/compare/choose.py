@@ -150,6 +150,7 @@ def _truncated(run: Run, rounds: int) -> Run:
         message="",
         metrics=last | means,
         points=points,
+        evaluations=tuple(at for at in run.evaluations if at < rounds),
         broken=frozenset(),
     )
 

@@ -173,8 +173,7 @@ def _add_differing(tables: Sequence[Mapping[str, object]], above: str, by_key: d
             differing_parameters = _differing_within(parts)
             common = {
                 name: [value[name] if isinstance(value, Mapping) else UNSET for value in values]
-                for name in dict.fromkeys(name for names in differing_parameters.values() for name in names)
-                if len(parts) == len(settings) and all(name in part for part in parts)
+                for name in (_differing_in_all(parts) if len(parts) == len(settings) else ())
             }
             by_key[f"{above}{key}"] = [
                 *map(_explicit_parameters, _without_common(values, differing_parameters, common))
@@ -187,6 +186,12 @@ def _explicit_parameters(value: object) -> object:
     if not isinstance(value, list | tuple):
         return value
     return [set_parameters(part) if isinstance(part, Mapping) else part for part in value]
+
+
+def _differing_in_all(parts: Sequence[Mapping[str, object]]) -> list[str]:
+    """Return the parameters that all of these components have, with different values."""
+    shared = [key for key in parts[0] if key != "name" and all(key in part for part in parts)]
+    return [key for key in shared if len({as_hashable(part[key]) for part in parts}) > 1]
 
 
 def _differing_within(parts: Sequence[Mapping[str, object]]) -> dict[object, list[str]]:

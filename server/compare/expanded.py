@@ -1,4 +1,4 @@
-"""The settings in CSV files and frames, where f and the wrappers of the rule "auto" have the values that ran."""
+"""The settings in CSV files and frames, where automatic ones have the values that ran."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fedgen.files.keys import get
-from fedgen.server.compare.differences import UNSET, differing, is_within
+from fedgen.server.compare.differences import UNSET, as_hashable, differing, is_within, unset_other_modes
 from fedgen.server.compare.labels import format_distinctly, merge_labels
 from fedgen.server.compare.requested import BOUND, RULE
 from fedgen.server.compare.runs import Run
@@ -23,8 +23,9 @@ def with_expanded_settings(runs: Sequence[Run]) -> list[Run]:
                 columns[key] = values
             elif key in runs[0].settings:  # which keeps its place among them
                 columns[key] = [run.settings[key] for run in runs]
-    if any(BOUND in run.settings for run in runs):
-        columns[BOUND] = [get(config, BOUND, UNSET) for config in configs]
+    for key in {BOUND}.union(*(run.automatic for run in runs)):
+        if any(key in run.settings for run in runs):
+            columns[key] = [get(unset_other_modes(config), key, UNSET) for config in configs]
     labels = {key: format_distinctly(values) for key, values in columns.items()}
     expanded = []
     for position, run in enumerate(runs):
@@ -33,3 +34,14 @@ def with_expanded_settings(runs: Sequence[Run]) -> list[Run]:
         own_labels = {key: labels[key][position] if key in labels else run.labels[key] for key in keys}
         expanded.append(replace(run, settings=own_settings, labels=own_labels))
     return expanded
+
+
+def automatic_value(run: Run, key: str) -> object:
+    """Return the value with which a run used a setting, or UNSET if it has not begun or has no such setting."""
+    return get(unset_other_modes(run.config), key, UNSET) if run.begun else UNSET
+
+
+def differing_automatic_keys(runs: Sequence[Run]) -> list[str]:
+    """Return the settings that some runs have derived from others, and whose values differ."""
+    keys = sorted({key for run in runs for key in run.automatic})
+    return [key for key in keys if len({as_hashable(automatic_value(run, key)) for run in runs} - {UNSET}) > 1]

@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping
 
 from fedgen.files import delimited
 from fedgen.server.compare.caveats import caveats_of, with_other_warnings
-from fedgen.server.compare.expanded import with_expanded_settings
+from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys, with_expanded_settings
+from fedgen.server.compare.labels import label_of
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.table import (
     SPREADS,
@@ -94,6 +95,7 @@ def as_csv(table: RunTable) -> str:
     keys = dict.fromkeys(key for labels in labels_by_run.values() for key in labels)
     head = [*keys, *numbers, "runs", "remark", "state", "reason", "spread", "choice"]
     has_auto = any(row.auto_rules for row in table.rows)
+    automatic_keys = [key for key in differing_automatic_keys(table.runs) if key not in keys]
     rows = []
     choice = " ".join(table.choice.sentences) if table.choice else ""
     for row in table.rows:
@@ -105,9 +107,11 @@ def as_csv(table: RunTable) -> str:
         about = [states_in(row.runs), "; ".join(reasons), SPREADS[table.spread], choice]
         about += ["; ".join(row.auto_rules)] if has_auto else []
         about.append(with_other_warnings(caveats_of(row.runs, table.metrics), row.runs))
+        for key in automatic_keys:
+            about.append("; ".join(dict.fromkeys(label_of(automatic_value(run, key)) for run in row.runs if run.begun)))
         settings = ["; ".join(dict.fromkeys(labels_by_run[id(run)][key] for run in row.runs)) for key in keys]
         rows.append([*settings, *values, sum(run.is_usable for run in row.runs), row.remark, *about])
-    return delimited.as_csv([*head, "auto_rule", "caveats"] if has_auto else [*head, "caveats"], rows)
+    return delimited.as_csv([*head, *(["auto_rule"] if has_auto else []), "caveats", *automatic_keys], rows)
 
 
 def runs_as_csv(table: RunTable) -> str:

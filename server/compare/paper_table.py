@@ -22,7 +22,7 @@ from fedgen.server.compare.table import (
     Row,
     RunTable,
     auto_rule_notes,
-    bound_notes,
+    automatic_value_notes,
     direction_notes,
     selection_privacy_notes,
     value_of,
@@ -217,7 +217,7 @@ def _caption(table: RunTable, cells: Sequence[PaperCell], conditions: Sequence[s
         what += f", mean and {SPREADS[table.spread]} over {format_count(seeds, 'seed')}"
     parts = [f"{upper_first(what)}.", *describe_scoring(table.runs, table.metrics), *_describe_setup(table)]
     parts += [table.choice.sentences[0], *table.choice.weaknesses] if table.choice else []
-    parts += [*bound_notes(table), *selection_privacy_notes(table), *direction_notes(table)]
+    parts += [*automatic_value_notes(table), *selection_privacy_notes(table), *direction_notes(table)]
     if any(share_initial_weights(row.runs) for row in table.rows):
         parts.append("Seeds share their initial weights, so the spread may be too small.")
     if table.target:

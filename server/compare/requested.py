@@ -5,28 +5,41 @@ from __future__ import annotations
 import re
 import tomllib
 
+from fedgen.basics.json_types import Table
 from fedgen.files.keys import get
 from fedgen.server.store.file_names import EXPERIMENT
-from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.store.stored_run import AUTOMATIC, StoredRun
 from fedgen.settings.choice import name_of
 
 RULE, BOUND = "aggregation.rule", "aggregation.f"
 
 
-def requested_settings(run: StoredRun) -> dict[str, object]:
-    """Return {dotted key: value before "auto" was expanded}; empty for other rules, or if the run does not tell."""
+def automatic_settings(run: StoredRun) -> frozenset[str]:
+    """Return the settings that a run has derived. Under the rule "auto", versions up to 0.4 wrote f = 0 for that."""
+    written = {} if AUTOMATIC in run.environment else _written_with_auto_rule(run)
+    return run.automatic_settings | {BOUND} if written and not get(written, BOUND) else run.automatic_settings
+
+
+def _written_with_auto_rule(run: StoredRun) -> Table:
+    """Return the experiment as it was written if its rule is "auto", and otherwise {}."""
     if get(run.config, f"{RULE}.name") != "voices":
         return {}
     try:
         written = tomllib.loads((run.folder / EXPERIMENT).read_text("utf-8"))
     except (OSError, ValueError):
         return {}
-    if name_of(get(written, RULE)) != "auto":
+    return written if name_of(get(written, RULE)) == "auto" else {}
+
+
+def requested_settings(run: StoredRun) -> dict[str, object]:
+    """Return {dotted key: value before "auto" was expanded}; empty for other rules, or if the run does not tell."""
+    written = _written_with_auto_rule(run)
+    if not written:
         return {}
     recorded_version = re.match(r"version (\d+)", run.auto_rule)
     version = int(recorded_version[1]) if recorded_version else get(written, f"{RULE}.version")
     settings: dict[str, object] = {RULE: {"name": "auto", "version": version, "far": get(run.config, f"{RULE}.far")}}
-    if BOUND not in run.automatic_settings:
+    if BOUND not in automatic_settings(run):
         settings[BOUND] = get(written, BOUND, 0)
     for key in ("aggregation.wrappers", "training.wrappers"):  # "auto" appends its own
         settings[key] = get(run.config, key, [])[: len(get(written, key, []))]

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import caveats_of_run, with_other_warnings
 from fedgen.server.compare.choose import RunSelection
+from fedgen.server.compare.differences import UNSET
+from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys
 from fedgen.server.compare.labels import value_name
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.table import reason_of
@@ -20,6 +22,7 @@ def run_rows(runs: Sequence[Run], selection: RunSelection | None) -> list[dict[s
     metrics = dict.fromkeys(name for run in runs for name in run.metrics)
     has_auto_rule = any(run.auto_rule for run in runs)
     not_chosen = {run.folder for run in selection.others} if selection else set()
+    automatic_keys = [key for key in differing_automatic_keys(runs) if key not in keys]
     rows = []
     for run in runs:
         row: dict[str, object] = {key: run.labels.get(key, "") for key in keys}
@@ -34,5 +37,6 @@ def run_rows(runs: Sequence[Run], selection: RunSelection | None) -> list[dict[s
         row["method_name"] = value_name(METHOD, method, run.config, run.study_labels)
         row["rounds_run"] = run.rounds_run
         row["caveats"] = with_other_warnings(caveats_of_run(run), [run])
-        rows.append(row)
+        values = {key: automatic_value(run, key) for key in automatic_keys}
+        rows.append(row | {key: None if value is UNSET else value for key, value in values.items()})
     return rows

@@ -37,7 +37,7 @@ from fedgen.server.compare.labels import (
     names_in,
     short_names,
 )
-from fedgen.server.compare.requested import requested_settings
+from fedgen.server.compare.requested import automatic_settings, requested_settings
 from fedgen.server.early_stopping import Directions, Points, select_round, unlearns
 from fedgen.server.store.code_identity import CHANGED, CodeIdentity
 from fedgen.server.store.corrections import warnings_for_run
@@ -106,6 +106,7 @@ class Run:
         requested: The settings that the rule "auto" has replaced in `config`, by dotted key.
         has_stop_event: Whether early stopping or the privacy budget ended the run.
         identity: Its settings and data as text. Runs are repeats if these and their `code` are equal.
+        evaluations: The rounds that were evaluated as scheduled, or as the last one.
         has_changed_code: Whether it was resumed with other code than it began with.
         superseded_privacy: The privacy records of the runs that its study has superseded, by folder.
     """
@@ -144,6 +145,7 @@ class Run:
     has_stop_event: bool = False
     code: CodeIdentity = field(default_factory=CodeIdentity)
     has_changed_code: bool = False
+    evaluations: tuple[int, ...] = ()
     superseded_privacy: Mapping[Path, Mapping[str, Any]] = field(default_factory=dict)
 
     @property
@@ -251,13 +253,14 @@ def _not_begun(index: Index, runs: Sequence[Run]) -> list[Run]:
     begun = {at.name: run for run in runs for at in (run.folder, *run.repeats) if at.resolve().parent == home}
     configs = {name: begun[name].requested_config for name in index.runs if name in begun}
     automatic = frozenset(key for run in begun.values() for key in run.automatic)
+    common_label = next((get(configs[name], LABEL) for name in configs if LABEL not in index.runs[name]), "")
     return [
         Run(
             folder=index.folder / RUNS / name,
             name=index.name,
             state=REFUSED if name in index.refused else NOT_BEGUN,
             message=index.refused.get(name, ""),
-            config=config,
+            config=put(config, LABEL, _label_in(index, name, common_label)),
             metrics={},
             points={},
             directions={},
@@ -307,8 +310,7 @@ def _read(folder: Path, study: Index | None) -> Run:
     stored = StoredRun(folder)
     config = stored.config
     if study is not None:  # the study may have relabelled the run since it began
-        label = str(study.runs[folder.resolve().name].get(LABEL) or "")
-        config = put(config, LABEL, label)
+        config = put(config, LABEL, _label_in(study, folder.resolve().name, get(config, LABEL)))
     to_honest = {name: fmean(value for _, value in points) for name, points in stored.to_honest.items()}
     return Run(
         folder=folder,
@@ -339,10 +341,24 @@ def _read(folder: Path, study: Index | None) -> Run:
         auto_rule=stored.auto_rule,
         requested=requested_settings(stored),
         has_stop_event=any(map(stored.has_event, OF_LAST_ROUND)),
-        automatic=stored.automatic_settings,
+        automatic=automatic_settings(stored),
+        evaluations=_scheduled_evaluations(stored),
         warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
     )
+
+
+def _label_in(study: Index, name: str, stored_label: object) -> str:
+    """Return the label that the sweep gives a run, or else the experiment's, which earlier studies did not record."""
+    return str(study.runs[name].get(LABEL) or (stored_label if study.label is None else study.label) or "")
+
+
+def _scheduled_evaluations(stored: StoredRun) -> tuple[int, ...]:
+    """Return the evaluated rounds, without the last one of a shorter plan that the run has continued."""
+    rounds = [record.round for record in stored.records if record.evaluated]
+    interval = stored.setting("federation", "evaluate_every")
+    interval = interval if isinstance(interval, int) else 1
+    return tuple(round for round in rounds if (round + 1) % interval == 0 or round == rounds[-1])
 
 
 def _personalises(config: Mapping[str, Any]) -> bool:
@@ -444,6 +460,28 @@ def studies_below(folder: Path) -> list[Index]:
     if folder.resolve().name == RUNS and (folder.resolve().parent / STUDY).is_file():
         studies.add(folder.parent if folder.name == RUNS else folder.resolve().parent)
     return [Index.read(study) for study in sorted(studies)]
+
+
+def study_in(folders: Sequence[Path]) -> Index | None:
+    """Return the index of the study that these folders are, or hold in the parts of a job array; else None."""
+    if len(folders) == 1 and (folders[0] / STUDY).is_file():
+        return Index.read(folders[0])
+    found = [(folder, studies_below(folder)) for folder in folders]
+    parts = [part for _, studies in found for part in studies]
+    names_runs = any((part.folder / RUNS).resolve() == folder.resolve() for folder, below in found for part in below)
+    if names_runs or not all(studies for _, studies in found) or not all(part.division for part in parts):
+        return None
+    first = parts[0]
+    for part in parts:
+        options = (part.select, part.metrics, part.base.get("federation.rounds"))
+        is_same_sweep = options == (first.select, first.metrics, first.base.get("federation.rounds"))
+        if not is_same_sweep or part.division.keys().isdisjoint(first.division):
+            return None
+    return replace(
+        first,
+        runs={name: point for part in parts for name, point in part.runs.items()},
+        other_labels={name: labels for part in parts for name, labels in part.other_labels.items()},
+    )
 
 
 def runs_not_begun(index: Index) -> list[str]:

@@ -18,13 +18,26 @@ from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words, m
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import describe_mixture, describe_rounds
 from fedgen.server.compare.choose import RunSelection
-from fedgen.server.compare.labels import named_value
+from fedgen.server.compare.differences import UNSET
+from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys
+from fedgen.server.compare.labels import label_of, named_value
+from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS, with_means_of_last
+from fedgen.server.compare.requested import BOUND
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run, heads_in, names_of, settings_key
 from fedgen.server.compare.weaknesses import describe_scoring
 from fedgen.server.store.guarantee import model_guarantee, total_epsilon
 from fedgen.server.store.stored_run import TO_HONEST, direction_of
-from fedgen.server.words import clip_text, format_count, join_words, leading_metric, members_of, printable, states_of
+from fedgen.server.words import (
+    clip_text,
+    format_count,
+    join_words,
+    leading_metric,
+    members_of,
+    printable,
+    states_of,
+    upper_first,
+)
 
 Spread = Literal["deviation", "interval"]
 """Standard deviation of the runs, or the 95 % confidence interval of their mean."""
@@ -138,7 +151,7 @@ def table_of(
 ) -> RunTable:
     """Tabulate runs or a selection, with one row per combination of settings. The default metric is the leading one."""
     choice = runs if isinstance(runs, RunSelection) else None
-    runs = runs.runs if isinstance(runs, RunSelection) else runs
+    runs = with_means_of_last(runs.runs if isinstance(runs, RunSelection) else runs, metrics)
     known = list(dict.fromkeys(name for run in runs for name in run.metrics))
     marker = [PERSONALISED] * any(run.is_personalised and _has_local_tests(run) for run in runs)  # older runs lack it
     preferred = next((run.leading for run in runs if run.leading), "")
@@ -221,7 +234,7 @@ def table_notes(table: RunTable) -> list[str]:
     return [
         *(table.choice.sentences if table.choice else ()),
         *auto_rule_notes(table),
-        *bound_notes(table),
+        *automatic_value_notes(table),
         *selection_privacy_notes(table),
         *outnumbered_notes(table),
         *rejection_notes(table),
@@ -239,6 +252,8 @@ def legend_of(table: RunTable) -> str:
     words += f" Costs are those of first reaching the target, {table.target}." if table.target else ""
     means = [in_words(metric) for metric in table.metrics if metric in TO_HONEST and table.at == "last"]
     words += f" The mean over the rounds is shown for {join_words(means)}." if means else ""
+    for match in filter(None, map(LAST_EVALUATIONS.fullmatch, table.metrics)):
+        words += f" {upper_first(in_words(match[0]))} is the mean over the last {match['count']} evaluations."
     return " ".join([words, *describe_scoring(table.runs, table.metrics)])
 
 
@@ -259,14 +274,25 @@ def direction_notes(table: RunTable) -> list[str]:
     return [f"Rankings assume that higher is better for {join_words(unknown)}, as lower_is_better is not declared."]
 
 
-def bound_notes(table: RunTable) -> list[str]:
-    """State the values of `aggregation.f` that were derived from the attackers, as no column shows them."""
-    rows_by_bound: dict[int, list[Row]] = {}
-    for row in table.rows:
-        deriving = [run for run in row.runs if run.begun and "aggregation.f" in run.automatic and not run.auto_rule]
-        for f in sorted({get(run.config, "aggregation.f", 0) for run in deriving} - {0}):
-            rows_by_bound.setdefault(f, []).append(row)
-    return [f"In {_name_rows(table, rows)} f = {f}." for f, rows in rows_by_bound.items()]
+def automatic_value_notes(table: RunTable) -> list[str]:
+    """State the derived values that no column shows: f, and any others that differ between the rows."""
+    keys = dict.fromkeys([BOUND, *differing_automatic_keys(table.runs)])
+    rows_by_value: dict[str, list[Row]] = {}
+    for key in keys:
+        for row in table.rows:
+            values = (_describe_automatic(run, key) for run in row.runs if key in run.automatic)
+            for value in dict.fromkeys(filter(None, values)):
+                rows_by_value.setdefault(value, []).append(row)
+    return [f"In {_name_rows(table, rows)} {value}." for value, rows in rows_by_value.items()]
+
+
+def _describe_automatic(run: Run, key: str) -> str:
+    value = automatic_value(run, key)
+    if value is UNSET or (key == BOUND and (value == 0 or run.auto_rule)):  # `auto_rule_notes` has that rule's f
+        return ""
+    if key == "federation.cohort" and isinstance(value, float):
+        return "the cohort is all clients" if value == 1 else f"the cohort is {100 * value:g} % of the clients"
+    return f"f = {value}" if key == BOUND else f"{key} = {label_of(value)}"
 
 
 def auto_rule_notes(table: RunTable) -> list[str]:

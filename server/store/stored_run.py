@@ -279,6 +279,7 @@ class Index:
         other_labels: By run, the labels under which it is also a candidate of the selection.
         variables: By run, {name: hash} of the variables that its custom code read. Only earlier versions add to it.
         final_runs: {candidate: the run of `select.rounds` that stands beside it}, if it could not be continued.
+        label: The experiment's label, for the runs to which the sweep gives none; None in earlier versions.
         resets_parameters: Whether the study keeps the runs of a version in which swept components lost parameters.
         division: With `--part`, {key of a run: the number of its part} for the runs of all parts.
         warnings: What the last command warned of about the study itself, rather than about one of its runs.
@@ -307,6 +308,7 @@ class Index:
     warnings: tuple[str, ...] = ()
     final_runs: Mapping[str, str] = field(default_factory=dict)
     resets_parameters: bool = False
+    label: str | None = None
 
     @property
     def folders(self) -> list[Path]:
@@ -345,6 +347,7 @@ class Index:
                 warnings=tuple(map(str, contents.get("warnings", ()))),
                 final_runs={str(name): str(final) for name, final in contents.get("final_runs", {}).items()},
                 resets_parameters=bool(contents.get("resets_parameters", True)),
+                label=contents.get("label"),
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise SettingError(f"{folder / STUDY} is damaged ({type(error).__name__}: {error})") from error

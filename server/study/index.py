@@ -35,7 +35,7 @@ from fedgen.server.study.common_settings import changed_common_settings
 from fedgen.server.study.earlier_runs import RERUN_CHANGED, begun_folders
 from fedgen.server.study.matching import ROUNDS_KEY
 from fedgen.server.study.plan import PlannedRun
-from fedgen.server.study.table import Sweep
+from fedgen.server.study.table import LABEL, Sweep
 from fedgen.server.words import format_count
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.record import strict
@@ -116,6 +116,7 @@ def _index_of_runs(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> In
         rows=sweep.sides.rows,
         columns=sweep.sides.columns,
         labels=sweep.labels,
+        label=next((run.experiment.experiment.label for run in runs if LABEL not in run.point), ""),
         metrics=sweep.metrics,
         against=sweep.against,
         target=sweep.target,

@@ -34,6 +34,7 @@ from fedgen.server.compare.table import (
     At,
     RunTable,
     Spread,
+    automatic_value_notes,
     describe_run_counts,
     left_out,
     table_of,
@@ -160,7 +161,8 @@ class Study:
         """Summarise metrics over the seeds.
 
         Args:
-            *metrics: The metrics to show. Default: `sweep.metrics` or the leading one, with `sweep.target`.
+            *metrics: The metrics to show. Default: `sweep.metrics` or the leading one, with `sweep.target`. A name
+                such as "last_5_accuracy" gives the mean over the last five evaluations.
             spread: "deviation" for the standard deviation, or "interval" for the 95 % confidence interval of the mean.
             at: "last" for the last round, or "chosen" for the round with the best validation metric.
 
@@ -266,19 +268,21 @@ class Study:
         title = format_count(len(self.planned), "run")
         figure = None
         table_lines: tuple[list[str], ...] = ()
+        notes: list[str] = []
         if any(run.metrics for run in self.runs):
             table = self.table()
             title = describe_run_counts(table)
             figure = summary(table, self.index.axes, self._heat_map_sides)
             shown = self._for_display(table)
             table_lines = (heads(shown), *cells(shown))
+            notes = automatic_value_notes(shown)
         return Card(
             state="running" if progress else self.state,
             title=progress or title,
             figure="" if figure is None else figure.svg,
             caption="" if figure is None else figure.caption,
             table=table_lines,
-            lines=[*dict.fromkeys(self.index.refused.values()), str(self.folder)],
+            lines=[*notes, *dict.fromkeys(self.index.refused.values()), str(self.folder)],
             warnings=self.warnings,
             link=("comparison", str(self.page)) if self.page.exists() and not progress else None,
         )
