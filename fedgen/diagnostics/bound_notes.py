@@ -39,18 +39,18 @@ def derived_f_note(federation: Federation) -> str:
     return f"aggregation.f = {f}, derived from the declared attackers {where} and from what the rule can tolerate"
 
 
-def insufficient_f_note(components: Components) -> str:
+def insufficient_f_note(federation: Federation) -> str:
     """Warn if the attackers exceed f, or if the rule is a plain mean for want of f."""
-    section = components.experiment.aggregation
-    low_f_warning = low_f_note(components)
-    if section.f or not is_mean_without_f(components.rule):
+    section = federation.experiment.aggregation
+    low_f_warning = low_f_note(federation)
+    if section.f or not is_mean_without_f(federation.rule):
         return low_f_warning
     if low_f_warning:
         return Topic.UNDEFENDED.warning(f"{low_f_warning}. With f = 0, the rule is a plain mean")
     finding = f"with aggregation.f = 0, {name_with_wrappers(section.rule, section.wrappers)} is a plain mean"
     if (
-        components.experiment.byzantine.has_no_attackers_on_purpose
-        or not components.unresolved.aggregation.has_default_f
+        federation.experiment.byzantine.has_no_attackers_on_purpose
+        or not federation.unresolved.aggregation.has_default_f
     ):
         return finding  # a baseline
     return Topic.UNDEFENDED.warning(

@@ -122,12 +122,12 @@ def absent_attackers_warnings(federation: Federation, folder: Path, rounds: int)
         return []
     rejected = set(_logged_attacks(federation, folder, "rejected"))
     if experiment.federation.mode == "star":
-        has_updates = rejected or events_with(folder, b'"admitted"')
+        has_updates = bool(rejected or events_with(folder, b'"admitted"'))
         is_absent = has_updates and not any(_logged_attacks(federation, folder, "admitted"))
     else:  # gossip logs only rejections
         peers = range(experiment.data.clients)
         sent = (attack for round in range(rounds) for attack in _attacks(federation, round, peers))
-        is_absent = rejected and rejected.issuperset(sent)
+        is_absent = bool(rejected) and rejected.issuperset(sent)
     if not is_absent or (rejected and section.attack.name in INVALID_ON_PURPOSE):
         return []
     cause = "no attacker's update reached the server in an attacked round; run more rounds, or raise byzantine.clients"

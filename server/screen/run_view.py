@@ -7,7 +7,6 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from typing import TYPE_CHECKING, Self, TextIO
 
 from fedgen.evaluation.metric_names import in_words
@@ -244,8 +243,7 @@ class LiveView(ProgressView):
 
         self._close()
         style = {"completed": "green", "degraded": "yellow", "stopped": "yellow", "failed": "red"}
-        message = without_warnings(result.message, result.warnings)
-        line = Text(end_line(replace(result, message=message)), style=style[result.state])
+        line = Text(end_line(result, repeats_warnings=False), style=style[result.state])
         self.console.print(line, soft_wrap=True)  # no line breaks in commands, so that they can be copied
 
     def panel(self) -> RenderableType:
