@@ -146,11 +146,11 @@ def announce_repeats(folder: Path, reasons: Mapping[str, str]) -> list[str]:
     names_by_reason = defaultdict[str, list[str]](list)
     for name, reason in reasons.items():
         names_by_reason[reason].append(name)
-    notes = []
+    notes: list[str] = []
     for reason, names in names_by_reason.items():
         shown = names if len(names) <= MOST_SHOWN + 1 else [*names[:MOST_SHOWN], f"{len(names) - MOST_SHOWN} more"]
-        moved = f"moving {format_count(len(names), 'run')} to {next_destination(folder)}, and running again"
-        notes.append("\n  ".join([f"{reason}; {moved}:", *shown]))
+        notes.append(f"{reason}; moving {format_count(len(names), 'run')} to {next_destination(folder)}")
+        notes += [f"superseded: {name}" for name in shown]
     private_count = sum(bool(StoredRun(folder / file_names.RUNS / name).privacy) for name in reasons)
     if private_count:
         notes.append(

@@ -162,7 +162,7 @@ if __name__ == "__main__":
         model="logistic",
         federation={{"rounds": 2}},
         byzantine={{"clients": 1, "attack": {{"name": "sign_flip", "scale": 4.0}}}},
-        runtime={{"backend": sys.argv[2], "workers": 1}},
+        runtime={{"backend": sys.argv[2]}},
         tracking={{"report": False}},
     )
     grid = {{
