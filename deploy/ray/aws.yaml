@@ -38,4 +38,4 @@ head_start_ray_commands:
   - RAY_AUTH_MODE=token /opt/fedgen/bin/python -m fedgen.server.ray_start --head --port=6379 --include-dashboard=false --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
   - /opt/fedgen/bin/ray stop
-  - RAY_AUTH_MODE=token /opt/fedgen/bin/ray start --address=$RAY_HEAD_IP:6379
+  - RAY_AUTH_MODE=token /opt/fedgen/bin/python -m fedgen.server.ray_start --address=$RAY_HEAD_IP:6379

@@ -38,9 +38,10 @@ def is_linux() -> bool:
 
 
 def cores() -> int:
-    """Return the CPU cores that this process may use. On Linux, its affinity and CPU quotas limit them."""
+    """Return the CPU cores that this process may use. On Linux, its affinity, quotas and Slurm job limit them."""
     if sys.platform == "linux":
-        return min([len(os.sched_getaffinity(0)), *_cpu_quotas()])
+        usable = len(os.sched_getaffinity(0))
+        return min([usable, int(os.environ.get("SLURM_CPUS_ON_NODE") or usable), *_cpu_quotas()])
     else:
         return os.cpu_count() or 1
 
@@ -244,6 +245,15 @@ def running_processes() -> Iterator[RunningProcess]:
         for line in subprocess.check_output(command, text=True, errors="replace").splitlines():
             pid, parent, *words = line.split()
             yield RunningProcess(int(pid), int(parent), " ".join(words))
+
+
+def kill_marked_processes(marker: str) -> None:
+    """Kill the other processes, orphans included, that have a unique text in their command line or environment."""
+    for process in running_processes():
+        if process.pid != os.getpid() and marker in process.command + _text(PROC / str(process.pid) / "environ"):
+            with suppress(OSError):  # it has ended, or is no child of this process
+                os.kill(process.pid, signal.SIGKILL)
+                os.waitpid(process.pid, 0)
 
 
 def longest_socket_path() -> int:

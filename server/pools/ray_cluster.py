@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 import sys
@@ -10,8 +11,10 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from time import monotonic
+from traceback import clear_frames
 from types import ModuleType
 from typing import TypeVar
 from uuid import uuid4
@@ -23,9 +26,10 @@ from torch import Tensor
 from fedgen.basics.leaves import with_leaves
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, device_of, environment_for_gpu, gpus, on_host, use_gpu
-from fedgen.machine.linux import shared_memory_bytes
+from fedgen.machine.linux import kill_marked_processes, shared_memory_bytes
 from fedgen.parameters import Array, canonical
 from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.ray_retries import retry_note
 from fedgen.server.pools.ray_telemetry import without_telemetry
 from fedgen.server.store.run_folder import ray_home
 
@@ -56,7 +60,11 @@ _home: _Home | None = None
 
 
 def connect(
-    address: str | None, workers: int, interrupt: Interrupt | None = None, gpu: int | None = None
+    address: str | None,
+    workers: int,
+    interrupt: Interrupt | None = None,
+    gpu: int | None = None,
+    on_retry: Callable[[str], None] = lambda note: print(note, file=sys.stderr),
 ) -> RayConnection:
     """Reuse the connection to Ray, join the cluster at `address` or RAY_ADDRESS, or start Ray.
 
@@ -73,7 +81,8 @@ def connect(
         if ray.is_initialized():
             note = _note_of_present(ray, address)
         else:
-            _home = _open_ray(ray, named, "runtime.address" if address else "RAY_ADDRESS", workers, interrupt, gpu)
+            named_by = "runtime.address" if address else "RAY_ADDRESS"
+            _home = _open_ray(ray, named, named_by, workers, interrupt, gpu, on_retry)
             note = "" if address or named == OWN else (
                 f"joined the Ray cluster at RAY_ADDRESS = {named}; --address local starts one for this run"
             )  # fmt: skip
@@ -272,7 +281,13 @@ def _note_of_present(ray: ModuleType, address: str | None) -> str:
 
 
 def _open_ray(
-    ray: ModuleType, address: str, named_by: str, workers: int, interrupt: Interrupt, gpu: int | None
+    ray: ModuleType,
+    address: str,
+    named_by: str,
+    workers: int,
+    interrupt: Interrupt,
+    gpu: int | None,
+    on_retry: Callable[[str], None],
 ) -> _Home:
     try:
         if address == OWN:
@@ -287,18 +302,32 @@ def _open_ray(
                 "_temp_dir": str(ray_home() / "ray"),
                 **store_settings(ray),
             }
-        else:
-            environment = cluster_credentials(_running_cluster(ray) if address == "auto" else address)
-            settings = {"runtime_env": dict(_RUNTIME_ENV)} if _RUNTIME_ENV else {}
+            return _start_own_ray(partial(_Home, ray, address, environment, settings, interrupt), on_retry)
+        environment = cluster_credentials(_running_cluster(ray) if address == "auto" else address)
+        settings = {"runtime_env": dict(_RUNTIME_ENV)} if _RUNTIME_ENV else {}
         return _Home(ray, address, environment, settings, interrupt)
     except Exception as error:
         interrupt.check()
         where = "a local Ray instance" if address == OWN else f"{named_by} = {address!r}"
         why = str(error) if isinstance(error, FedgenError) else f"{type(error).__name__}: {error}"
+        advice = "try again" if address == OWN else "check the address"
         raise FedgenError(
-            f"Ray could not be reached or started ({where}): {why}; check the address, or set runtime.backend = "
-            "'serial'"
+            f"Ray could not be reached or started ({where}): {why}; {advice}, or set runtime.backend = 'serial'"
         ) from error
+
+
+def _start_own_ray(start: Callable[[], _Home], on_retry: Callable[[str], None], attempt: int = 1) -> _Home:
+    """Start Ray, and again after a timeout. An attempt that fails leaves no process."""
+    try:
+        return start()
+    except Exception as error:
+        kill_marked_processes(str(ray_home() / "ray"))
+        clear_frames(error.__traceback__)
+        gc.collect()  # Ray's handles then reap the processes that had already ended
+        if not (note := retry_note(error, attempt)):
+            raise
+    on_retry(note)
+    return _start_own_ray(start, on_retry, attempt + 1)
 
 
 def store_settings(ray: ModuleType) -> dict[str, int]:
@@ -354,6 +383,7 @@ class _Home(threading.Thread):
         finally:
             interrupt.listen()
         if self._error is not None:
+            self.close()
             raise self._error
 
     def run(self) -> None:
@@ -367,6 +397,7 @@ class _Home(threading.Thread):
         self._connected.set()
         if self._error is None:
             self._over.wait()
+        if self._error is None or self.own:
             self._ray.shutdown()
         _read_environment()
 

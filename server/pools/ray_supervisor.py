@@ -149,7 +149,13 @@ class RaySupervisor:
             self._local_workers = max(1, (gpus() if gpu is None else 1) * self._per_gpu)
         else:
             self._local_workers = default_workers()
-        self._connection = connect(runtime.address, self._local_workers, interrupt, gpu)
+        self._connection = connect(
+            runtime.address,
+            self._local_workers,
+            interrupt,
+            gpu,
+            lambda note: on_event("note", Note(note, Topic.WAITING)),
+        )
         self._ray = self._connection.ray
         self._grows = workers == "auto" and not self._connection.own
         self._can_release_workers = not runtime.is_collective

@@ -32,6 +32,7 @@ EXEMPT = {
     "server/pools/rank_pool.py": "it passes the error on",
     "server/pools/ray_cluster.py": "it passes the error on",
     "server/pools/verification/isolation.py": "it passes the error on",
+    "server/ray_start.py": "it raises the error, or shows it and starts Ray again",
     "server/run/runner.py": "the run fails, and raises a bug",
     "server/doctor/workflows.py": "the process fails",
 }
