@@ -63,20 +63,32 @@ else
     launch=(fedgen run "$experiment" --out "$folder" "${@:3}")
 fi
 
-steps=()
-# shellcheck disable=SC2329 # called by the trap
+steps=() token=
+# shellcheck disable=SC2317,SC2329 # called by the trap
 finish() { # at once: Slurm kills a job that takes longer than its KillWait
-    rm -f "${RAY_AUTH_TOKEN_PATH:-}"
+    rm -f "$token"
     kill "${steps[@]}" 2> /dev/null || true
     wait "${steps[@]}" 2> /dev/null || true
 }
 trap finish EXIT
 
-# Ray finds the GPUs that Slurm grants, but may size its object store by the whole machine: it gets 40 % of --mem.
-size_node() { # CPUS MEBIBYTES, which are 0 where the job names none
-    resources=(--num-cpus="$1")
-    if (($2 > 0)); then
-        resources+=(--object-store-memory=$(($2 * 1048576 * 2 / 5)))
+# Ray finds the GPUs that Slurm grants, but would go by the memory of the whole machine. Its store gets 40 % of the job's.
+size_node() { # SUFFIX of Slurm's variables
+    local cpus=SLURM_CPUS_PER_TASK$1 gpus=SLURM_GPUS_PER_NODE$1
+    local per_node=SLURM_MEM_PER_NODE$1 per_cpu=SLURM_MEM_PER_CPU$1 per_gpu=SLURM_MEM_PER_GPU$1
+    cpus=${!cpus:-1} gpus=${!gpus:-${SLURM_GPUS_ON_NODE:-0}}
+    local mebibytes=$((${!per_gpu:-0} * ${gpus##*:}))
+    ((mebibytes > 0)) || mebibytes=${!per_node:-$((${!per_cpu:-0} * cpus))}
+    resources=(--num-cpus="$cpus")
+    if ((mebibytes > 0)); then
+        resources+=(--memory=$((mebibytes * 1048576 * 3 / 5)) --object-store-memory=$((mebibytes * 1048576 * 2 / 5)))
+    fi
+}
+
+require_head() {
+    if ! kill -0 "${steps[0]}" 2> /dev/null; then
+        echo "Ray did not start on $head, see above. If port $port is in use, name another: RAY_PORT=6380 sbatch ..." >&2
+        exit 1
     fi
 }
 
@@ -85,60 +97,87 @@ await_nodes() { # COUNT, with the head
     local has_all='import ray, sys; ray.init(sys.argv[1]); sys.exit(len(ray.nodes()) < int(sys.argv[2]))'
     local deadline=$((SECONDS + 300))
     while sleep 2 && kill -0 "${steps[1]}" 2> /dev/null && ((SECONDS < deadline)); do
-        if python3 -c "$has_all" "$address:$port" "$1" > /dev/null 2>&1; then
+        timeout 60 python3 -c "$has_all" "$address:$port" "$1" > /dev/null 2>&1 & # it would wait long for a dead head
+        steps[2]=$!
+        while kill -0 "${steps[2]}" 2> /dev/null; do
+            require_head
+            sleep 1
+        done
+        if wait "${steps[2]}"; then
+            unset 'steps[2]'
             return
         fi
     done
     echo "fedgen.sbatch: not all $1 nodes have joined Ray; starting with the others" >&2
 }
 
+# What each node executes. Other users of a node could replace files in Ray's default folder, /tmp/ray.
+# RDMA pins memory, so each node raises that limit as far as it may (deploy/README.md).
+# shellcheck disable=SC2317,SC2329 # called on the nodes
+run_node() { # STARTS COMMAND...
+    ulimit -S -l hard
+    temporary=$(mktemp -d /tmp/fedgen-XXXXXX)
+    trap 'rm -rf "$temporary"' EXIT
+    local logs=$PWD/ray-logs-${SLURM_JOB_ID:-0}/${SLURMD_NODENAME:-$HOSTNAME}
+    for _ in $(seq "$1"); do
+        "${@:2}" --temp-dir="$temporary" && return
+        compgen -G "$temporary/session_*" > /dev/null || continue
+        if ! (umask 077 && mkdir -p "$logs" && cd "$temporary" && cp -r --parents session_*/logs "$logs"); then
+            trap - EXIT
+            logs=$temporary
+        fi
+        echo "fedgen.sbatch: Ray has ended on $HOSTNAME; its logs are in $logs" >&2
+    done
+    return 1
+}
+
 start_ray() { # on every node
-    port=${RAY_PORT:-$((6379 + ${SLURM_ARRAY_TASK_ID:-0}))}
+    port=${RAY_PORT:-$((20000 + ${SLURM_JOB_ID:-0} % 5000 * 2))} # and the next; jobs may share nodes
     head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
     address=$(srun --overlap --nodes=1 --ntasks=1 -w "$head" hostname -I | awk '{print $1}')
 
     # Anyone who reaches Ray can run code, so require a token that only this user can read.
-    RAY_AUTH_TOKEN_PATH=$(mktemp "${FEDGEN_TOKEN_DIR:-$HOME}/.fedgen-token-XXXXXX")
-    export RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH RAY_USAGE_STATS_ENABLED=0
+    token=$(mktemp "${FEDGEN_TOKEN_DIR:-$HOME}/.fedgen-token-XXXXXX")
+    export RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH=$token RAY_USAGE_STATS_ENABLED=0
     export RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S=0 # else Ray waits 30 seconds for tasks that are over
     python3 -c 'import secrets; print(secrets.token_hex(32))' > "$RAY_AUTH_TOKEN_PATH"
 
-    # Other users of a node could replace files in Ray's default folder, /tmp/ray.
-    # RDMA pins memory, so each node raises that limit as far as it may (deploy/README.md).
-    # shellcheck disable=SC2016 # expanded on each node
-    ray=(bash -c 'ulimit -S -l hard; folder=$(mktemp -d /tmp/fedgen-XXXXXX); trap "rm -rf $folder" EXIT; "$@" --temp-dir="$folder"'
-        ray python3 -m fedgen.server.ray_start --block) # `ray start` without its telemetry
-    size_node "${SLURM_CPUS_PER_TASK:-1}" "${SLURM_MEM_PER_NODE:-0}"
+    export -f run_node
+    local node=(bash -c 'run_node "$@"' ray)
+    # `ray start` without its telemetry, and without the fixed ports for which jobs on one node would compete.
+    local ray=(python3 -m fedgen.server.ray_start --block --min-worker-port=0 --max-worker-port=0 --dashboard-agent-listen-port=0)
+    size_node ""
     head_resources=("${resources[@]}")
     workers=$((SLURM_JOB_NUM_NODES - 1))
     place=(--exclude="$head")
     if ((${SLURM_HET_SIZE:-1} > 1)); then # the first component only coordinates, the second one trains
         head_resources+=(--num-cpus=0 --num-gpus=0)
-        size_node "${SLURM_CPUS_PER_TASK_HET_GROUP_1:-1}" "${SLURM_MEM_PER_NODE_HET_GROUP_1:-0}"
+        size_node _HET_GROUP_1
         workers=$SLURM_JOB_NUM_NODES_HET_GROUP_1
         place=(--het-group=1)
     fi
-    srun --overlap --nodes=1 --ntasks=1 -w "$head" \
-        "${ray[@]}" "${head_resources[@]}" --head --node-ip-address="$address" --port="$port" --include-dashboard=false &
+    srun --overlap --nodes=1 --ntasks=1 -w "$head" "${node[@]}" 1 "${ray[@]}" "${head_resources[@]}" \
+        --head --node-ip-address="$address" --port="$port" --include-dashboard=false --ray-client-server-port=$((port + 1)) &
     steps+=($!)
-    until ray health-check --address="$address:$port" > /dev/null 2>&1; do
-        if ! kill -0 "${steps[0]}" 2> /dev/null; then
-            echo "Ray did not start on $head, see above. If port $port is in use, name another: RAY_PORT=6380 sbatch ..." >&2
-            exit 1
-        fi
+    until timeout 30 ray health-check --address="$address:$port" > /dev/null 2>&1; do
+        require_head
         sleep 1
     done
-    if ((workers > 0)); then
-        srun --overlap "${place[@]}" --nodes="$workers" --ntasks="$workers" \
-            "${ray[@]}" "${resources[@]}" --address="$address:$port" &
-        steps+=($!)
-        await_nodes $((workers + 1))
-    fi
+    # A worker's Ray ends if the head has to repeat its start, and then starts again.
+    srun --overlap "${place[@]}" --nodes="$workers" --ntasks="$workers" \
+        "${node[@]}" 3 "${ray[@]}" "${resources[@]}" --address="$address:$port" &
+    steps+=($!)
+    await_nodes $((workers + 1))
     launch+=(--address "$address:$port")
 }
 
-if ((SLURM_JOB_NUM_NODES > 1 || ${SLURM_HET_SIZE:-1} > 1)) || [ "${launch[1]}" != sweep ]; then # on one node a study executes several runs at a time
+if ((SLURM_JOB_NUM_NODES > 1 || ${SLURM_HET_SIZE:-1} > 1)); then
     start_ray
+else # fedgen starts its own workers, for all CPUs or GPUs of the job
+    ulimit -S -l hard
+    if grep -Eqs '^address = ".+:[0-9]+"' "$folder/resolved.toml"; then # the head of an earlier job
+        launch+=(--address local)
+    fi
 fi
 
 "${launch[@]}" &
@@ -155,6 +194,7 @@ while kill -0 "$run" 2> /dev/null; do # a signal ends `wait` early
     wait "$run" || code=$?
 done
 if [ -n "$again" ] && ((code == 130)); then
-    scontrol requeue "$SLURM_JOB_ID"
+    # The id of an array's last task is also that of the whole array.
+    scontrol requeue "${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_JOB_ID:+_$SLURM_ARRAY_TASK_ID}"
 fi
 exit "$code"

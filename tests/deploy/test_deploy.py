@@ -24,6 +24,7 @@ from ports import free_port
 from programs import needs
 
 from fedgen import Experiment, Observer, RoundRecord, run
+from fedgen.machine import linux
 
 DEPLOY = ROOT / "deploy"
 
@@ -211,10 +212,18 @@ def slurm_job(
     return subprocess.Popen(command, env={**os.environ, **own, **path}, stderr=subprocess.PIPE, text=True, cwd=folder)
 
 
-def test_a_slurm_job_ends_if_ray_does_not_start(tmp_path: Path) -> None:
-    job = slurm_job(tmp_path, srun='echo "port in use"; exit 1', ray="exit 1")
+TWO_NODES = {"SLURM_JOB_NUM_NODES": "2", "SLURM_JOB_ID": "41007"}
+
+
+@pytest.mark.parametrize("health", ["exit 1", pytest.param("exit 0", marks=pytest.mark.extra)])
+def test_a_slurm_job_ends_with_its_head_and_keeps_the_logs(health: str, tmp_path: Path) -> None:
+    head = 'logs=${!#}; logs=${logs#*=}/session_1/logs; mkdir -p "$logs"; echo cause > "$logs/raylet.out"; exit 1'
+    python = f'case "$*" in *secrets*) ;; *--head*) {head};; *) exec sleep 100;; esac'
+    srun = 'until [ "$1" = bash ]; do shift; done; case "$*" in *--head*) exec "$@";; esac; exec sleep 100'
+    job = slurm_job(tmp_path, TWO_NODES | {"SLURMD_NODENAME": "node1"}, srun=srun, ray=health, python3=python)
     _, errors = job.communicate(timeout=60)
     assert (job.returncode, "Ray did not start on node1" in errors) == (1, True)
+    assert (tmp_path / "ray-logs-41007/node1/session_1/logs/raylet.out").read_text() == "cause\n"
     assert list(tmp_path.glob(".fedgen-token*")) == []
 
 
@@ -258,19 +267,46 @@ def test_a_task_that_is_submitted_again_keeps_its_share(tmp_path: Path) -> None:
 def test_a_job_that_is_submitted_again_passes_its_arguments_on(restarts: str, file: str, tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     for name in ("own.toml", "run/resolved.toml"):
-        (tmp_path / name).touch()
+        (tmp_path / name).write_text('[runtime]\naddress = "10.0.0.5:6379"\n')
     given = {"OPTIONS": "--set a=b", "SLURM_RESTART_COUNT": restarts}
-    job = slurm_job(tmp_path, given, "own.toml", srun="exec sleep 30", ray="true", fedgen='echo "$@" >&2')
-    assert job.communicate(timeout=60)[1].startswith(f"resume run --set a=b{file} --address")
+    job = slurm_job(tmp_path, given, "own.toml", fedgen='echo "$@" >&2')
+    assert job.communicate(timeout=60)[1] == f"resume run --set a=b{file} --address local\n"
 
 
-def test_a_heterogeneous_slurm_job_has_a_head_that_only_coordinates(tmp_path: Path) -> None:
+def test_a_job_on_one_node_uses_only_its_own_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SLURM_CPUS_ON_NODE", "1")
+    assert linux.cores() == 1
+
+
+def test_a_task_on_one_node_requeues_only_itself_and_keeps_the_users_token(tmp_path: Path) -> None:
+    for name in ("experiment.toml", "token"):
+        (tmp_path / name).touch()
+    given = {"SLURM_JOB_ID": "8", "SLURM_ARRAY_JOB_ID": "8", "SLURM_ARRAY_TASK_ID": "3", "RAY_AUTH_TOKEN_PATH": "token"}
+    has_trap = "(($(awk '/SigCgt/ { print \"0x\" $2 }' /proc/$PPID/status) & 512))"
+    fedgen = f"trap 'exit 130' TERM; echo $* >&2; until {has_trap}; do :; done; kill -USR1 $PPID; while :; do :; done"
+    job = slurm_job(tmp_path, given, fedgen=fedgen, scontrol='echo "$@" >&2')
+    assert job.communicate(timeout=60)[1] == "run experiment.toml --out run\nrequeue 8_3\n"
+    assert (tmp_path / "token").exists()
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    "memory",
+    [
+        {"SLURM_MEM_PER_NODE_HET_GROUP_1": "2000"},
+        {"SLURM_MEM_PER_CPU_HET_GROUP_1": "125"},
+        {"SLURM_MEM_PER_GPU_HET_GROUP_1": "500", "SLURM_GPUS_PER_NODE_HET_GROUP_1": "a100:4"},
+    ],
+    ids=["per node", "per CPU", "per GPU"],
+)
+def test_a_heterogeneous_slurm_job_has_a_head_that_only_coordinates(memory: dict[str, str], tmp_path: Path) -> None:
     given = {
+        "SLURM_JOB_ID": "41007",
         "SLURM_HET_SIZE": "2",
         "SLURM_MEM_PER_NODE": "1000",
         "SLURM_JOB_NUM_NODES_HET_GROUP_1": "3",
         "SLURM_CPUS_PER_TASK_HET_GROUP_1": "16",
-        "SLURM_MEM_PER_NODE_HET_GROUP_1": "2000",
+        **memory,
         "OPTIONS": "--set training.device=cuda",
     }
     steps = tmp_path / "steps"
@@ -278,16 +314,17 @@ def test_a_heterogeneous_slurm_job_has_a_head_that_only_coordinates(tmp_path: Pa
     job = slurm_job(tmp_path, given, srun=f'echo "$@" >> {steps}', ray="exit 0", fedgen=fedgen)
     job.communicate(timeout=60)
     workers, head = sorted(steps.read_text().splitlines())
-    assert "--object-store-memory=419430400 --num-cpus=0 --num-gpus=0 --head" in head
+    assert "--memory=629145600 --object-store-memory=419430400 --num-cpus=0 --num-gpus=0 --head" in head
     assert workers.startswith("--overlap --het-group=1 --nodes=3 --ntasks=3")
-    assert "--num-cpus=16 --object-store-memory=838860800 --address=127.0.0.1:6379" in workers
-    assert (tmp_path / "command").read_text().endswith("--set training.device=cuda --address 127.0.0.1:6379\n")
+    assert "--num-cpus=16 --memory=1258291200 --object-store-memory=838860800 --address=127.0.0.1:22014" in workers
+    assert (tmp_path / "command").read_text().endswith("--set training.device=cuda --address 127.0.0.1:22014\n")
 
 
 def test_a_slurm_job_removes_its_token_before_it_waits_for_ray(tmp_path: Path) -> None:
     """Slurm kills a job that takes long to end. Ray would wait for its tasks, of which there are none."""
     slow = f"env > {tmp_path}/given; trap : TERM; until [ -e {tmp_path}/over ]; do sleep 0.1; done"
-    with slurm_job(tmp_path, srun=slow, ray="exit 0", fedgen=f"ls -a {tmp_path} > {tmp_path}/during") as job:
+    fedgen = f"ls -a {tmp_path} > {tmp_path}/during"
+    with slurm_job(tmp_path, TWO_NODES, srun=slow, ray="exit 0", python3="exit 0", fedgen=fedgen) as job:
         try:
             wait_for(lambda: (tmp_path / "during").exists() and not list(tmp_path.glob(".fedgen-token*")), 30)
             assert job.poll() is None

@@ -26,6 +26,7 @@ SlurmctldHost={host}({third})
 SlurmUser=root
 SlurmdUser=root
 AuthType=auth/munge
+AuthInfo=socket={folder}/munge.socket
 MpiDefault=none
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
@@ -38,12 +39,13 @@ StateSaveLocation={folder}/state
 SlurmctldLogFile={folder}/ctld.log
 SlurmdLogFile={folder}/%n.log
 SelectType=select/cons_tres
-SelectTypeParameters=CR_Core
+SelectTypeParameters=CR_Core_Memory
+DefMemPerCPU=2000
 SlurmdParameters=config_overrides
 AccountingStorageType=accounting_storage/none
 JobAcctGatherType=jobacct_gather/none
-NodeName=n1 NodeHostname={host} NodeAddr={first} Port=17001 CPUs=1 RealMemory=8000
-NodeName=n2 NodeHostname={host} NodeAddr={second} Port=17002 CPUs=1 RealMemory=8000
+NodeName=n1 NodeHostname={host} NodeAddr={first} Port=17001 CPUs=2 RealMemory=8000
+NodeName=n2 NodeHostname={host} NodeAddr={second} Port=17002 CPUs=2 RealMemory=8000
 PartitionName=main Nodes=n1,n2 Default=YES State=UP
 """
 
@@ -61,20 +63,17 @@ def slurm(nodes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cal
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     own = {"SLURM_CONF": str(folder / "slurm.conf"), "PATH": path, "FEDGEN_TOKEN_DIR": str(folder)}
     environment = {**os.environ, **own, "PYTHONPATH": str(ROOT), "RAY_worker_niceness": "0"}
-    Path("/run/munge").mkdir(exist_ok=True)
-    subprocess.run(["chown", "munge:", "/run/munge"], check=True)
-    munge = subprocess.run(["pgrep", "-x", "munged"], capture_output=True, check=False)
-    if munge.returncode:
-        subprocess.run(["runuser", "-u", "munge", "--", "munged"], check=True)
+    (folder / "munge.key").write_bytes(os.urandom(128))
+    munge = ["munged", "--foreground", "--force", f"--socket={folder}/munge.socket"]
+    munge += [f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed")]
 
-    daemons = [
-        subprocess.Popen(words, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        for words in (
-            inside(3, "slurmctld", "-D"),
-            inside(1, "slurmd", "-D", "-N", "n1"),
-            inside(2, "slurmd", "-D", "-N", "n2"),
-        )
-    ]
+    def start(words: list[str]) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(words, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+    daemons = [start(munge)]
+    wait_for((folder / "munge.socket").exists, 60)
+    daemons += [start(inside(3, "slurmctld", "-D"))]
+    daemons += [start(inside(number, "slurmd", "-D", "-N", f"n{number}")) for number in (1, 2)]
 
     def ask(*words: str) -> str:
         done = subprocess.run(inside(1, *words), env=environment, capture_output=True, text=True, check=False)
@@ -85,8 +84,6 @@ def slurm(nodes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cal
     for daemon in daemons:
         daemon.kill()
         daemon.wait()
-    if munge.returncode:
-        subprocess.run(["pkill", "-x", "munged"], check=False)
 
 
 def test_a_cancelled_job_leaves_a_checkpoint_and_no_token(slurm: Callable[..., str], tmp_path: Path) -> None:
@@ -122,3 +119,33 @@ def test_a_requeued_job_gives_the_hash_of_an_uninterrupted_run(slurm: Callable[.
     assert "resumed" in (folder / "events.jsonl").read_text(), log.read_text()
     alone = run(load_experiment(experiment, {"runtime.backend": "serial"}), tmp_path / "alone")
     assert (result["state"], result["sha256"]) == ("completed", alone.sha256)
+
+
+MEETING = """
+import os, pathlib, time
+from fedgen import Observer
+
+class Meeting(Observer):
+    def round(self, record):
+        pathlib.Path(os.environ["SLURM_JOB_ID"] + ".trains").touch()
+        while len([*pathlib.Path().glob("*.trains")]) < 2:
+            time.sleep(0.2)
+"""
+
+
+@pytest.mark.parametrize("node_count", [1, 2])
+def test_two_jobs_train_at_once_on_the_same_nodes(node_count: int, slurm: Callable[..., str], tmp_path: Path) -> None:
+    (tmp_path / "meeting.py").write_text(MEETING)
+    tracking = '[tracking]\nreport = false\nobservers = ["meeting:Meeting"]\n'
+    (tmp_path / "experiment.toml").write_text(f"[training]\nblock = 5\n[federation]\nrounds = 3\n{tracking}")
+    place = ["--nodes=1", "--nodelist=n1"] if node_count == 1 else ["--nodes=2"]
+    words = ["--cpus-per-task=1", *place, f"--chdir={tmp_path}", str(ROOT / "deploy/slurm/fedgen.sbatch")]
+    for name in ("first", "second"):
+        slurm("sbatch", f"--output={name}.log", *words, "experiment.toml", name)
+    wait_for(lambda: not slurm("squeue", "-h"), 600)
+    logs = "".join(path.read_text() for path in tmp_path.glob("*.log"))
+    results = [json.loads(path.read_text()) for path in tmp_path.glob("*/result.json")]
+    assert [result["state"] for result in results] == ["completed"] * 2, logs
+    assert results[0]["sha256"] == results[1]["sha256"]
+    assert logs.count("on 2 nodes") == 2 * (node_count == 2), logs
+    assert not [*tmp_path.glob("ray-logs-*")]
