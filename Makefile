@@ -19,6 +19,11 @@ COMPILE := $(BIN)/python -m compileall -qq -j 0 -x 'site-packages/(.*/tests|ray/
 LINK_FOR_EDITORS := for packages in .venv/lib/python*/site-packages; do \
   [ ! -d "$$packages" ] || ln -sfn "$$PWD/fedgen" "$$packages/fedgen-stubs"; done
 
+# A build of torch for a particular CUDA or ROCm, which the user has installed, stays whatever its version.
+OWN_TORCH = $(wildcard $(addprefix .venv/lib/python*/site-packages/torch-*+,cu*.dist-info rocm*.dist-info))
+WITHOUT_TORCH := grep -vE '^(torch|triton)==' constraints.txt
+CONSTRAINTS = $(if $(OWN_TORCH),$$($(WITHOUT_TORCH) > .venv/constraints.txt; echo .venv/constraints.txt),constraints.txt)
+
 PIP_LOG := .venv/pip.log
 EVERY := 10
 # Says every few seconds what pip does, until the shell that runs it ends.
@@ -41,7 +46,7 @@ $(STAMP): pyproject.toml constraints.txt setup.py $(wildcard fedgen/native/*.[ch
 	$(PYTHON) -m venv .venv
 	@echo "Installing fedgen and what it needs into .venv: a few minutes the first time."
 	@$(ALIVE) if $(BIN)/pip install --progress-bar off --no-compile --disable-pip-version-check \
-	    -c constraints.txt -e '.[dev]' > $(PIP_LOG) 2>&1; then \
+	    -c $(CONSTRAINTS) -e '.[dev]' > $(PIP_LOG) 2>&1; then \
 	  echo "Compiling what is installed" >> $(PIP_LOG); \
 	  $(COMPILE) .venv/lib benchmarks clients fedgen server tests/helpers || true; kill $$alive; \
 	else kill $$alive; tail -n 20 $(PIP_LOG) >&2; exit 1; fi
@@ -81,7 +86,7 @@ endef
 
 $(EXTRAS)/.installed: $(STAMP)
 	$(LAYERED)
-	$(EXTRAS)/bin/pip install -qq --no-compile --disable-pip-version-check -c constraints.txt \
+	$(EXTRAS)/bin/pip install -qq --no-compile --disable-pip-version-check -c $(CONSTRAINTS) \
 	  -e '.[docs,hub,notebook,quantisation,track]' pandas seaborn triton
 	$(EXTRAS)/bin/pip install -qq --disable-pip-version-check --no-deps byzfl==0.0.11 # which asks for torchvision
 	$(COMPILE) $(EXTRAS)/lib || true
@@ -92,7 +97,7 @@ $(EXTRAS)/.installed: $(STAMP)
 JOBS := .venv/jobs
 $(JOBS)/.installed: $(STAMP)
 	$(LAYERED)
-	$(JOBS)/bin/pip install -qq --no-compile --disable-pip-version-check -c constraints.txt 'ray[default]'
+	$(JOBS)/bin/pip install -qq --no-compile --disable-pip-version-check -c $(CONSTRAINTS) 'ray[default]'
 	$(COMPILE) $(JOBS)/lib || true
 	@touch $@
 
@@ -120,7 +125,7 @@ extratest: extras ## install the extras and run the other tests, the slow ones i
 GPU := .venv/gpu
 $(GPU)/.torch: constraints.txt
 	$(PYTHON) -m venv --clear $(@D)
-	grep -vE '^(torch|triton)==' constraints.txt > $(GPU)/constraints.txt
+	$(WITHOUT_TORCH) > $(GPU)/constraints.txt
 	$(GPU)/bin/pip install -qq --no-compile --disable-pip-version-check -c $(GPU)/constraints.txt \
 	  torch==2.14.1 torchvision==0.29.1
 	@touch $@
@@ -163,7 +168,7 @@ reference: setup ## regenerate the tables of docs/reference and the texts of `fe
 	PYTHONPATH=tests/helpers $(BIN)/python tests/docs/test_docs.py
 
 docs: setup ## install Sphinx and build the documentation site: build/site/index.html
-	$(BIN)/pip install -qq --disable-pip-version-check -c constraints.txt -e '.[docs]'
+	$(BIN)/pip install -qq --disable-pip-version-check -c $(CONSTRAINTS) -e '.[docs]'
 	$(BIN)/sphinx-build -qW --keep-going -c docs . build/site
 
 clean: ## remove .venv, caches and build artefacts; runs/ stays

@@ -20,6 +20,7 @@ from torch import Tensor, cuda
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.errors import GPU_ASSERTION, GPU_ASSERTION_ADVICE, FedgenError, SettingError
+from fedgen.machine.torch_build import describe_build
 from fedgen.parameters import Array
 
 HOST = torch.device("cpu")
@@ -103,10 +104,9 @@ def device_of(name: str) -> torch.device:
     if not name.startswith("cuda"):
         return HOST
     if not cuda.is_available():
-        built = "" if torch.version.cuda or torch.version.hip else f", and torch {torch.__version__} is built for CPUs"
         raise SettingError(
-            f'training.device = "{name}": expected a GPU, torch sees none here{built}; set training.device = "cpu", '
-            "or install torch and a driver for the GPU (https://pytorch.org/get-started/locally)"
+            f'training.device = "{name}": expected a GPU, torch sees none here: {describe_build()}; for the CPU, set '
+            'training.device = "cpu"'
         )
     if not has_gpu(name):
         raise SettingError(
@@ -116,22 +116,21 @@ def device_of(name: str) -> torch.device:
     if not _is_assigned and (index := chosen_gpu(name) or 0) != (GPU.index or 0):
         GPU = torch.device("cuda", index)
     _select_gpu()
-    _check_kernels(name)
+    if problem := missing_kernels(GPU.index):
+        raise SettingError(f'training.device = "{name}": {problem}; for the CPU, set training.device = "cpu"')
     return GPU
 
 
-def _check_kernels(name: str) -> None:
-    """Raise SettingError if this build of torch has only kernels for newer GPUs, on which every launch would fail."""
+def missing_kernels(index: int) -> str:
+    """Explain that this build of torch has only kernels for newer GPUs, so that every launch would fail; else ""."""
     built_for = [int(number) for number in re.findall(r"(?:sm|compute)_(\d+)", " ".join(cuda.get_arch_list()))]
     if not built_for:  # as with ROCm
-        return
-    major, minor = cuda.get_device_capability(GPU.index)
-    if 10 * major + minor < min(built_for):
-        raise SettingError(
-            f'training.device = "{name}": torch {torch.__version__} has no kernels for {gpu_model(name)}, whose '
-            f"compute capability is {major}.{minor}; install a build for an older CUDA "
-            '(https://pytorch.org/get-started/locally), or set training.device = "cpu"'
-        )
+        return ""
+    major, minor = cuda.get_device_capability(index)
+    if 10 * major + minor >= min(built_for):
+        return ""
+    card = f"{cuda.get_device_name(index)}, whose compute capability is {major}.{minor}"
+    return f"torch has no kernels for {card}: {describe_build(lacks_kernels=True)}"
 
 
 def lacks_bfloat16(device: torch.device) -> bool:

@@ -21,9 +21,10 @@ from safetensors.torch import load_file
 from fedgen.basics.amounts import human_bytes
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import SettingError
-from fedgen.machine.device import gpu_model, gpus, peak_gpu_bytes
+from fedgen.machine.device import gpu_model, gpus, has_gpu, peak_gpu_bytes
 from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.linux import nvidia_driver_version, rdma_devices
+from fedgen.machine.torch_build import describe_build
 from fedgen.server.doctor.machine import node_names
 from fedgen.server.doctor.quiet import quietly
 from fedgen.server.pools.limits import soft_limit
@@ -112,9 +113,8 @@ class GpuReport:
 
 def examine_gpus(address: str | None) -> list[GpuReport]:
     """Examine each GPU of this machine or of a cluster. Raises SettingError if there is none."""
-    if not address and not gpus():
-        built = "" if torch.version.cuda or torch.version.hip else f"; torch {torch.__version__} is built for CPUs only"
-        raise SettingError(f"no GPU: torch sees none on this machine{built}. For a cluster, add --address")
+    if not address and not has_gpu("cuda"):
+        raise SettingError(f"no GPU: torch sees none on this machine: {describe_build()}. For a cluster, add --address")
     print("Running each method on every GPU and on the CPU; this may take three minutes.", file=sys.stderr)
     if address or gpus() > 1:
         return _examine_on_ray(address, examine_gpu)

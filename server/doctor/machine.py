@@ -161,12 +161,16 @@ def _token() -> Iterator[Finding]:
 def _gpu() -> Iterator[Finding]:
     import torch
 
+    from fedgen.machine.device import missing_kernels
+    from fedgen.machine.torch_build import describe_build
+
     version = linux.nvidia_driver_version()
     if torch.cuda.is_available():
         names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
-        yield Finding("GPU", "ok", f"{', '.join(names)}, driver {version}, CUDA {torch.version.cuda}")
+        fix = next(filter(None, map(missing_kernels, range(len(names)))), "")
+        yield _finding("GPU", f"{', '.join(names)}, driver {version}, CUDA {torch.version.cuda}", fix, "warning")
         return
-    fix = f"this torch ({torch.__version__}) does not use the GPU: install a CUDA build of torch" if version else ""
+    fix = describe_build() if version else ""
     yield _finding("GPU", f"driver {version}, but no GPU in torch" if version else "none", fix, "warning")
 
 

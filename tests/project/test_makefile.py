@@ -39,3 +39,17 @@ def test_make_setup_shows_progress(ends: int, tmp_path: Path) -> None:
     assert ("Compiling what is installed" in progress) == (ends == 0)
     assert ("Collecting torch" in made.stderr) == (ends != 0)
     assert time.monotonic() - began < 10, "nothing goes on behind it"
+
+
+@pytest.mark.parametrize(("installed", "is_pinned"), [("2.11.0+cu126", False), ("2.11.0", True)])
+def test_make_keeps_a_build_of_torch_that_the_user_has_chosen(installed: str, is_pinned: bool, tmp_path: Path) -> None:
+    for name in ("Makefile", "pyproject.toml", "constraints.txt", "setup.py"):
+        shutil.copy(ROOT / name, tmp_path)
+    (tmp_path / f".venv/lib/python3.11/site-packages/torch-{installed}.dist-info").mkdir(parents=True)
+    (tmp_path / ".venv/bin").mkdir()
+    (tmp_path / ".venv/bin/pip").write_text('#!/bin/sh\nuntil [ "$1" = -c ]; do shift; done\ncp "$2" used\n')
+    (tmp_path / ".venv/bin/pip").chmod(0o755)
+    command = ["make", "setup", "PYTHON=true", "EVERY=0.1"]
+    subprocess.run(command, cwd=tmp_path, capture_output=True, check=True, env={"PATH": "/usr/bin:/bin"})
+    used = (tmp_path / "used").read_text()
+    assert ("\ntorch==" in used, "\nray==" in used) == (is_pinned, True)
