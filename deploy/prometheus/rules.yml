@@ -11,6 +11,19 @@ groups:
 
   - name: fedgen alerts
     rules:
+      - alert: FedgenRunDied
+        # Its last sign of life said that it runs, with rounds left, or that it has failed. It may resume on another instance.
+        expr: >
+          (
+            last_over_time((max by (run) (fedgen_running))[1h:5s]) == 1
+              unless on (run) last_over_time(fedgen_last_round[1h]) + 1 >= last_over_time(fedgen_rounds_planned[1h])
+            or last_over_time((max by (run) (fedgen_failed))[1h:5s]) == 1
+          ) unless on (run) fedgen:playing
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.run }} has failed, or has died without finishing"
+          description: "Look at result.json and the job's log. `fedgen resume` continues from the last checkpoint."
       - alert: FedgenRunStalled
         expr: time() - fedgen_last_round_timestamp_seconds > 900 and on (run) fedgen:playing
         for: 1m

@@ -86,3 +86,30 @@ tests:
             exp_annotations:
               summary: "a has a loss or metric that is not finite"
               description: "Lower the learning rate, clip gradients, or use a robust aggregation rule."
+  - interval: 1m
+    input_series:
+      - { series: 'fedgen_running{run="killed"}', values: "1x4 stale" }
+      - { series: 'fedgen_running{run="pushed"}', values: "1x20" }
+      - { series: 'push_time_seconds{run="pushed"}', values: "0 60x19" }
+      - { series: 'fedgen_running{run="failed"}', values: "1x4 0 stale" }
+      - { series: 'fedgen_failed{run="failed"}', values: "0x4 1 stale" }
+      - { series: 'fedgen_running{run="runs"}', values: "1x20" }
+      - { series: 'fedgen_running{run="ended"}', values: "1x4 0 stale" }
+      - { series: 'fedgen_running{run="resumed", instance="a"}', values: "1 1 stale" }
+      - { series: 'fedgen_running{run="resumed", instance="b"}', values: "_x3 1 1 0 stale" }
+      - { series: 'fedgen_running{run="complete"}', values: "1x4 stale" }
+      - { series: 'fedgen_last_round{run="complete"}', values: "5+1x4 stale" }
+      - { series: 'fedgen_rounds_planned{run="complete"}', values: "10x4 stale" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: FedgenRunDied }
+      - eval_time: 15m
+        alertname: FedgenRunDied
+        exp_alerts:
+          - exp_labels: { run: killed, severity: critical }
+            exp_annotations:
+              summary: "killed has failed, or has died without finishing"
+              description: &resume "Look at result.json and the job's log. `fedgen resume` continues from the last checkpoint."
+          - exp_labels: { run: pushed, severity: critical }
+            exp_annotations: { summary: "pushed has failed, or has died without finishing", description: *resume }
+          - exp_labels: { run: failed, severity: critical }
+            exp_annotations: { summary: "failed has failed, or has died without finishing", description: *resume }

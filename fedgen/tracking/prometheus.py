@@ -34,6 +34,9 @@ REASONS = {"update": "not_finite", "norm": "norm", "weight": "weight", "statisti
 KEYS = PrometheusSection.model_fields
 """The fields of `tracking.prometheus`, which are the exporter's parameters."""
 
+MAX_SCRAPE_INTERVAL_S = 60.0
+"""A page that is scraped at least this often stays open for one more scrape, which tells an end from a death."""
+
 
 @register("observer", "prometheus")
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +64,7 @@ class Exporter(Observer):
         self._series[0].note(event)
 
     def end(self, result: Result) -> None:
-        self._series.pop().close()
+        self._series.pop().close(has_failed=result.state == "failed")
 
 
 class PrometheusMetrics:
@@ -79,7 +82,8 @@ class PrometheusMetrics:
         self._usage = ClusterUsage()  # as far as it has been counted
         self._server: tuple[Any, Thread] | None = None
         self._pusher = Thread(target=self._push_on, name="fedgen-metrics", daemon=True)
-        self._over = Flag()
+        self._over, self._was_scraped = Flag(), Flag()
+        self._scrape_times: deque[float] = deque(maxlen=2)
         self.plan = plan
         self.run = plan.folder.resolve().name
         self.registry: CollectorRegistry = CollectorRegistry()
@@ -114,6 +118,7 @@ class PrometheusMetrics:
         self.wanted = gauge("workers_wanted", "Ray workers that the run asks for; 0 without Ray")
         self.blocks = gauge("blocks_waiting", "Blocks of clients without a result, in the step that is computed now")
         self.state = gauge("running", "1 while the run is training, 0 when it has ended")
+        self.failed = gauge("failed", "1 if the run has ended as failed")
         self.resident = gauge("memory_bytes", "Memory of the run's process")
         self.memory = gauge("gpu_memory_bytes", "GPU memory that tensors take, at most since the start")
         gauge("rounds_planned", "Rounds of the whole run")().set(plan.rounds)
@@ -126,7 +131,7 @@ class PrometheusMetrics:
             self.updates(outcome)
         for reason in (*REASONS.values(), "message"):
             self.rejections(reason)
-        for series in (self.rounds, self.skipped, self.workers, self.wanted):
+        for series in (self.rounds, self.skipped, self.workers, self.wanted, self.failed):
             series()
         for event in ("retried", "block_failed", "not_finite", "failed"):
             self.events(event)
@@ -158,10 +163,16 @@ class PrometheusMetrics:
     def note(self, news: RoundRecord | Event) -> None:
         self._untold.append((time.time(), news))
         if len(self._untold) > 1000:
-            self.collect()
+            self._count_news()
 
     def collect(self) -> list[Metric]:
         """Count what is new; the metrics themselves are collected after it."""
+        self._scrape_times.append(time.monotonic())
+        self._was_scraped.set()
+        self._count_news()
+        return []
+
+    def _count_news(self) -> None:
         self.blocks().set(self.plan.blocks_waiting())
         self.resident().set(resident_bytes())
         with self._telling:
@@ -172,7 +183,6 @@ class PrometheusMetrics:
                     self._count_event(news)
                 else:
                     self._count_round(news, at)
-        return []
 
     def _count_usage(self, usage: ClusterUsage) -> None:
         before, self._usage = self._usage, usage
@@ -211,9 +221,11 @@ class PrometheusMetrics:
             if event.event == "workers" and isinstance(value, int):
                 gauge().set(value)
 
-    def close(self) -> None:
+    def close(self, has_failed: bool) -> None:
+        self.failed().set(has_failed)
         self.state().set(0)
         if self._server is not None:
+            self._await_last_scrape()
             server, thread = self._server
             server.shutdown()
             server.server_close()
@@ -223,6 +235,12 @@ class PrometheusMetrics:
             self._pusher.join()
             with suppress(OSError):
                 self._push(self.gateway)
+
+    def _await_last_scrape(self) -> None:
+        self._was_scraped.clear()
+        times = [*self._scrape_times]
+        if len(times) == 2 and (interval_s := times[1] - times[0]) < MAX_SCRAPE_INTERVAL_S + 1:
+            self._was_scraped.wait(times[1] + 1.2 * interval_s - time.monotonic())
 
     def _push_on(self) -> None:
         while not self._over.wait(self.every_s):

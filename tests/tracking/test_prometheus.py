@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import socket
+import time
 from collections.abc import Callable
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Event, Thread
@@ -19,6 +21,7 @@ from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.run.observers import Backlog, Counted
 from fedgen.server.store.journal import read_lines
 from fedgen.settings.experiment import Experiment
+from fedgen.tracking.prometheus import Exporter, PrometheusMetrics
 
 
 class Scraper(Observer):
@@ -110,6 +113,24 @@ def test_a_free_port_is_named_in_a_note(tiny: Callable[..., Experiment], tmp_pat
     reader = Reader()
     run(tiny(tracking={"report": False, "prometheus": {"port": 0}}), tmp_path / "run", observers=[reader])
     assert "fedgen_running" in reader.page
+
+
+@pytest.mark.extra
+def test_the_page_stays_open_for_the_scrape_that_shows_the_end(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
+    class Planned(Observer):
+        def start(self, plan: Plan) -> None:
+            self.plan = plan
+
+    planned, scraper = Planned(), Scraper(free_port())
+    (record, *_) = run(tiny(), tmp_path / "run", observers=[planned]).records
+    metrics = PrometheusMetrics(Exporter(port=scraper.port), replace(planned.plan, note=lambda note: None))
+    metrics._scrape_times.extend([time.monotonic() - 50, time.monotonic()])
+    closing = Thread(target=metrics.close, args=[True])
+    closing.start()
+    closing.join(1)
+    scraper.round(record)
+    closing.join()
+    assert (scraper.pages[-1]['fedgen_running{run="run"}'], scraper.pages[-1]['fedgen_failed{run="run"}']) == (0, 1)
 
 
 def test_the_backlog_is_counted(tiny: Callable[..., Experiment]) -> None:
