@@ -42,7 +42,7 @@ def load_component(setting: str, path: str, server: bool = False) -> Any:
             raise
         raise SettingError(
             f"{setting} {path!r} needs {missing!r}, which is not installed ({place_of(cause)}); install the app's "
-            "dependencies, except flwr[simulation]"
+            "dependencies, except flwr[simulation], torch and torchvision"
         ) from cause
     for name in inner:
         app = getattr(app, name, None)
