@@ -147,12 +147,14 @@ def test_other_random_numbers_are_accepted_but_hide_no_large_difference(build, m
         attempt(SCALE=0.01)
 
 
+@pytest.mark.extra
 def test_the_trial_says_what_it_could_not_compare(build, mine):
     assert re.match("not compared.*training.evaluate", compare(build("fit", evaluate="verified:evaluate"), mine))
     assert re.match(r"not compared.*training.fit from verified.py:\d", compare(build("adds_noise"), mine))
     assert re.match("not compared.*the training", compare(build("idle"), mine))
 
 
+@pytest.mark.extra
 def test_on_another_machine_the_draws_from_a_seed_of_the_users_only_warn(build, mine):
     assert isinstance(compare(build("seeded"), mine, "other", DRAWS=5), WarningNote)
     for machine, variables in (("", {"DRAWS": 5}), ("other", {"SCALE": 0.01})):
@@ -160,6 +162,7 @@ def test_on_another_machine_the_draws_from_a_seed_of_the_users_only_warn(build, 
             compare(build("seeded"), mine, machine, **variables)
 
 
+@pytest.mark.extra
 def test_logging_works_after_a_trial_as_before(build, isolation, monkeypatch):
     federation = build("logs")
     monkeypatch.setattr(logging.root, "handlers", [])
@@ -223,6 +226,7 @@ except ValueError:
 """
 
 
+@pytest.mark.extra
 def test_a_run_of_a_study_waits_for_the_verdict_on_the_same_code_and_a_refusal_is_not_shared(tmp_path):
     assert forked.python(SHARING, tmp_path).stdout.split() == ["first", "0", "own"]
 

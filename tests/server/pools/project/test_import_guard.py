@@ -28,6 +28,7 @@ def test_a_deletion_is_skipped(transfer, line, shares_disk):
     assert (transfer.project / "output/result.txt").read_text() == "kept"
 
 
+@pytest.mark.extra
 def test_a_deletion_by_a_subprocess_is_stopped_and_named(transfer):
     transfer.take({"mine.py": IMPORTS + SUBPROCESS + FIT})
     value, (message,) = transfer.install(on_node=RESULT, shares_disk=True)
@@ -80,6 +81,7 @@ def test_the_files_that_an_import_adds_stay(transfer):
     assert len([*transfer.project.glob("output/*")]) == 5
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize("removal", ["os.remove('tmp')", "subprocess.run(['rm', 'tmp'])"])
 def test_an_import_removes_the_scratch_file_of_its_own_command(transfer, removal):
     transfer.take({"mine.py": f"{IMPORTS}os.system('echo 1 > tmp')\n{removal}{FIT}"})

@@ -89,6 +89,7 @@ SAVES = """
 """
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize("change", ["rewritten", "deleted", "replaced by an older file", "only the output is shared"])
 def test_an_absolute_path_on_a_shared_disk_is_written_where_it_points(transfer, change):
     snapshot = transfer.take({"mine.py": SAVES, "checkpoints/last.txt": "1", "own.yaml": "", "../older": "2"})
@@ -108,12 +109,14 @@ def test_an_absolute_path_on_a_shared_disk_is_written_where_it_points(transfer, 
     assert last.with_name("client.pt").read_text() == "x"
 
 
+@pytest.mark.extra
 def test_a_newer_checkout_that_lacks_a_file_is_no_shared_disk(transfer):
     mine = {"mine.py": "import pathlib\ndef fit(*_): return pathlib.Path('split.json').read_text()"}
     transfer.take({**mine, "split.json": "[1]"})
     assert transfer.install(on_node=mine) == ["[1]", []]
 
 
+@pytest.mark.extra
 def test_a_library_with_the_name_of_the_users_package_is_no_version_of_it(transfer):
     files = {
         "mine.py": "import tqdm\ndef fit(*_): return tqdm.Options.rate",
