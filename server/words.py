@@ -14,6 +14,7 @@ from fedgen.basics.amounts import format_count as format_count
 from fedgen.basics.amounts import human_bytes as human_bytes
 from fedgen.basics.amounts import human_count as human_count
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, baselines_of, in_words
+from fedgen.evaluation.units import is_above_one
 from fedgen.settings.display_names import OWN_F, part_in_words
 from fedgen.tracking.record import NOT_FINITE
 
@@ -171,7 +172,9 @@ def human_metric(name: str, value: float | str | None) -> str:
         return "undefined"
     if isinstance(value, str):
         return f"not finite ({value})"
-    return f"{100 * value:.2f} %" if is_share(name) and abs(value) < 1e6 else f"{value:.4g}"
+    if not (is_share(name) and abs(value) < 1e6):
+        return f"{value:.4g}"
+    return f"{value if is_above_one(value) else 100 * value:.2f} %"  # the user's code may give per cent
 
 
 def format_metric(name: str, value: float | str | None) -> str:

@@ -17,7 +17,7 @@ from fedgen.engines.reach import parameters_named_by
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.custom_training import load_fit
-from fedgen.federation.head import depends_on_head, has_local_head, leaves_no_body, trace_head
+from fedgen.federation.head import depends_on_head, has_local_head, head_trial, leaves_no_body, trace_head
 from fedgen.federation.module_factory import build_module_factory
 from fedgen.machine.generator import isolated_rng
 from fedgen.models.custom_task import TaskModel
@@ -65,7 +65,7 @@ def _head_note(federation: Federation) -> str:
         with isolated_rng():
             make_module = build_module_factory(experiment, federation.dataset)
             module = make_module()
-            used_last = trace_head(experiment, federation.dataset, module)
+            used_last = trace_head(head_trial(experiment, federation.dataset), module)
     except SettingError:
         return ""
     head = federation.learner.model.last_layer

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import partial
 
-from torch import nn
+from torch import Tensor, nn
 
 from fedgen.basics.debugging import is_debugging
 from fedgen.contracts.dataset import Dataset
@@ -31,6 +31,7 @@ from fedgen.models.task_modules import Pretrained
 from fedgen.settings.choice import traits_of
 from fedgen.settings.conditions import has_known_head, may_use_custom_head, uses_custom_head
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import TrainingSection
 
 ASK_FOR_NAME = 'name its last layer for model.trained or FedRep, as in model.head = "fc"'
 
@@ -42,7 +43,8 @@ def head_finder(experiment: Experiment, dataset: Dataset) -> FindLastLayer | Non
         return partial(_find_named, [head] if isinstance(head, str) else head)
     if head == "legacy" or has_known_head(experiment.model_dump()):
         return None
-    return partial(_choose_traced_head, experiment, dataset)
+    needs_body = has_local_head(experiment) and not experiment.training.compute_loss
+    return partial(_choose_traced_head, head_trial(experiment, dataset), depends_on_head(experiment), needs_body)
 
 
 def depends_on_head(experiment: Experiment) -> bool:
@@ -69,7 +71,7 @@ def resolve_head(experiment: Experiment, model: Model) -> Experiment:
     return experiment.model_copy(update={"model": section})
 
 
-def trace_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
+def trace_head(trial: FindLastLayer, module: nn.Module) -> set[str]:
     """Return the names of the parameters that are used last; none for a model of transformers, whose head is known."""
     is_of_transformers = isinstance(module, Pretrained) or hasattr(module, "get_output_embeddings")
     if is_debugging() or is_of_transformers:
@@ -77,7 +79,9 @@ def trace_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> s
     if not [*module.parameters()]:  # which is refused later
         return set()
     try:
-        names = _run_trial(experiment, dataset, deep_copy(module))
+        with own_global_generators(), cuda_as_host(next(module.parameters()).device == HOST):
+            seed_global_generators(0)
+            names = trial(deep_copy(module))
     except Exception as error:
         raise_if_bug()
         raise SettingError(
@@ -89,37 +93,44 @@ def trace_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> s
     return names & dict(module.named_parameters()).keys()  # a tied parameter has only its first name
 
 
-def _choose_traced_head(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
+def _choose_traced_head(trial: FindLastLayer, is_needed: bool, needs_body: bool, module: nn.Module) -> set[str]:
     """Return the traced head. If that would leave FedRep no body, return none, to take the layer nearest to the output.
 
     Under `training.compute_loss`, the output is unknown, so the user has to name the head.
     """
     try:
-        names = trace_head(experiment, dataset, module)
+        names = trace_head(trial, module)
     except SettingError:
-        if depends_on_head(experiment):
+        if is_needed:
             raise
         return set()
-    if has_local_head(experiment) and leaves_no_body(module, names) and not experiment.training.compute_loss:
-        return set()
-    return names
+    return set() if needs_body and leaves_no_body(module, names) else names
 
 
-def _run_trial(experiment: Experiment, dataset: Dataset, module: nn.Module) -> set[str]:
-    """Trace a call of the module, or of `training.compute_loss` if there is one, without affecting random numbers."""
+def head_trial(experiment: Experiment, dataset: Dataset) -> FindLastLayer:
+    """Return the function that traces a call of a module, or of `training.compute_loss` if there is one.
+
+    Caches may keep a model alive, so it does not refer to the experiment, which holds the user's objects.
+    """
+    if experiment.training.compute_loss:
+        return partial(_trace_loss, experiment.training, experiment.data.collate, dataset)
+    return partial(_trace_call, dataset.x[:2].clone())
+
+
+def _trace_call(x: Tensor, module: nn.Module) -> set[str]:
+    x = x.to(next(module.parameters()).device, copy=True)
+    return find_used_last(module.eval(), lambda module: module(x))
+
+
+def _trace_loss(training: TrainingSection, collate_name: str | None, dataset: Dataset, module: nn.Module) -> set[str]:
     device = next(module.parameters()).device
-    training = experiment.training
     compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
-    with own_global_generators(), cuda_as_host(device == HOST):
-        seed_global_generators(0)
-        if compute_loss is None:
-            x = dataset.x[:2].to(device, copy=True)
-            return find_used_last(module.eval(), lambda module: module(x))
-        collate = load_function("data.collate", experiment.data.collate, "samples")
-        task = CustomTask(criterion_on(compute_loss, device), collate, dataset.samples, training.batch_size)
-        size = first_batch_size(dataset, training.batch_size)
-        batch = task.batch(dataset.x[:size].to(device), dataset.y[:size].to(device))
-        return find_used_last(module.train(), lambda module: _loss_of(task.compute_loss(module, batch)))
+    assert compute_loss is not None
+    collate = load_function("data.collate", collate_name, "samples")
+    task = CustomTask(criterion_on(compute_loss, device), collate, dataset.samples, training.batch_size)
+    size = first_batch_size(dataset, training.batch_size)
+    batch = task.batch(dataset.x[:size].to(device), dataset.y[:size].to(device))
+    return find_used_last(module.train(), lambda module: _loss_of(task.compute_loss(module, batch)))
 
 
 def _loss_of(result: object) -> object:

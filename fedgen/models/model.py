@@ -255,7 +255,8 @@ class Model:
 
     def _new_module(self, device: torch.device, frozen_dtype: torch.dtype) -> nn.Module:
         """Make replica 0. Only shared frozen weights have this device and dtype already."""
-        module = self.shared_weights and self._copy_of(self.shared_weights, device, frozen_dtype)
+        shared = self.shared_weights
+        module = None if shared is None else self._copy_of(shared, device, frozen_dtype)
         return self._build(self.seed) if module is None else module
 
     def _copy_of(self, shared: SharedWeights, device: torch.device, frozen_dtype: torch.dtype) -> nn.Module | None:

@@ -11,6 +11,7 @@ from fedgen.server.compare.caveats import caveats_of, with_other_warnings
 from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys, with_expanded_settings
 from fedgen.server.compare.labels import label_of
 from fedgen.server.compare.run_rows import run_rows
+from fedgen.server.compare.runs import factor_in_files
 from fedgen.server.compare.table import (
     SPREADS,
     Estimate,
@@ -94,6 +95,7 @@ def as_csv(table: RunTable) -> str:
     }
     keys = dict.fromkeys(key for labels in labels_by_run.values() for key in labels)
     head = [*keys, *numbers, "runs", "remark", "state", "reason", "spread", "choice"]
+    factors = {metric: factor_in_files(table.runs, metric) for metric in table.metrics}
     has_auto = any(row.auto_rules for row in table.rows)
     automatic_keys = [key for key in differing_automatic_keys(table.runs) if key not in keys]
     rows = []
@@ -102,7 +104,8 @@ def as_csv(table: RunTable) -> str:
         values: list[object] = []
         for metric in table.metrics:
             found = row.estimates.get(metric)
-            values += [repr(found.mean), repr(found.low), repr(found.high)] if found else ["", "", ""]
+            ends = (found.mean, found.low, found.high) if found else ()
+            values += [repr(factors[metric] * value) for value in ends] or ["", "", ""]
         reasons = dict.fromkeys(filter(None, (reason_of(run) for run in row.runs if run.state != "completed")))
         about = [states_in(row.runs), "; ".join(reasons), SPREADS[table.spread], choice]
         about += ["; ".join(row.auto_rules)] if has_auto else []

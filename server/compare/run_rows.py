@@ -10,7 +10,7 @@ from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.differences import UNSET
 from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys
 from fedgen.server.compare.labels import value_name
-from fedgen.server.compare.runs import Run
+from fedgen.server.compare.runs import Run, factor_in_files
 from fedgen.server.compare.table import reason_of
 from fedgen.settings.choice import name_of
 from fedgen.settings.display_names import METHOD
@@ -20,6 +20,7 @@ def run_rows(runs: Sequence[Run], selection: RunSelection | None) -> list[dict[s
     """Return {column: value} for each run, with settings and metrics as text. New columns come last."""
     keys = dict.fromkeys(key for run in runs for key in run.settings)
     metrics = dict.fromkeys(name for run in runs for name in run.metrics)
+    factors = {name: factor_in_files(runs, name) for name in metrics}
     has_auto_rule = any(run.auto_rule for run in runs)
     not_chosen = {run.folder for run in selection.others} if selection else set()
     automatic_keys = [key for key in differing_automatic_keys(runs) if key not in keys]
@@ -29,7 +30,7 @@ def run_rows(runs: Sequence[Run], selection: RunSelection | None) -> list[dict[s
         row |= {"seed": run.seed, "state": run.state, "reason": reason_of(run), "chosen": ""}
         if selection is not None:
             row["chosen"] = "no" if run.folder in not_chosen else "yes"
-        row |= {name: repr(run.metrics[name]) if name in run.metrics else "" for name in metrics}
+        row |= {name: repr(factors[name] * run.metrics[name]) if name in run.metrics else "" for name in metrics}
         row["folder"] = run.folder.name
         if has_auto_rule:
             row["auto_rule"] = run.auto_rule

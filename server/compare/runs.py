@@ -14,6 +14,7 @@ from typing import Any
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import PERSONALISED
+from fedgen.evaluation.units import Units
 from fedgen.files.keys import get, put
 from fedgen.old_names import with_old_names
 from fedgen.server.compare.differences import (
@@ -44,6 +45,7 @@ from fedgen.server.store.corrections import warnings_for_run
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.journal import OF_LAST_ROUND
+from fedgen.server.store.shown_run import ShownRun
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.server.store.superseded import is_superseded, superseded_privacy
@@ -105,6 +107,7 @@ class Run:
         leading: The metric that `training.evaluate` puts first; empty without that function.
         requested: The settings that the rule "auto" has replaced in `config`, by dotted key.
         has_stop_event: Whether early stopping or the privacy budget ended the run.
+        units: The units of the run's own records. `metrics` and `points` always have fractions.
         identity: Its settings and data as text. Runs are repeats if these and their `code` are equal.
         evaluations: The rounds that were evaluated as scheduled, or as the last one.
         has_changed_code: Whether it was resumed with other code than it began with.
@@ -143,6 +146,7 @@ class Run:
     leading: str = ""
     requested: Mapping[str, object] = field(default_factory=dict)
     has_stop_event: bool = False
+    units: Units = field(default_factory=Units)
     code: CodeIdentity = field(default_factory=CodeIdentity)
     has_changed_code: bool = False
     evaluations: tuple[int, ...] = ()
@@ -307,7 +311,7 @@ def _runs_below(folder: Path, studies: Sequence[Index]) -> list[Path]:
 
 
 def _read(folder: Path, study: Index | None) -> Run:
-    stored = StoredRun(folder)
+    stored = ShownRun(folder)
     config = stored.config
     if study is not None:  # the study may have relabelled the run since it began
         config = put(config, LABEL, _label_in(study, folder.resolve().name, get(config, LABEL)))
@@ -322,6 +326,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         | to_honest
         | stored.measurements,
         leading=stored.leading,
+        units=stored.units,
         points=stored.points | stored.to_honest,
         directions={**stored.directions, **dict.fromkeys(stored.measurements, True)},
         settings={},
@@ -359,6 +364,11 @@ def _scheduled_evaluations(stored: StoredRun) -> tuple[int, ...]:
     interval = stored.setting("federation", "evaluate_every")
     interval = interval if isinstance(interval, int) else 1
     return tuple(round for round in rounds if (round + 1) % interval == 0 or round == rounds[-1])
+
+
+def factor_in_files(runs: Sequence[Run], metric: str) -> int:
+    """Return 100 if a run has reported the metric in per cent, which CSV files and frames then use for all; else 1."""
+    return 100 if any(run.units.is_per_cent(metric) for run in runs) else 1
 
 
 def _personalises(config: Mapping[str, Any]) -> bool:

@@ -24,6 +24,7 @@ from fedgen.basics.json_types import Json, Table
 from fedgen.custom.origin import HOME
 from fedgen.data.targets import reading_of
 from fedgen.errors import FedgenError, SettingError
+from fedgen.evaluation.units import IN_PER_CENT
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.partitioning import check_order_unchanged
@@ -421,6 +422,7 @@ def describe_environment(
         "lower_is_better": directions(federation),
         **({"leading": federation.leading_measure} if federation.leading_measure else {}),
         **({LOCAL_TENSORS: [*local]} if (local := federation.probe.local_tensors) else {}),
+        **({IN_PER_CENT: [*sorted(names)]} if (names := federation.units.in_per_cent) else {}),
         "identity": federation.experiment.identity,
         **_initial_weights(federation),
         **modules_record(federation),

@@ -292,7 +292,7 @@ def _frame_row(run: Run, metrics: Sequence[str], csv_row: Mapping[str, Any]) -> 
     """Return a run's settings and metrics as Python values, followed by its remaining columns of runs.csv."""
     row = {key: _frame_value(value, run.labels[key]) for key, value in run.settings.items()}
     row |= {"seed": run.seed, "state": run.state, "folder": str(run.folder)}
-    row |= {name: run.metrics.get(name) for name in metrics}
+    row |= {name: float(csv_row[name]) if name in run.metrics else None for name in metrics}
     if "auto_rule" in csv_row:  # the rule that "auto" stood for
         row["auto_rule"] = run.auto_rule or None
     return row | {column: value for column, value in csv_row.items() if column not in row}

@@ -145,7 +145,7 @@ def test_a_folder_that_cannot_be_written_is_no_obstacle(
 @pytest.mark.parametrize(
     ("chosen", "message"),
     [
-        ({"encoder": "own_encoder:Pictures"}, r"'own_encoder:Pictures' gives \(1437, 1, 8, 8\).*expected one row"),
+        ({"encoder": "own_encoder:Pictures"}, r"'own_encoder:Pictures' gives \(256, 1, 8, 8\).*expected one row"),
         ({"encoder": "patchs"}, "encoder 'patchs' is not known: .*patches"),
         ({"encoder": "patches", "parameters": {"filter": 3}}, "data.dataset.encoder: .*filter: unknown key.*filters"),
         ({"dataset": {"name": "digits", "size": 3}, "encoder": "patches"}, "data.dataset.dataset: .*size: unknown key"),

@@ -1,5 +1,6 @@
 """A test loop may give its accuracy in per cent, and gets a warning if it ignores its loader."""
 
+import csv
 import re
 
 import pytest
@@ -84,3 +85,13 @@ def constant(model, loader, context):
 def test_ignoring_the_loader_warns_if_several_sets_have_one_score(tiny, run_in, evaluate, data, warns):
     result = run_in(tiny(data=data, training={"evaluate": evaluate}))
     assert (Topic.IGNORED_LOADER in [warning.topic for warning in result.warnings]) == warns
+
+
+@pytest.mark.extra
+def test_a_table_has_one_unit_for_all_rows(tiny, tmp_path):
+    grid = {"training.evaluate": [accuracy_in(1), accuracy_in(100)]}
+    study = fedgen.sweep(tiny(), grid=grid, out=tmp_path / "study", progress=False)
+    per_cent = max(fedgen.Result.open(run.folder).metrics["accuracy"] for run in study.runs)
+    assert str(study.table("accuracy")).count(f"{per_cent:.2f}") == 2
+    with (tmp_path / "study" / "runs.csv").open() as file:
+        assert [float(row["accuracy"]) for row in csv.DictReader(file)] == pytest.approx([per_cent] * 2)
