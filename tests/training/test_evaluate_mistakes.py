@@ -9,6 +9,7 @@ import torch
 import fedgen
 from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
+from fedgen.server.compare.formats import as_text
 from fedgen.server.screen.run_view import end_line
 from fedgen.server.store.shown_run import ShownRun
 
@@ -92,6 +93,6 @@ def test_a_table_has_one_unit_for_all_rows(tiny, tmp_path):
     grid = {"training.evaluate": [accuracy_in(1), accuracy_in(100)]}
     study = fedgen.sweep(tiny(), grid=grid, out=tmp_path / "study", progress=False)
     per_cent = max(fedgen.Result.open(run.folder).metrics["accuracy"] for run in study.runs)
-    assert str(study.table("accuracy")).count(f"{per_cent:.2f}") == 2
+    assert as_text(study.table("accuracy")).count(f"{per_cent:.2f}") == 2
     with (tmp_path / "study" / "runs.csv").open() as file:
         assert [float(row["accuracy"]) for row in csv.DictReader(file)] == pytest.approx([per_cent] * 2)
