@@ -14,7 +14,7 @@ from threading import Lock, Thread
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.notes import WarningNote
+from fedgen.basics.notes import Topic
 from fedgen.errors import FedgenError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.machine.linux import resident_bytes
@@ -148,7 +148,9 @@ class PrometheusMetrics:
                 self._push(self.gateway)
             except OSError as error:
                 problem = f"metrics do not reach {self.gateway} ({error})"
-                self.plan.note(WarningNote(f"{problem}; the run keeps retrying, so start the gateway at that address"))
+                self.plan.note(
+                    Topic.REPORTING.warning(f"{problem}; the run keeps retrying, so start the gateway at that address")
+                )
             self._pusher.start()
             return
         try:
