@@ -152,20 +152,24 @@ class CurrentCode:
 
     def _hash_sources(self, code: CustomCode, names_in_script: tuple[str, ...]) -> CodeIdentity:
         """Return an identity with only the files and statements of this code."""
-        used = UsedCode(code.texts)
         names = [*code.components, *code.data, *code.app]
-        for module, name in _entry_points(names):
-            used.add(module, name)
-        definitions, assignments = used.hashes()
+        modules = own_sources.custom_modules({"": names})
+        try:
+            used = UsedCode(code.texts)
+            for module, name in _entry_points(names):
+                used.add(module, name)
+            definitions, assignments = used.hashes()
+            files = own_sources.hash_modules([*modules, *definitions])
+            definitions = {name: {} for name, source in files.items() if source["file"].endswith(".py")} | definitions
+        except RecursionError:  # a source that is nested too deeply is compared as a whole
+            definitions, assignments, files = {}, {}, own_sources.hash_modules(modules)
         if code.app or not self._read_variables(code.components, None, frozenset()).is_complete:
             definitions = {module: hashes | assignments.pop(module, {}) for module, hashes in definitions.items()}
-        files = own_sources.hash_modules([*definitions, *own_sources.custom_modules({"": names})])
-        if MAIN_MODULE in definitions:
+        if MAIN_MODULE in {*modules, *definitions}:
             files[MAIN_MODULE] = own_sources.hash_script(names_in_script)
-        in_python = [name for name, source in files.items() if source["file"].endswith(".py")]
         return CodeIdentity(
             files=files,
-            definitions={name: definitions.get(name, {}) for name in in_python},
+            definitions=definitions,
             assignments=assignments,
             data_variables=self._hash_data_variables(code),
             patches=self._hash_patches(),

@@ -5,10 +5,11 @@ from __future__ import annotations
 import ast
 import re
 import sys
+import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import find_spec, resolve_name
+from importlib.util import decode_source, find_spec, resolve_name
 from pathlib import Path
 from symtable import SymbolTable, symtable
 from threading import Lock
@@ -74,7 +75,7 @@ def main_texts() -> list[str]:
     if shell is not None:
         return list(shell.history_manager.input_hist_parsed)
     file = main.get("__file__")
-    return [Path(file).read_text("utf-8")] if file is not None and Path(file).is_file() else []
+    return [decode_source(Path(file).read_bytes())] if file is not None and Path(file).is_file() else []
 
 
 def statements_of(text: str) -> list[tuple[set[str], str]]:
@@ -211,7 +212,7 @@ def named_parts(value: object) -> Iterator[tuple[str, str]]:
 def parse_source(source: str | bytes) -> ast.Module:
     """Parse a module. One that is no valid Python counts as empty, as its import reports that."""
     try:
-        with _PARSING:
+        with _PARSING, warnings.catch_warnings(action="ignore"):  # its import has shown them
             return ast.parse(source)
     except (SyntaxError, ValueError):
         return ast.Module(body=[], type_ignores=[])

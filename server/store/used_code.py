@@ -207,7 +207,9 @@ class UsedCode:
 def script_file() -> Path | None:
     """Return the user's script that this process executes, if any."""
     file = getattr(sys.modules[MAIN_MODULE], "__file__", None)
-    return Path(file).absolute() if file and is_user_code(file) and Path(file).is_file() else None
+    return (
+        Path(file).absolute() if file and file.endswith(".py") and is_user_code(file) and Path(file).is_file() else None
+    )
 
 
 def hash_patches() -> dict[str, str]:
@@ -221,8 +223,11 @@ def hash_patches() -> dict[str, str]:
     used = UsedCode()
     modules = own_sources.modules_of(own_sources.imports_in(script.read_bytes(), package=""))
     names = [MAIN_MODULE, *sorted(name for name, file in modules.items() if file.suffix == ".py")]
-    patches = [patch for name in names for patch in used.add_patches(name)]
-    return {script.name: short_hash(repr([patches, used.hashes()]))}
+    try:
+        patches = [patch for name in names for patch in used.add_patches(name)]
+        return {script.name: short_hash(repr([patches, used.hashes()]))}
+    except RecursionError:  # the source is nested too deeply, as by hundreds of `elif`
+        return {}
 
 
 def short_hash(text: str) -> str:

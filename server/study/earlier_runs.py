@@ -12,6 +12,7 @@ from __future__ import annotations
 import tomllib
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import lru_cache
 from pathlib import Path
 
 from fedgen import registry
@@ -50,10 +51,14 @@ def was_continued(folder: Path, run: PlannedRun) -> bool:
 def read_rounds(folder: Path, run: PlannedRun, file_name: str = file_names.RESOLVED) -> int | None:
     """Return the rounds in a run's stored settings, whether or not it has completed them; None if it has not begun."""
     try:
-        tables = tomllib.loads((folder / file_names.RUNS / run.name / file_name).read_text("utf-8"))
+        return _rounds_in((folder / file_names.RUNS / run.name / file_name).read_text("utf-8"))
     except (OSError, ValueError):
         return None
-    rounds: int | None = get(tables, ROUNDS_KEY)
+
+
+@lru_cache(maxsize=4096)  # a command asks several times for each run, and parsing takes milliseconds
+def _rounds_in(settings: str) -> int | None:
+    rounds: int | None = get(tomllib.loads(settings), ROUNDS_KEY)
     return rounds
 
 

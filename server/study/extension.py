@@ -63,7 +63,8 @@ def plan_final_runs(folder: Path, runs: Sequence[PlannedRun], rounds: int) -> tu
         return {}, []  # an earlier version has continued them, of which `stretched_run_warnings` warns
     for reason, experiment in reasons.items():
         _check_not_private(experiment, reason, remedy="leave sweep.select.rounds out")
-    return final_runs, [f"selected runs start again from round 0, as {reason}" for reason in reasons]
+    have_begun = any(read_rounds(folder, run) for run in final_runs.values())
+    return final_runs, [f"selected runs start again from round 0, as {reason}" for reason in reasons if not have_begun]
 
 
 def stretched_run_warnings(folder: Path, runs: Sequence[PlannedRun]) -> list[WarningNote]:
@@ -133,7 +134,7 @@ def _dependencies_on_length(experiment: Experiment, earlier_rounds: int) -> Iter
 def _is_stretched(choice: Choice, earlier_rounds: int, rounds: int) -> bool:
     with suppress(SettingError):  # it is a parameter of a custom component, and no learning-rate schedule
         short, long = (build_nested("schedule", choice, planned_rounds=span) for span in (earlier_rounds, rounds))
-        return any(short.factor(round) != long.factor(round) for round in range(earlier_rounds))
+        return short != long and any(short.factor(round) != long.factor(round) for round in range(earlier_rounds))
     return False
 
 

@@ -11,6 +11,7 @@ import pytest
 from fedgen import Experiment, registry
 from fedgen.server.run.changes import CurrentCode
 from fedgen.server.store.code_identity import CodeIdentity
+from fedgen.server.store.used_code import hash_patches
 
 RULE = "def rule(updates):\n    return "
 DATA = "def data():\n    return "
@@ -104,6 +105,10 @@ AFFECTING = {
         "parts/a.py": "def f():\n    from .b import B\n    return B",
         "parts/b.py": "B = EDIT",
     },
+    "source that is nested deeply": {
+        "lab.py": "def rule(updates):\n    if updates is None:\n        return EDIT\n"
+        + "    elif 0:\n        pass\n" * 300
+    },
     "globals": {"lab.py": f"def rule_a():\n    return EDIT\n{RULE}globals()['rule_' + 'a']()"},
     "constant by globals": {"script.py": f"SCALE_a = EDIT\n{RULE}globals()['SCALE_' + 'a']"},
     "globals behind a table": {"lab.py": f"X = EDIT\nT = {{'a': lambda: eval('X')}}\n{RULE}T['a']()"},
@@ -160,6 +165,18 @@ def test_an_edit_that_cannot_affect_a_run_changes_nothing(identity_of, case):
 def test_an_edit_that_may_affect_a_run_is_a_change(identity_of, case, monkeypatch):
     monkeypatch.setattr("torch.nn.functional.patched_by_a_test", None, raising=False)
     assert changes_by(identity_of, AFFECTING[case])
+
+
+@pytest.mark.parametrize("start", [b"\xef\xbb\xbf", b"# coding: latin-1\n# caf\xe9\n", b"PATTERN = '\\d'\r\n"])
+def test_a_script_is_read_as_python_reads_it(tmp_path, monkeypatch, start):
+    script = ModuleType("__main__")
+    script.__file__ = str(tmp_path / "script.py")
+    monkeypatch.setitem(sys.modules, "__main__", script)
+    hashes = []
+    for value in (b"1", b"2"):
+        (tmp_path / "script.py").write_bytes(start + b"import torch\ntorch.value = " + value)
+        hashes.append(hash_patches())
+    assert hashes[0] != hashes[1]
 
 
 def test_a_change_is_named(identity_of):
