@@ -249,8 +249,10 @@ def parse_seeds(text: str) -> int | list[int]:
 
 def _compare(parsed: argparse.Namespace) -> int:
     from fedgen.server.compare.formats import as_lines
-    from fedgen.server.compare.runs import read_runs, study_in, without_dropped_runs
-    from fedgen.server.compare.table import left_out, remarks, table_of, with_client_columns
+    from fedgen.server.compare.notes import left_out, remarks
+    from fedgen.server.compare.reading import read_runs, study_in
+    from fedgen.server.compare.runs import without_dropped_runs
+    from fedgen.server.compare.table import table_of, with_client_columns
     from fedgen.server.compare.targets import with_cost_columns
 
     folders = [Path(folder) for folder in parsed.folders]
@@ -289,7 +291,8 @@ def _select(
     from fedgen.evaluation.metric_names import in_words
     from fedgen.server.compare.choose import choice_of, select_on_validation
     from fedgen.server.compare.labels import column_headings
-    from fedgen.server.compare.runs import labels_in, studies_below
+    from fedgen.server.compare.reading import studies_below
+    from fedgen.server.compare.runs import labels_in
     from fedgen.server.store.file_names import RUNS
 
     if on is not None and not select:

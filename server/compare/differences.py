@@ -1,14 +1,19 @@
-"""Finds the settings that differ between runs, comparing values rather than their printed form."""
+"""Finds the settings that differ between runs, comparing values rather than their printed form.
+
+The result has a *column* for each such setting, with one value per run. A *component* is a setting with a name and
+parameters. Two runs with Krum give {"aggregation.rule.select": [1, 3]}; Krum and the mean give "aggregation.rule".
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from enum import Enum
 from typing import Any
 
 from pydantic import BaseModel
 
 from fedgen.files.keys import drop, get, put
+from fedgen.server.compare.grouping import group_by
 from fedgen.settings import completion, sections
 from fedgen.settings.choice import name_of
 from fedgen.settings.frozen_hash import LATER
@@ -18,6 +23,8 @@ from fedgen.settings.names import set_parameters
 Config = Mapping[str, Any]
 """The settings of a run, as nested tables."""
 
+Flat = Mapping[str, Any]
+"""{dotted key: value}."""
 
 SEED = "experiment.seed"
 IGNORED = ("runtime.", "tracking.", "experiment.name", "experiment.label")
@@ -61,6 +68,10 @@ def as_hashable(value: Any) -> Hashable:
     return value if isinstance(value, Hashable) else repr(value)
 
 
+def values_differ(values: Iterable[object]) -> bool:
+    return len({as_hashable(value) for value in values}) > 1
+
+
 def result_affecting_settings(table: Mapping[str, object], above: str = "") -> dict[str, object]:
     """Return {dotted key: value} of all settings that may affect a result."""
     settings: dict[str, object] = {}
@@ -73,15 +84,20 @@ def result_affecting_settings(table: Mapping[str, object], above: str = "") -> d
     return settings
 
 
+def changed_settings(base: Flat, settings: Flat) -> dict[str, Any]:
+    """Return the settings that differ from `base`, with None for missing ones."""
+    keys = dict.fromkeys([*settings, *base])
+    return {key: settings.get(key) for key in keys if as_hashable(settings.get(key)) != as_hashable(base.get(key))}
+
+
 def differing(configs: Sequence[Mapping[str, object]], also: Collection[str] = ()) -> dict[str, list[object]]:
     """Return {dotted key: its value in each run} for the settings that differ between runs, and for those in `also`.
 
     A component's parameters are separate keys if all runs have the same component, or components that all have these
     parameters. A setting that does not apply to a run is `UNSET`, which does not count as a difference.
     """
-    configs = complete([unset_other_modes(config) for config in configs])
-    columns: dict[str, list[object]] = {}
-    _add_differing(configs, "", columns)
+    configs = _add_missing_defaults([unset_other_modes(config) for config in configs])
+    columns = _differing_columns(configs)
     for key in also:
         values = [name_of(get(config, key)) for config in configs]
         is_covered = any(_covers(other, known, key) for other, known in columns.items())
@@ -89,12 +105,63 @@ def differing(configs: Sequence[Mapping[str, object]], also: Collection[str] = (
         if is_set and not is_covered:
             columns[key] = values
     modes = [_mode(config) for config in configs]
-    known = {
-        key: values
-        for key, values in columns.items()
-        if not key.startswith(IGNORED) and (key in also or not _is_mode_default(key, values, modes))
-    }
-    return {key: values for key, values in known.items() if key not in DERIVED} or known
+    for key, values in list(columns.items()):
+        if key.startswith(IGNORED) or (key not in also and _is_mode_default(key, values, modes)):
+            del columns[key]
+    return {key: values for key, values in columns.items() if key not in DERIVED} or columns
+
+
+def _differing_columns(tables: Sequence[Config], prefix: str = "") -> dict[str, list[object]]:
+    """Return the columns of the keys that differ between these tables, one per run. An empty one does not apply."""
+    columns: dict[str, list[object]] = {}
+    for key in _keys_in(tables):
+        values = [table.get(key) if table or not prefix else UNSET for table in tables]
+        applicable = [value for value in values if value is not UNSET]
+        if not values_differ(applicable):
+            continue
+        components = [value for value in applicable if isinstance(value, Mapping)]
+        are_all_components = len(components) == len(applicable)
+        is_section = not prefix and key != "model"
+        have_one_name = are_all_components and len({str(component.get("name")) for component in components}) == 1
+        if components and (is_section or have_one_name):
+            inner_tables = [value if isinstance(value, Mapping) else {} for value in values]
+            columns |= _differing_columns(inner_tables, f"{prefix}{key}.")
+            continue
+        shared = _differing_shared_parameters(components) if are_all_components else []
+        columns[f"{prefix}{key}"] = _reduce_components(values, shared)
+        for name in shared:
+            columns[f"{prefix}{key}.{name}"] = [each[name] if isinstance(each, Mapping) else UNSET for each in values]
+    return columns
+
+
+def _differing_shared_parameters(components: Sequence[Config]) -> list[str]:
+    """Return the parameters that all of these components have, with different values."""
+    shared = [key for key in components[0] if key != "name" and all(key in component for component in components)]
+    return [key for key in shared if values_differ(component[key] for component in components)]
+
+
+def _reduce_components(values: Sequence[object], shared: Collection[str]) -> list[object]:
+    """Reduce each component to its name and what differs among those of that name, except the `shared` parameters.
+
+    In a list, such as that of the wrappers, components keep their non-default parameters.
+    """
+    components = [value for value in values if isinstance(value, Mapping)]
+    kept_keys = {}
+    for name, namesakes in group_by(components, lambda component: component.get("name")).items():
+        varying = {key for key in _keys_in(namesakes) if values_differ(each.get(key) for each in namesakes)}
+        kept_keys[name] = {"name", *varying.difference(shared)}
+    reduced = []
+    for value in values:
+        if isinstance(value, Mapping):
+            value = {key: item for key, item in value.items() if key in kept_keys[value.get("name")]}
+        elif isinstance(value, list | tuple):
+            value = [set_parameters(item) if isinstance(item, Mapping) else item for item in value]
+        reduced.append(value)
+    return reduced
+
+
+def _keys_in(tables: Iterable[Config]) -> list[str]:
+    return list(dict.fromkeys(key for table in tables for key in table))
 
 
 def hide_automatic(
@@ -135,15 +202,16 @@ def _is_mode_default(key: str, values: Sequence[object], modes: Sequence[str]) -
 
 def unset_other_modes(config: Mapping[str, object]) -> dict[str, object]:
     """Mark the settings of other modes as `UNSET`. Faults that are set also apply to server-based runs."""
-    modes = {"a star"}
-    if _mode(config) == "gossip":
-        modes = {"gossip", *(["gossip in virtual time"] if get(config, "gossip.clock") == "events" else [])}
+    own_modes = {"gossip" if _mode(config) == "gossip" else "a star"}
+    if "gossip" in own_modes and get(config, "gossip.clock") == "events":
+        own_modes.add("gossip in virtual time")
+    other_paths = [path for mode, paths in OF_MODE.items() if mode not in own_modes for path in paths]
+    has_faults = any(get(config, f"faults.{key}") for key in ("loss", "late", "churn"))
     settings = _copy_tables(config)
-    faulty = any(get(config, f"faults.{key}") for key in ("loss", "late", "churn"))
-    for path in (path for mode, paths in OF_MODE.items() if mode not in modes for path in paths):
+    for path in other_paths:
         section, key = path.split(".")
         table = settings.get(section)
-        if isinstance(table, dict) and not (section == "faults" and faulty):
+        if isinstance(table, dict) and not (section == "faults" and has_faults):
             table[key] = UNSET
     training = settings.get("training")
     if isinstance(training, dict) and not {"epochs", "steps"} & training.keys():  # a method without local training
@@ -157,88 +225,24 @@ def _covers(key: str, values: Sequence[object], other: str) -> bool:
     return key == other or (inner != other and any(isinstance(value, Mapping) and inner in value for value in values))
 
 
-def _add_differing(tables: Sequence[Mapping[str, object]], above: str, by_key: dict[str, list[object]]) -> None:
-    """Add the differing keys of these tables to `by_key`. A table is empty if it does not apply to its run."""
-    for key in dict.fromkeys(key for table in tables for key in table):
-        values = [table.get(key) if table or not above else UNSET for table in tables]
-        settings = [value for value in values if value is not UNSET]
-        if len({as_hashable(value) for value in settings}) < 2:
-            continue
-        parts = [value for value in settings if isinstance(value, Mapping)]
-        section = not above and key != "model"
-        same_part = len(parts) == len(settings) and len({str(part.get("name")) for part in parts}) == 1
-        if parts and (section or same_part):
-            _add_differing([value if isinstance(value, Mapping) else {} for value in values], f"{above}{key}.", by_key)
-        else:
-            differing_parameters = _differing_within(parts)
-            common = {
-                name: [value[name] if isinstance(value, Mapping) else UNSET for value in values]
-                for name in (_differing_in_all(parts) if len(parts) == len(settings) else ())
-            }
-            by_key[f"{above}{key}"] = [
-                *map(_explicit_parameters, _without_common(values, differing_parameters, common))
-            ]
-            by_key |= {f"{above}{key}.{name}": of_runs for name, of_runs in common.items()}
-
-
-def _explicit_parameters(value: object) -> object:
-    """Reduce a list of components, such as wrappers, to their non-default parameters."""
-    if not isinstance(value, list | tuple):
-        return value
-    return [set_parameters(part) if isinstance(part, Mapping) else part for part in value]
-
-
-def _differing_in_all(parts: Sequence[Mapping[str, object]]) -> list[str]:
-    """Return the parameters that all of these components have, with different values."""
-    shared = [key for key in parts[0] if key != "name" and all(key in part for part in parts)]
-    return [key for key in shared if len({as_hashable(part[key]) for part in parts}) > 1]
-
-
-def _differing_within(parts: Sequence[Mapping[str, object]]) -> dict[object, list[str]]:
-    """Return {component name: the parameters that differ between the components of that name}."""
-    by_name: dict[object, list[Mapping[str, object]]] = {}
-    for part in parts:
-        by_name.setdefault(part.get("name"), []).append(part)
-    parameters = {}
-    for name, same in by_name.items():
-        keys = dict.fromkeys(key for part in same for key in part)
-        parameters[name] = [key for key in keys if len({as_hashable(part.get(key)) for part in same}) > 1]
-    return parameters
-
-
-def _without_common(
-    values: Sequence[object], parameters: Mapping[object, Collection[str]], shared: Collection[str]
-) -> list[object]:
-    """Reduce each component to its name and its differing `parameters`, without the `shared` ones."""
-    return [
-        {
-            key: item
-            for key, item in value.items()
-            if key == "name" or (key in parameters[value.get("name")] and key not in shared)
-        }
-        if isinstance(value, Mapping)
-        else value
-        for value in values
-    ]
-
-
 def complete_settings(configs: Sequence[Config], data: Sequence[str]) -> list[Config]:
     """Fill in the keys and component parameters that only some of the runs have.
 
     `data` has the hash of each run's samples. A missing `reading` (the version of the data reader) is taken from
     another run with the same hash, or else is 1.
     """
-    completed: list[Config] = [*complete([_copy_tables(_with_earlier_behaviour(config)) for config in configs])]
+    completed = _add_missing_defaults([_with_earlier_behaviour(config) for config in configs])
     for path in LATER:
-        above, _, key = path.rpartition(".")
-        if "." not in above:
+        component_key, _, parameter = path.rpartition(".")
+        if "." not in component_key:  # the setting of a section, which has its default by now
             continue
-        parts = [part if isinstance(part := get(config, above), Mapping) else {} for config in completed]
-        names = {part["name"] for part in parts if key in part}
-        known = {sha256: part[key] for part, sha256 in zip(parts, data, strict=True) if key in part}
-        for index, part in enumerate(parts):
-            if part.get("name") in names and key not in part:
-                value = known.get(data[index], 1) if key == "reading" else LATER[path][0]
+        values = [get(config, component_key) for config in completed]
+        components = [value if isinstance(value, Mapping) else {} for value in values]
+        names_with_parameter = {component["name"] for component in components if parameter in component}
+        by_data = {sha256: each[parameter] for each, sha256 in zip(components, data, strict=True) if parameter in each}
+        for index, component in enumerate(components):
+            if component.get("name") in names_with_parameter and parameter not in component:
+                value = by_data.get(data[index], 1) if parameter == "reading" else LATER[path][0]
                 completed[index] = put(completed[index], path, value)
     return completed
 
@@ -253,17 +257,18 @@ def _with_earlier_behaviour(config: Config) -> Config:
     return drop(config, "model.output_kind") if is_plain else config
 
 
-def complete(configs: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _add_missing_defaults(configs: Sequence[Config]) -> list[Config]:
     """Add the defaults of keys that only some runs have, such as those of another version of fedgen."""
-    names = dict.fromkeys(name for config in configs for name, table in config.items() if isinstance(table, Mapping))
+    copies = [_copy_tables(config) for config in configs]
+    names = dict.fromkeys(name for config in copies for name, table in config.items() if isinstance(table, Mapping))
     for section in names:
-        tables = [config.setdefault(section, {}) for config in configs]
-        for key in dict.fromkeys(key for table in tables for key in table):
+        tables = [config.setdefault(section, {}) for config in copies]
+        for key in _keys_in(tables):
             lacking = [table for table in tables if key not in table]
-            default = _default(section, key) if lacking else None
-            for table in lacking if default is not None else ():
-                table[key] = default
-    return list(configs)
+            if lacking and (default := _default(section, key)) is not None:
+                for table in lacking:
+                    table[key] = default
+    return list(copies)
 
 
 def _default(section: str, key: str) -> Any:

@@ -12,8 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.server.compare.metric_curves import MetricCurve, curve_of
+from fedgen.server.compare.notes import states_in
 from fedgen.server.compare.scales import MAX_TEXT_LENGTH, NO_SIDES, Axis, Scale, Sides, leading, sort_rows
-from fedgen.server.compare.table import SPREADS, Row, RunTable, Spread, deviations, states_in
+from fedgen.server.compare.table import SPREADS, Row, RunTable, Spread, deviations
 from fedgen.server.drawing.canvas import LINES, WIDTH, Canvas, TextLine, breadth
 from fedgen.server.drawing.chart import COLUMN, Chart
 from fedgen.server.drawing.curves import DASHED, SOLID, CurveLine, curves, spread_of

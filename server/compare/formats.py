@@ -10,25 +10,11 @@ from fedgen.files import delimited
 from fedgen.server.compare.caveats import caveats_of, with_other_warnings
 from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys, with_expanded_settings
 from fedgen.server.compare.labels import label_of
+from fedgen.server.compare.notes import reason_of, remarks, states_in
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.runs import factor_in_files
-from fedgen.server.compare.table import (
-    SPREADS,
-    Estimate,
-    RunTable,
-    Spread,
-    all_runs,
-    reason_of,
-    remarks,
-    states_in,
-)
-from fedgen.server.words import (
-    align_columns,
-    is_share,
-    markdown,
-    metric_label,
-    printable,
-)
+from fedgen.server.compare.table import SPREADS, Estimate, RunTable, Spread, all_runs
+from fedgen.server.words import align_columns, is_share, markdown, metric_label, printable
 
 SPECIAL = {
     "\\": r"\textbackslash{}", "&": r"\&", "%": r"\%", "$": r"\$", "#": r"\#", "_": r"\_", "{": r"\{", "}": r"\}",

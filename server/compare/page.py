@@ -14,20 +14,12 @@ from fedgen.files.atomic import write_text, writing
 from fedgen.server.compare.figures import figures
 from fedgen.server.compare.formats import FORMATS, cells, heads, runs_as_csv
 from fedgen.server.compare.labels import common_settings
+from fedgen.server.compare.notes import describe_run_counts, left_out, legend_of, reason_of, table_notes
 from fedgen.server.compare.paper_table import as_paper_table
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.scales import NO_SIDES, Axis, Sides
-from fedgen.server.compare.table import (
-    RunTable,
-    all_runs,
-    describe_run_counts,
-    left_out,
-    legend_of,
-    reason_of,
-    table_notes,
-    table_of,
-)
+from fedgen.server.compare.table import RunTable, all_runs, table_of
 from fedgen.server.drawing.chart import Chart, as_pdf
 from fedgen.server.drawing.page import page
 from fedgen.server.early_stopping import deciding

@@ -13,30 +13,13 @@ from fedgen.files.keys import get
 from fedgen.server.compare.caveats import Footnotes, caveats_of, describe_rounds
 from fedgen.server.compare.formats import cell, latex
 from fedgen.server.compare.labels import without_hashes
+from fedgen.server.compare.notes import auto_rule_notes, automatic_value_notes, direction_notes, selection_privacy_notes
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.scales import NO_SIDES, Axis, Scale, Sides, leading, scales, sort_rows
-from fedgen.server.compare.table import (
-    SPREADS,
-    At,
-    Row,
-    RunTable,
-    auto_rule_notes,
-    automatic_value_notes,
-    direction_notes,
-    selection_privacy_notes,
-    value_of,
-    with_client_columns,
-)
+from fedgen.server.compare.table import SPREADS, At, Row, RunTable, value_of, with_client_columns
 from fedgen.server.compare.weaknesses import describe_scoring, share_initial_weights
-from fedgen.server.words import (
-    format_count,
-    join_words,
-    members_of,
-    metric_label,
-    printable,
-    upper_first,
-)
+from fedgen.server.words import format_count, join_words, members_of, metric_label, printable, upper_first
 from fedgen.settings.choice import name_of
 from fedgen.settings.display_names import part_in_words
 

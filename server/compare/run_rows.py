@@ -10,8 +10,8 @@ from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.differences import UNSET
 from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys
 from fedgen.server.compare.labels import value_name
+from fedgen.server.compare.notes import reason_of
 from fedgen.server.compare.runs import Run, factor_in_files
-from fedgen.server.compare.table import reason_of
 from fedgen.settings.choice import name_of
 from fedgen.settings.display_names import METHOD
 

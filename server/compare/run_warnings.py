@@ -9,6 +9,7 @@ from pathlib import Path
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.files.keys import get
+from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.weaknesses import SHARED_WEIGHTS, share_initial_weights
 
@@ -81,20 +82,18 @@ def warning_groups(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> 
     If tuning has `chosen` some of the runs, the outcomes and the settings of the others are no mistakes.
     """
     has_distinct_names = len({run.folder.name for run in runs}) == len(runs)
-    by_settings: dict[tuple[str, ...], list[Run]] = {}
-    for run in runs:
-        by_settings.setdefault(tuple(run.labels.values()), []).append(run)
     winners = {run.folder for run in (runs if chosen is None else chosen)}
-    shared = {each for run in runs if run.folder in winners for each in run.warnings}
-    shared = {each for each in shared if each.topic not in BAD_OUTCOME_TOPICS}
+    of_winners = {warning for run in runs if run.folder in winners for warning in run.warnings}
+    shared = {warning for warning in of_winners if warning.topic not in BAD_OUTCOME_TOPICS}
     attacked = _attacked_for_comparison(runs)
-    warnings = [
-        (run, each)
-        for run in runs
-        for each in run.warnings
-        if run.folder in winners or each in shared or each.topic in KEPT_FOR_ALL_CANDIDATES
-        if not (each.topic in HARM_TOPICS and run.folder in attacked)
-    ]
+    warnings = []
+    for run in runs:
+        for warning in run.warnings:
+            is_relevant = run.folder in winners or warning in shared or warning.topic in KEPT_FOR_ALL_CANDIDATES
+            is_expected = warning.topic in HARM_TOPICS and run.folder in attacked
+            if is_relevant and not is_expected:
+                warnings.append((run, warning))
+    by_settings = group_by(runs, lambda run: tuple(run.labels.values()))
     for seeds in filter(share_initial_weights, by_settings.values()):
         warnings += [(run, SHARED_WEIGHTS) for run in seeds]
     return group_warnings((run.folder.name if has_distinct_names else str(run.folder), each) for run, each in warnings)

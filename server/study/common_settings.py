@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fedgen.server.compare.differences import as_hashable, result_affecting_settings
-from fedgen.server.compare.runs import changed_settings
+from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.study.stored_settings import nest_settings
 from fedgen.settings import completion
 from fedgen.settings.experiment import Experiment

@@ -26,9 +26,8 @@ from typing import Any
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
-from fedgen.server.compare.differences import is_within, result_affecting_settings
+from fedgen.server.compare.differences import changed_settings, is_within, result_affecting_settings
 from fedgen.server.compare.labels import format_distinctly
-from fedgen.server.compare.runs import changed_settings
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.common_settings import changed_common_settings

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
-from fedgen.server.compare.differences import as_hashable, result_affecting_settings
-from fedgen.server.compare.runs import changed_settings
+from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.study.matching import StoredRuns
 from fedgen.server.study.plan import PlannedRun
 from fedgen.server.words import join_words

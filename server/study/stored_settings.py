@@ -18,7 +18,7 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.files.keys import put
-from fedgen.server.compare.runs import changed_settings
+from fedgen.server.compare.differences import changed_settings
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, Index, StoredRun
 from fedgen.settings import completion

@@ -25,21 +25,14 @@ from fedgen.server.compare.expanded import with_expanded_settings
 from fedgen.server.compare.figures import summary
 from fedgen.server.compare.formats import as_text, cells, heads
 from fedgen.server.compare.metric_curves import MetricCurve, curve_of
+from fedgen.server.compare.notes import automatic_value_notes, describe_run_counts, left_out
 from fedgen.server.compare.page import PAGE, write_comparison
+from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.run_warnings import describe_warnings
-from fedgen.server.compare.runs import Run, read_runs, without_dropped_runs
+from fedgen.server.compare.runs import Run, without_dropped_runs
 from fedgen.server.compare.scales import Sides
-from fedgen.server.compare.table import (
-    At,
-    RunTable,
-    Spread,
-    automatic_value_notes,
-    describe_run_counts,
-    left_out,
-    table_of,
-    with_client_columns,
-)
+from fedgen.server.compare.table import At, RunTable, Spread, table_of, with_client_columns
 from fedgen.server.compare.targets import with_cost_columns
 from fedgen.server.report.card import Card
 from fedgen.server.run.result import Stopped

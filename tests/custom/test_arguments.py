@@ -20,8 +20,9 @@ from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
-from fedgen.server.compare.runs import read_runs
-from fedgen.server.compare.table import outnumbered_notes, table_of
+from fedgen.server.compare.notes import outnumbered_notes
+from fedgen.server.compare.reading import read_runs
+from fedgen.server.compare.table import table_of
 from fedgen.server.report.header import state_words
 from fedgen.server.report.run_record import RunFolder
 from fedgen.settings.experiment import parse_experiment

@@ -21,7 +21,8 @@ from studies import play_here
 
 import fedgen
 from fedgen.server.cli import main
-from fedgen.server.compare.runs import read_runs, without_dropped_runs
+from fedgen.server.compare.reading import read_runs
+from fedgen.server.compare.runs import without_dropped_runs
 from fedgen.server.compare.table import table_of
 
 SOURCE = """

@@ -22,7 +22,7 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.generator import DeviceNoise
 from fedgen.models.model import Model
-from fedgen.server.compare import runs as compared
+from fedgen.server.compare.reading import read_runs
 from fedgen.server.run.result import RunStopped
 from fedgen.server.run.trained_model import trained_model
 from fedgen.server.screen.run_view import view_for
@@ -148,7 +148,7 @@ def test_no_uncleaned_round_is_named_as_the_best(
     assert "best model" not in capsys.readouterr().out
     assert "chosen by" not in result.report.read_text()
     assert StoredRun(result.folder).best("validation_accuracy") is None
-    assert compared._read(result.folder, None).chosen("accuracy") == last["accuracy"]
+    assert read_runs([result.folder])[0].chosen("accuracy") == last["accuracy"]
 
 
 def test_trusted_samples_neither_validate_nor_belong_to_clients_or_the_rule(tiny: Tiny) -> None:

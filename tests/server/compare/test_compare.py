@@ -17,7 +17,8 @@ from fedgen.server.compare.figures import figures
 from fedgen.server.compare.metric_curves import curve_of
 from fedgen.server.compare.page import write_comparison
 from fedgen.server.compare.paper_table import as_paper_table
-from fedgen.server.compare.runs import Run, _distinct, with_settings
+from fedgen.server.compare.reading import _merge_repeats
+from fedgen.server.compare.runs import Run, with_settings
 from fedgen.server.compare.scales import Sides
 from fedgen.server.compare.table import RunTable, table_of
 from fedgen.server.store.stored_run import Index
@@ -57,7 +58,7 @@ def test_a_repeated_run_counts_once() -> None:
     runs = [replace(run_of(1.0, "sgd", seed, [0.5]), identity=str(seed)) for seed in (0, 0, 1)]
     again = replace(runs[1], folder=Path("again"))
     killed = replace(runs[2], folder=Path("killed"), state="killed")
-    kept = _distinct([runs[0], again, runs[2], killed])
+    kept = _merge_repeats([runs[0], again, runs[2], killed])
     assert [(run.folder, run.repeats) for run in kept] == [
         (again.folder, (runs[0].folder,)),
         (runs[2].folder, (killed.folder,)),

@@ -10,9 +10,10 @@ from studies import play_here
 from fedgen import Experiment, SettingError, Study, resume, run, sweep
 from fedgen.server.cli import main
 from fedgen.server.compare.formats import FORMATS, runs_as_csv
+from fedgen.server.compare.notes import remarks
 from fedgen.server.compare.paper_table import as_paper_table
-from fedgen.server.compare.runs import read_runs
-from fedgen.server.compare.table import remarks, table_of
+from fedgen.server.compare.reading import read_runs
+from fedgen.server.compare.table import table_of
 
 OPTIONS = {"scale": 1.0}
 

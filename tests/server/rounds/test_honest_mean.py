@@ -13,7 +13,7 @@ from fedgen import Experiment, run
 from fedgen.aggregation.admission import COSINE, DISTANCE, HonestMean
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
-from fedgen.server.compare.runs import read_runs
+from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.table import table_of
 from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.result import Result

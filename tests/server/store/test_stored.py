@@ -22,7 +22,7 @@ from fedgen.data.targets import Reading
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.cli import main
-from fedgen.server.compare.runs import read_runs
+from fedgen.server.compare.reading import read_runs
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.report.header import state_words
 from fedgen.server.report.run_record import RunFolder

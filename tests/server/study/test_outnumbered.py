@@ -12,8 +12,10 @@ from studies import SMALL, play_here
 
 from fedgen import Experiment, sweep
 from fedgen.server.cli import main
-from fedgen.server.compare.runs import Outnumbered, outnumbered_in, with_settings
-from fedgen.server.compare.table import outnumbered_notes, table_of
+from fedgen.server.compare.notes import outnumbered_notes
+from fedgen.server.compare.reading import outnumbered_in
+from fedgen.server.compare.runs import Outnumbered, with_settings
+from fedgen.server.compare.table import table_of
 
 
 @pytest.mark.extra

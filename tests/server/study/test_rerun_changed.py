@@ -10,7 +10,7 @@ from studies import play_here
 from fedgen import SettingError, Study, registry, resume, run, stress, sweep
 from fedgen.server.cli import main
 from fedgen.server.compare.formats import as_text
-from fedgen.server.compare.runs import read_runs
+from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.table import table_of
 
 MODULE = "edited_rules"

@@ -1,0 +1,211 @@
+"""Reads the runs below some folders, which may be runs, studies, or folders of both.
+
+A run that equals another in settings, data and code is a *repeat*, and only one of them counts. A run is *earlier* if
+its study has dropped it: after a sweep over lr = [0.1, 1] is narrowed to [0.1], the run with lr = 1 is an earlier one.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from statistics import fmean
+
+from fedgen.errors import SettingError
+from fedgen.files.keys import get, put
+from fedgen.server.compare.differences import complete_settings, result_affecting_settings, unset_other_modes
+from fedgen.server.compare.grouping import group_by
+from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
+from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
+from fedgen.server.compare.requested import automatic_settings, requested_settings
+from fedgen.server.compare.runs import Outnumbered, Run, group_by_code, with_settings
+from fedgen.server.store.code_identity import CHANGED
+from fedgen.server.store.corrections import warnings_for_run
+from fedgen.server.store.costs import Costs
+from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
+from fedgen.server.store.journal import OF_LAST_ROUND
+from fedgen.server.store.shown_run import ShownRun
+from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.store.stored_warnings import events_with
+from fedgen.server.store.superseded import is_superseded, superseded_privacy
+from fedgen.server.words import bound_name, finite
+
+
+def read_runs(folders: Sequence[Path]) -> list[Run]:
+    """Read each experiment below these folders once, ordered by settings, with the planned runs of studies.
+
+    Runs that a study no longer includes are marked as `earlier`, unless the study's `runs` folder itself is named.
+    """
+    run_folders: list[Path] = []
+    studies: dict[Path, Index] = {}
+    current: set[Path] = set()
+    for folder in folders:
+        is_run = (folder / RESOLVED).is_file()
+        indexes = [] if is_run else studies_below(folder)
+        planned = [path for index in indexes for path in index.folders]
+        begun = [folder] if is_run else _runs_below(folder, planned)
+        if not begun and not planned:
+            raise SettingError(f"{folder} holds no run; name the folder of a run, or one that holds some")
+        run_folders += begun
+        studies |= {index.folder.resolve(): index for index in indexes}
+        current |= {path.resolve() for path in (*begun, *planned)} - _dropped_runs(folder, indexes)
+    runs = _merge_repeats(_read_all(dict.fromkeys(run_folders), studies.values()))
+    runs += [run for index in studies.values() for run in placeholder_runs(index, runs)]
+    marked = []
+    for run in runs:
+        is_current = any(path.resolve() in current for path in (run.folder, *run.repeats))
+        marked.append(replace(run, earlier=not is_current))
+    return with_settings(marked)
+
+
+def studies_below(folder: Path) -> list[Index]:
+    """Return the studies below a folder, and the study whose runs the folder holds, if any."""
+    studies = {path.parent for path in folder.glob(f"**/{STUDY}")}
+    if folder.resolve().name == RUNS and (folder.resolve().parent / STUDY).is_file():
+        studies.add(folder.parent if folder.name == RUNS else folder.resolve().parent)
+    return [Index.read(study) for study in sorted(studies)]
+
+
+def study_in(folders: Sequence[Path]) -> Index | None:
+    """Return the index of the study that these folders are, or hold in the parts of a job array; else None."""
+    if len(folders) == 1 and (folders[0] / STUDY).is_file():
+        return Index.read(folders[0])
+    parts: list[Index] = []
+    for folder in folders:
+        studies = studies_below(folder)
+        if not studies or any(_is_runs_folder(folder, study) for study in studies):
+            return None
+        parts += studies
+    if not all(_are_parts_of_one_sweep(parts[0], part) for part in parts):
+        return None
+    runs = {name: point for part in parts for name, point in part.runs.items()}
+    other_labels = {name: labels for part in parts for name, labels in part.other_labels.items()}
+    return replace(parts[0], runs=runs, other_labels=other_labels)
+
+
+def _are_parts_of_one_sweep(one: Index, other: Index) -> bool:
+    has_same_options = (one.select, one.metrics) == (other.select, other.metrics)
+    has_same_rounds = one.base.get("federation.rounds") == other.base.get("federation.rounds")
+    return has_same_options and has_same_rounds and not one.division.keys().isdisjoint(other.division)
+
+
+def _is_runs_folder(folder: Path, study: Index) -> bool:
+    return folder.resolve() == (study.folder / RUNS).resolve()
+
+
+def _runs_below(folder: Path, planned: Sequence[Path]) -> list[Path]:
+    """Return the run folders below a folder, beginning with the `planned` ones in their order."""
+    begun = {file.parent for file in folder.glob(f"**/{RESOLVED}") if not is_superseded(file, folder)}
+    return [path for path in planned if path in begun] + sorted(begun.difference(planned))
+
+
+def _dropped_runs(folder: Path, studies: Sequence[Index]) -> set[Path]:
+    """Return the runs below a folder that their studies have dropped, or none if it is the folder of a study's runs."""
+    studies = [study for study in studies if not _is_runs_folder(folder, study)]
+    return {(study.folder / RUNS).resolve() / name for study in studies for name in study.earlier}
+
+
+def _read_all(folders: Iterable[Path], studies: Iterable[Index]) -> list[Run]:
+    """Read the runs, and give each the settings that only others have recorded, and its `identity`."""
+    study_of = {folder.resolve(): study for study in studies for folder in study.folders}
+    read_superseded = cache(superseded_privacy)
+    runs = []
+    for folder in folders:
+        study = study_of.get(folder.resolve())
+        runs.append(replace(_read(folder, study), superseded_privacy=read_superseded(study.folder) if study else {}))
+    configs = complete_settings([run.config for run in runs], [run.data for run in runs])
+    return [_with_config(run, config) for run, config in zip(runs, configs, strict=True)]
+
+
+def _read(folder: Path, study: Index | None) -> Run:
+    stored = ShownRun(folder)
+    config = stored.config
+    if study is not None:  # the study may have relabelled the run since it began
+        config = put(config, LABEL, label_in_study(study, folder.resolve().name, get(config, LABEL)))
+    metrics = {name: number for name, value in stored.metrics.items() if (number := finite(value)) is not None}
+    means_over_rounds = {name: fmean(value for _, value in points) for name, points in stored.to_honest.items()}
+    return Run(
+        folder=folder,
+        name=stored.name,
+        state=stored.state,
+        message=str(stored.result.get("message") or ""),
+        config=config,
+        metrics=metrics | means_over_rounds | stored.measurements,
+        leading=stored.leading,
+        units=stored.units,
+        points=stored.points | stored.to_honest,
+        directions={**stored.directions, **dict.fromkeys(stored.measurements, True)},
+        settings={},
+        code=stored.code,
+        has_changed_code=CHANGED in stored.environment or stored.has_event("code_changed"),
+        broken=frozenset(name for name, value in stored.metrics.items() if isinstance(value, str)),
+        data=_data_hash(stored),
+        outnumbered=outnumbered_in(folder, config),
+        study_labels=NO_LABELS if study is None else Labels(study.labels),
+        study_warnings=() if study is None else study.warnings,
+        privacy=stored.privacy,
+        costs=Costs.of(stored.records, config),
+        baseline=finite(stored.result.get("baseline")),
+        skipped=tuple(record.skipped for record in stored.records if record.round >= 0),
+        mostly_rejected=any(last.clients.rejected > last.clients.admitted for last in stored.records[-1:]),
+        honest_rejected=stored.honest_rejected,
+        auto_rule=stored.auto_rule,
+        requested=requested_settings(stored),
+        has_stop_event=any(map(stored.has_event, OF_LAST_ROUND)),
+        automatic=automatic_settings(stored),
+        evaluations=_scheduled_evaluations(stored),
+        warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
+        initial_weights=str(stored.environment.get("initial_weights") or ""),
+    )
+
+
+def _data_hash(stored: StoredRun) -> str:
+    """Return a hash of the samples. It includes the sample counts of sites, and a graph from a file."""
+    sha256 = str(get(stored.environment, "data.sha256"))
+    if get(stored.config, "gossip.topology.name") == "file":
+        sha256 += f" {stored.contents(NETWORK).get('sha256')}"
+    cross_silo = get(stored.config, "data.dataset.name") == "sites"
+    return f"{sha256} {stored.contents(PARTITION).get('samples')}" if cross_silo else sha256
+
+
+def outnumbered_in(folder: Path, config: Mapping[str, object]) -> Outnumbered | None:
+    """Read a run's `bound_broken` events, or return None."""
+    if get(config, "byzantine.clients") in (None, 0, []):
+        return None
+    try:
+        events = events_with(folder, b'"bound_broken"')
+        excesses = [(int(event["byzantine"]), int(event["f"])) for event in events if event["event"] == "bound_broken"]
+    except (ValueError, KeyError, TypeError):
+        return None
+    if not excesses:
+        return None
+    most, _ = max(excesses)
+    _, f = excesses[0]
+    return Outnumbered(len(excesses), most, f, bound_name(events[0]))
+
+
+def _scheduled_evaluations(stored: StoredRun) -> tuple[int, ...]:
+    """Return the evaluated rounds, without the last one of a shorter plan that the run has continued."""
+    rounds = [record.round for record in stored.records if record.evaluated]
+    interval = stored.setting("federation", "evaluate_every")
+    interval = interval if isinstance(interval, int) else 1
+    return tuple(round for round in rounds if (round + 1) % interval == 0 or round == rounds[-1])
+
+
+def _with_config(run: Run, config: Mapping[str, object]) -> Run:
+    """Give a run these settings, and an identity of settings and data."""
+    decides_result = [result_affecting_settings(unset_other_modes(config)), run.data]
+    return replace(run, config=config, identity=json.dumps(decides_result, sort_keys=True, default=str))
+
+
+def _merge_repeats(runs: Sequence[Run]) -> list[Run]:
+    """Keep one run per experiment, preferably the last completed one, because repeating a seed adds no information."""
+    merged = []
+    for same_settings in group_by(runs, lambda run: run.identity).values():
+        for repeats in group_by_code(same_settings):
+            usable = [run for run in repeats if run.is_usable]
+            kept = (usable or repeats)[-1]
+            merged.append(replace(kept, repeats=tuple(run.folder for run in repeats if run is not kept)))
+    return merged
