@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.server.compare.differences import as_hashable, is_within
+from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.runs import Run
 from fedgen.server.early_stopping import deciding
 
@@ -67,7 +68,7 @@ class SplitSetting(NamedTuple):
 
 def split_setting(key: str, value: object, over: Collection[str]) -> SplitSetting:
     """Split a setting by the tuned keys `over`. Only a component's parameters can be divided between both parts."""
-    if any(is_within(key, name) for name in over):
+    if is_within(key, *over):
         return SplitSetting(compared=None, tuned=value)
     tuned_parameters = {name.removeprefix(f"{key}.") for name in over if name.startswith(f"{key}.")}
     if not tuned_parameters or not isinstance(value, Mapping):
@@ -82,20 +83,20 @@ def compare_candidates(runs: Sequence[Run], on: str, over: Collection[str]) -> l
     """Compare the values of `over` by the metric `on`, once for each combination of the other settings."""
     lower_is_better = next(run.directions[on] for run in runs if on in run.directions)
     comparisons = []
-    for group in _group_by(runs, over, "compared"):
-        seeds_of_candidates = _group_by(group, over, "tuned")
+    for group in _group_by_part(runs, over, "compared"):
+        seeds_of_candidates = _group_by_part(group, over, "tuned")
         candidates = [Candidate(each, _scores(each, on, lower_is_better)) for each in seeds_of_candidates]
         comparisons.append(_compare(candidates))
     return comparisons
 
 
-def _group_by(runs: Sequence[Run], over: Collection[str], part: Literal["compared", "tuned"]) -> list[list[Run]]:
+def _group_by_part(runs: Sequence[Run], over: Collection[str], part: Literal["compared", "tuned"]) -> list[list[Run]]:
     """Group the runs that agree in this part of all their settings, in the order of their first runs."""
-    groups = defaultdict[Hashable, list[Run]](list)
-    for run in runs:
-        settings = [split_setting(key, value, over) for key, value in run.settings.items()]
-        groups[tuple(as_hashable(getattr(setting, part)) for setting in settings)].append(run)
-    return list(groups.values())
+
+    def part_of(run: Run) -> Hashable:
+        return as_hashable([getattr(split_setting(key, value, over), part) for key, value in run.settings.items()])
+
+    return list(group_by(runs, part_of).values())
 
 
 def _scores(runs: Sequence[Run], on: str, lower_is_better: bool) -> dict[int, float]:

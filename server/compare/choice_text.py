@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from math import inf
 
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.candidates import Candidate, Comparison, split_setting
-from fedgen.server.compare.differences import as_hashable, is_within
-from fedgen.server.compare.labels import LABEL, column_headings, format_distinctly, named_value, names_in
+from fedgen.server.compare.differences import is_within
+from fedgen.server.compare.labels import (
+    LABEL,
+    column_headings,
+    follows_labels,
+    format_distinctly,
+    named_value,
+    names_in,
+)
 from fedgen.server.compare.runs import Run, heads_in, labels_in
 from fedgen.server.early_stopping import deciding
 from fedgen.server.words import finite, format_count, join_words, states_of
@@ -79,7 +86,7 @@ class ChoiceText:
     def _condition(self, comparison: Comparison) -> str:
         run = comparison.chosen_runs[0]
         heads = heads_in([run])
-        keys = [key for key in run.names if not any(is_within(key, other) for other in self._not_in_conditions)]
+        keys = [key for key in run.names if not is_within(key, *self._not_in_conditions)]
         return ", ".join(named_value(heads[key], run.names[key]) for key in keys)
 
     def _summary(self) -> str:
@@ -174,15 +181,13 @@ def _heads(runs: Sequence[Run], over: Collection[str]) -> dict[str, str]:
 
 def _implied_by_label(runs: Sequence[Run], over: Collection[str]) -> list[str]:
     """Return the compared settings that the runs' labels determine, so that a sentence need not name them."""
-    labels = [run.settings.get(LABEL) for run in runs]
-    if not all(isinstance(label, str) and label for label in labels):
-        return []
-
-    def has_one_value_per_label(key: str) -> bool:
-        values: list[Hashable] = [as_hashable(split_setting(key, run.settings[key], over).compared) for run in runs]
-        return len({*zip(labels, values, strict=True)}) == len({*labels})
-
-    return [key for key in runs[0].settings if key != LABEL and has_one_value_per_label(key)]
+    labels = [str(run.settings.get(LABEL, "")) for run in runs]
+    implied = []
+    for key in runs[0].settings:
+        values = [split_setting(key, run.settings[key], over).compared for run in runs]
+        if key != LABEL and follows_labels(values, labels):
+            implied.append(key)
+    return implied
 
 
 def _list_values(head: str, cells: Iterable[str]) -> str:

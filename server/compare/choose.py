@@ -1,4 +1,8 @@
-"""Selects hyperparameters by a validation metric, so that the test set has no influence on the choice."""
+"""Selects hyperparameters by a validation metric, so that the test set has no influence on the choice.
+
+With `over` = ["training.optimizer.lr"] and `on` = "validation_accuracy", each method of a study keeps only the runs of
+its best rate. With `select.rounds`, all candidates are compared after the study's rounds, and the winners continue.
+"""
 
 from __future__ import annotations
 
@@ -65,8 +69,8 @@ def choice_of(runs: Sequence[Run], on: str, over: Collection[str]) -> RunSelecti
 
 def _label_chosen(runs: Sequence[Run], comparisons: Sequence[Comparison], over: Collection[str]) -> tuple[Run, ...]:
     """Label the selected runs with what differs and what was selected, using the labels from all runs."""
-    tuned_keys = [key for key in runs[0].settings if any(is_within(key, one) for one in over)]
-    tuned_keys += [one for one in over if not any(is_within(key, one) for key in tuned_keys)]
+    tuned_keys = [key for key in runs[0].settings if is_within(key, *over)]
+    tuned_keys += [setting for setting in over if not any(is_within(key, setting) for key in tuned_keys)]
     label_of_value = {(key, as_hashable(value)): run.labels[key] for run in runs for key, value in run.settings.items()}
     chosen = [run for comparison in comparisons for run in comparison.chosen_runs]
     undecided = {run.folder for each in comparisons if each.winner is None for run in each.chosen_runs}
@@ -74,9 +78,9 @@ def _label_chosen(runs: Sequence[Run], comparisons: Sequence[Comparison], over: 
     marked = [_with_unset(run, over) if run.folder in undecided else run for run in chosen]
     labelled = []
     for run in with_settings(marked, tuned_keys):
-        labels = {
-            key: label_of_value.get((key, as_hashable(run.settings[key])), own) for key, own in run.labels.items()
-        }
+        labels = dict(run.labels)
+        for key, value in run.settings.items():
+            labels[key] = label_of_value.get((key, as_hashable(value)), labels[key])
         labelled.append(replace(run, config=original_configs[run.folder, get(run.config, LABEL)], labels=labels))
     return tuple(with_names(labelled))
 
@@ -93,8 +97,10 @@ def select_on_validation(index: Index, runs: Sequence[Run]) -> RunSelection:
     """Return the runs that a study has selected, with all of their rounds."""
     assert index.select is not None
     selection_rounds = index.base.get(ROUNDS)
-    varies = any(ROUNDS in point for point in index.runs.values())
-    if varies or not isinstance(selection_rounds, int) or all(rounds_of(run) <= selection_rounds for run in runs):
+    has_fixed_rounds = not any(ROUNDS in point for point in index.runs.values())
+    if not (has_fixed_rounds and isinstance(selection_rounds, int)):
+        return _choice_by_label(index, runs)
+    if all(_planned_rounds(run) <= selection_rounds for run in runs):  # no winner has been continued
         return _choice_by_label(index, runs)
     candidates = [run for run in runs if run.folder.name not in index.final_runs.values()]
     choice = _choice_by_label(index, with_settings([_truncated(run, selection_rounds) for run in candidates]))
@@ -103,7 +109,8 @@ def select_on_validation(index: Index, runs: Sequence[Run]) -> RunSelection:
         return choice
     by_folder = {run.folder: run for run in runs}
     for run in candidates:  # one that could not be continued has a longer run beside it
-        by_folder[run.folder] = by_folder.get(run.folder.with_name(index.final_runs.get(run.folder.name, "-")), run)
+        longer_name = index.final_runs.get(run.folder.name)
+        by_folder[run.folder] = by_folder.get(run.folder.with_name(longer_name), run) if longer_name else run
     chosen_folders = {by_folder[run.folder].folder for run in choice.runs}
     others = {run.folder for run in choice.others} | (by_folder.keys() - chosen_folders)
     summary, *remarks = choice.sentences
@@ -132,20 +139,21 @@ def _choice_by_label(index: Index, runs: Sequence[Run]) -> RunSelection:
     return replace(choice, tried=without_copies(choice.tried), others=without_copies(choice.others))
 
 
-def rounds_of(run: Run) -> int:
+def _planned_rounds(run: Run) -> int:
     rounds = get(run.config, ROUNDS)
     return rounds if isinstance(rounds, int) else 0
 
 
 def _truncated(run: Run, rounds: int) -> Run:
     """Return the run as it was after this number of rounds."""
-    if rounds_of(run) <= rounds:
+    if _planned_rounds(run) <= rounds:
         return run
-    points = {name: [(at, value) for at, value in each if at < rounds] for name, each in run.points.items()}
-    last = {name: each[-1][1] for name, each in points.items() if each}
+    points = {name: [(at, value) for at, value in curve if at < rounds] for name, curve in run.points.items()}
+    last = {name: curve[-1][1] for name, curve in points.items() if curve}
     means = {name: fmean(value for _, value in points[name]) for name in TO_HONEST if name in last}
     return replace(
-        _with_rounds(run, rounds),
+        run,
+        config=put(run.config, ROUNDS, rounds),
         state=run.state if run.is_usable else "completed",  # it must have completed these rounds to be continued
         message="",
         metrics=last | means,
@@ -155,13 +163,9 @@ def _truncated(run: Run, rounds: int) -> Run:
     )
 
 
-def _with_rounds(run: Run, rounds: int) -> Run:
-    return replace(run, config=put(run.config, ROUNDS, rounds))
-
-
 def _with_final_result(chosen: Run, whole: Run, final: int) -> Run:
     """Give a selected run the result of all its rounds. One that was not continued counts as stopped."""
-    reached_final = rounds_of(whole) == final
+    reached_final = _planned_rounds(whole) == final
     return replace(
         whole,
         config=put(chosen.config, ROUNDS, final),

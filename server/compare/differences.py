@@ -181,13 +181,13 @@ def hide_automatic(
     return shown if shown.keys() - {SEED} else dict(columns)
 
 
-def is_within(key: str, above: str) -> bool:
-    """Return whether a key is the setting `above` or one of its parameters.
+def is_within(key: str, *settings: str) -> bool:
+    """Return whether a key is one of the settings, or a parameter of one.
 
     >>> is_within("training.optimizer.lr", "training.optimizer"), is_within("data.clients", "data.client")
     (True, False)
     """
-    return f"{key}.".startswith(f"{above}.")
+    return any(f"{key}.".startswith(f"{setting}.") for setting in settings)
 
 
 def _mode(config: Mapping[str, object]) -> str:

@@ -1,4 +1,7 @@
-"""The settings in CSV files and frames, where automatic ones have the values that ran."""
+"""The settings in CSV files and frames, where automatic ones have the values that ran.
+
+Where a table shows f = "auto", or just the rule "auto", these files have f = 2 and the wrappers that the rule added.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from fedgen.files.keys import get
 from fedgen.server.compare.differences import UNSET, as_hashable, differing, is_within, unset_other_modes
 from fedgen.server.compare.labels import format_distinctly, merge_labels
 from fedgen.server.compare.requested import BOUND, RULE
-from fedgen.server.compare.runs import Run
+from fedgen.server.compare.runs import Run, values_at
 
 
 def with_expanded_settings(runs: Sequence[Run]) -> list[Run]:
@@ -19,20 +22,21 @@ def with_expanded_settings(runs: Sequence[Run]) -> list[Run]:
     columns: dict[str, list[object]] = {}
     if replaced:
         for key, values in merge_labels(differing(configs, ()), configs, ()).items():
-            if key != RULE and any(is_within(key, above) for above in (*replaced, BOUND)):
+            if key != RULE and is_within(key, *replaced, BOUND):
                 columns[key] = values
             elif key in runs[0].settings:  # which keeps its place among them
                 columns[key] = [run.settings[key] for run in runs]
     for key in {BOUND}.union(*(run.automatic for run in runs)):
         if any(key in run.settings for run in runs):
             columns[key] = [get(unset_other_modes(config), key, UNSET) for config in configs]
-    labels = {key: format_distinctly(values) for key, values in columns.items()}
+    label_columns = {key: format_distinctly(values) for key, values in columns.items()}
     expanded = []
-    for position, run in enumerate(runs):
-        keys = dict.fromkeys([*columns, *run.settings] if replaced else run.settings)
-        own_settings = {key: columns[key][position] if key in columns else run.settings[key] for key in keys}
-        own_labels = {key: labels[key][position] if key in labels else run.labels[key] for key in keys}
-        expanded.append(replace(run, settings=own_settings, labels=own_labels))
+    for index, run in enumerate(runs):
+        settings = {**run.settings, **values_at(columns, index)}
+        labels = {**run.labels, **values_at(label_columns, index)}
+        order = [*columns, *run.settings] if replaced else list(run.settings)
+        settings, labels = {key: settings[key] for key in order}, {key: labels[key] for key in order}
+        expanded.append(replace(run, settings=settings, labels=labels))
     return expanded
 
 

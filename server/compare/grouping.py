@@ -1,4 +1,4 @@
-"""Groups runs, rows and settings by a key."""
+"""Groups and orders runs, rows and settings by a key."""
 
 from __future__ import annotations
 
@@ -15,3 +15,7 @@ def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, lis
     for item in items:
         groups.setdefault(key(item), []).append(item)
     return groups
+
+
+def ranks_by_appearance(keys: Iterable[Key]) -> dict[Key, int]:
+    return {key: rank for rank, key in enumerate(dict.fromkeys(keys))}

@@ -1,17 +1,20 @@
-"""Short names for settings, and labels that distinguish their values."""
+"""Short names for settings, and texts that distinguish their values.
+
+A value's *label* is its text in files, such as "multi_krum", and its *name* that for readers, "Multi-Krum". A study may
+define its own names (`Labels`). A run's label, `experiment.label`, stands for all settings that follow from it.
+"""
 
 from __future__ import annotations
 
 import json
 import re
 from collections import Counter
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from fedgen.basics.amounts import parse_float
 from fedgen.files.keys import get
-from fedgen.server.compare.differences import IGNORED, UNSET, Config, as_hashable
+from fedgen.server.compare.differences import IGNORED, UNSET, Config, as_hashable, values_differ
 from fedgen.settings.display_names import METHOD, method_in_words, part_in_words, setting_in_words
 from fedgen.settings.old_keys import to_current_key
 
@@ -26,15 +29,11 @@ def short_names(keys: Collection[str]) -> dict[str, str]:
     {'data.clients': 'data.clients', 'byzantine.clients': 'byzantine.clients', 'training.optimizer.lr': 'lr'}
     """
 
-    def end(key: str, parts: int) -> str:
-        return ".".join(key.split(".")[-parts:])
-
     names = {}
     for key in keys:
-        lengths = range(1, key.count(".") + 2)
-        unique = (
-            end(key, parts) for parts in lengths if sum(end(other, parts) == end(key, parts) for other in keys) == 1
-        )
+        parts = key.split(".")
+        suffixes = [".".join(parts[start:]) for start in reversed(range(len(parts)))]
+        unique = (suffix for suffix in suffixes if sum(ends_in(other, suffix) for other in keys) == 1)
         names[key] = next(unique, key)
     return names
 
@@ -70,18 +69,13 @@ def format_distinctly(values: Sequence[object]) -> list[str]:
     """
     keys = [as_hashable(value) for value in values]
     distinct = dict(zip(keys, values, strict=True))
-
-    def with_digits(digits: int) -> list[str]:
-        return [label_of(value, digits) for value in distinct.values()]
-
-    sufficient_counts = (len(distinct), len({*with_digits(EXACT)}))
-    labels = next(each for each in map(with_digits, range(SHORT, EXACT + 1)) if len({*each}) in sufficient_counts)
-    counts = Counter(labels)
-    unique = [
-        label if counts[label] == 1 else _as_literal(value)
-        for label, value in zip(labels, distinct.values(), strict=True)
-    ]
-    return [dict(zip(distinct, unique, strict=True))[key] for key in keys]
+    exact_labels = {label_of(value, EXACT) for value in distinct.values()}
+    for digits in range(SHORT, EXACT + 1):
+        labels = {key: label_of(value, digits) for key, value in distinct.items()}
+        counts = Counter(labels.values())
+        if len(counts) in (len(distinct), len(exact_labels)):
+            break
+    return [labels[key] if counts[labels[key]] == 1 else _as_literal(distinct[key]) for key in keys]
 
 
 def _as_literal(value: object) -> str:
@@ -90,19 +84,13 @@ def _as_literal(value: object) -> str:
 
 def common_settings(configs: Sequence[Mapping[str, Mapping[str, object]]]) -> str:
     """Format the settings that all runs share and that affect results, one per line and with all digits."""
-    first = {
-        f"{section}.{key}": value
-        for section, table in (configs[0] if configs else {}).items()
-        for key, value in table.items()
-    }
-    shared = {
-        path: value
-        for path, value in first.items()
-        if not path.startswith(IGNORED)
-        and len({as_hashable(config.get(path.partition(".")[0], {}).get(path.partition(".")[2])) for config in configs})
-        == 1
-    }
-    return "\n".join(f"{path} = {label_of(value, EXACT)}" for path, value in shared.items())
+    lines = []
+    for section, table in (configs[0] if configs else {}).items():
+        for key, value in table.items():
+            is_shared = not values_differ(config.get(section, {}).get(key) for config in configs)
+            if is_shared and not f"{section}.{key}".startswith(IGNORED):
+                lines.append(f"{section}.{key} = {label_of(value, EXACT)}")
+    return "\n".join(lines)
 
 
 VALUES_SEPARATOR = ".values."
@@ -123,16 +111,17 @@ class Labels:
 
     def of(self, key: str) -> str:
         """Return the label of a setting; empty without one."""
-        return next(
-            (text for path, text in self.texts.items() if VALUES_SEPARATOR not in path and ends_in(key, path)), ""
-        )
+        texts = (text for path, text in self.texts.items() if VALUES_SEPARATOR not in path and ends_in(key, path))
+        return next(texts, "")
 
     def values(self, key: str) -> dict[str, str]:
         """Return {value as written: display name} for a setting."""
-        entries = [
-            (*path.split(VALUES_SEPARATOR, 1), text) for path, text in self.texts.items() if VALUES_SEPARATOR in path
-        ]
-        return {value: text for suffix, value, text in entries if ends_in(key, suffix)}
+        names = {}
+        for path, text in self.texts.items():
+            suffix, separator, value = path.partition(VALUES_SEPARATOR)
+            if separator and ends_in(key, suffix):
+                names[value] = text
+        return names
 
     def of_value(self, key: str, value: object, written: str) -> str:
         """Return the label of a value. `written` is its text in CSV tables, where numbers may have fewer digits."""
@@ -148,7 +137,6 @@ def ends_in(key: str, end: str) -> bool:
 
 LABEL = "experiment.label"
 
-Key = TypeVar("Key", bound=Hashable)
 
 NO_LABELS = Labels()
 
@@ -165,11 +153,11 @@ def merge_labels(
     labels = [str(get(config, LABEL) or "") for config in configs]
     if not any(labels) or len(set(labels)) == 1:
         return dict(columns)
-    remaining = {key: values for key, values in columns.items() if key in also or not _follows_labels(values, labels)}
+    remaining = {key: values for key, values in columns.items() if key in also or not follows_labels(values, labels)}
     return {LABEL: [*labels], **remaining}
 
 
-def _follows_labels(values: Sequence[object], labels: Sequence[str]) -> bool:
+def follows_labels(values: Sequence[object], labels: Sequence[str]) -> bool:
     """Return whether every run has a label, and all runs with the same label have the same value."""
     pairs = {(label, as_hashable(value)) for label, value in zip(labels, values, strict=True)}
     return all(labels) and len(pairs) == len(set(labels))
@@ -185,10 +173,10 @@ def column_headings(
     {'data.partition.alpha': 'Dirichlet α', 'training.batch_size': 'batch size'}
     """
     ends = short_names(keys)
-    words = {
-        key: study_labels.of(key) or setting_in_words(key, _owning_component(key, configs), ends[key]) for key in keys
-    }
-    return _disambiguate(words, ends)
+    headings = {}
+    for key in keys:
+        headings[key] = study_labels.of(key) or setting_in_words(key, _owning_component(key, configs), ends[key])
+    return dict(zip(headings, _disambiguate(headings.values(), ends.values()), strict=True))
 
 
 def find_keys(word: str, heads: Mapping[str, str]) -> list[str]:
@@ -213,18 +201,15 @@ def names_in(key: str, labels: Sequence[str], configs: Sequence[Config], study_l
     >>> names_in("aggregation.rule", ["multi_krum", "a:Best", "b:Best"], [{}, {}, {}])
     ['Multi-Krum', 'Best (a:Best)', 'Best (b:Best)']
     """
-    words = [value_name(key, label, config, study_labels) for label, config in zip(labels, configs, strict=True)]
-    pairs = list(zip(labels, words, strict=True))
-    names = _disambiguate(
-        {(label, word): word for label, word in pairs}, {(label, word): label for label, word in pairs}
-    )
-    return [names[pair] for pair in pairs]
+    names = [value_name(key, label, config, study_labels) for label, config in zip(labels, configs, strict=True)]
+    return _disambiguate(names, labels)
 
 
-def _disambiguate(words: Mapping[Key, str], written: Mapping[Key, str]) -> dict[Key, str]:
-    """Disambiguate equal display names with their spelling in files."""
-    times = Counter(words.values())
-    return {key: word if times[word] == 1 else f"{word} ({written[key]})" for key, word in words.items()}
+def _disambiguate(names: Iterable[str], spellings: Iterable[str]) -> list[str]:
+    """Add its spelling in files to each display name that stands for several."""
+    pairs = list(zip(names, spellings, strict=True))
+    counts = Counter(name for name, _ in set(pairs))
+    return [name if counts[name] == 1 else f"{name} ({spelling})" for name, spelling in pairs]
 
 
 def value_name(key: str, label: str, config: Config, study_labels: Labels = NO_LABELS) -> str:
@@ -255,7 +240,6 @@ def named_value(name: str, label: str) -> str:
     >>> named_value("alpha", "0.1"), named_value("method", "scaffold"), named_value("clients", "10 clients")
     ('alpha 0.1', 'scaffold', '10 clients')
     """
-    needs_name = (
-        label in ("none", "true", "false", "inf") or label[:1] == "[" or re.match(r"-|\d(?!.*[^\W\d_]{2})", label)
-    )
+    is_bare_number = re.match(r"\d(?!.*[^\W\d_]{2})", label)  # no word of two or more letters follows
+    needs_name = is_bare_number or label in ("none", "true", "false", "inf") or label.startswith(("[", "-"))
     return f"{name} {label}" if needs_name else label

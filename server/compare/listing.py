@@ -52,7 +52,9 @@ def _sort_runs(paths: Sequence[Path], by: str) -> tuple[list[Path], str]:
     def rank(path: Path) -> float:
         """Return a sort key, which is lower for better runs and infinite without the metric."""
         value = finite(metrics.get(path, {}).get(by))
-        return inf if value is None else value if direction_of(by, runs[path].directions) else -value
+        if value is None:
+            return inf
+        return value if direction_of(by, runs[path].directions) else -value
 
     return sorted(paths, key=rank), by
 

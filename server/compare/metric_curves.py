@@ -36,11 +36,11 @@ class MetricCurve:
 def curve_of(runs: Sequence[Run], metric: str) -> MetricCurve | None:
     """Build the curve of runs with equal settings, or None. Running ones are left out once one has ended."""
     included = [run for run in runs if run.is_usable] or [run for run in runs if run.state in ("running", "killed")]
-    points = [dict(run.points.get(metric, [])) for run in included]
-    rounds = [at for at in (points[0] if points else {}) if all(at in each for each in points)]
+    curves = [dict(run.points.get(metric, [])) for run in included]
+    rounds = [at for at in curves[0] if all(at in curve for curve in curves)] if curves else []
     if not rounds:
         return None
-    values = np.array([[each[at] for at in rounds] for each in points], np.float64)
+    values = np.array([[curve[at] for at in rounds] for curve in curves], np.float64)
     heads = heads_in(runs)
     words = ", ".join(named_value(heads[key], name) for key, name in runs[0].names.items())
     known = [cost for cost in included[0].costs.totals if all(cost in run.costs.totals for run in included)]

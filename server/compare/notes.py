@@ -15,6 +15,7 @@ from fedgen.files.keys import get
 from fedgen.server.compare.caveats import describe_mixture, describe_rounds
 from fedgen.server.compare.differences import UNSET
 from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys
+from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import label_of, named_value
 from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS
 from fedgen.server.compare.requested import BOUND
@@ -27,7 +28,6 @@ from fedgen.server.store.stored_run import TO_HONEST
 from fedgen.server.words import clip_text, format_count, join_words, members_of, printable, states_of, upper_first
 
 MAX_REASONS = 5
-
 
 MAX_NAMED_ROWS = 5
 """The maximum number of rows that a sentence names."""
@@ -153,16 +153,20 @@ def rejection_notes(table: RunTable) -> list[str]:
 
 def mixture_notes(table: RunTable) -> list[str]:
     """Name the rows that average runs of different data or code, and what differs in that code."""
-    rows_by_mixture: dict[str, list[Row]] = {}
-    for row in table.rows:
-        usable = [run for run in row.runs if run.is_usable]
-        if mixture := describe_mixture(usable):
-            names = {name for run in usable for name in usable[0].code.changes_to(run.code).changed}
-            details = clip_text(join_words(sorted(names)))
-            if not details and any(run.has_changed_code for run in usable):
-                details = "it changed while a run was in progress"
-            rows_by_mixture.setdefault(f"{mixture} ({details})" if details else mixture, []).append(row)
-    return [f"In {_name_rows(table, rows)} the runs had {mixture}." for mixture, rows in rows_by_mixture.items()]
+    rows_by_mixture = group_by(table.rows, _mixture_with_details)
+    return [f"In {_name_rows(table, rows)} the runs had {text}." for text, rows in rows_by_mixture.items() if text]
+
+
+def _mixture_with_details(row: Row) -> str:
+    usable = [run for run in row.runs if run.is_usable]
+    mixture = describe_mixture(usable)
+    if not mixture:
+        return ""
+    changed_names = {name for run in usable for name in usable[0].code.changes_to(run.code).changed}
+    details = clip_text(join_words(sorted(changed_names)))
+    if not details and any(run.has_changed_code for run in usable):
+        details = "it changed while a run was in progress"
+    return f"{mixture} ({details})" if details else mixture
 
 
 def early_stop_notes(table: RunTable) -> list[str]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from os.path import relpath
 from pathlib import Path
 from urllib.parse import quote
 
@@ -13,6 +13,7 @@ from fedgen.errors import SettingError
 from fedgen.files.atomic import write_text, writing
 from fedgen.server.compare.figures import figures
 from fedgen.server.compare.formats import FORMATS, cells, heads, runs_as_csv
+from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import common_settings
 from fedgen.server.compare.notes import describe_run_counts, left_out, legend_of, reason_of, table_notes
 from fedgen.server.compare.paper_table import as_paper_table
@@ -23,7 +24,7 @@ from fedgen.server.compare.table import RunTable, all_runs, table_of
 from fedgen.server.drawing.chart import Chart, as_pdf
 from fedgen.server.drawing.page import page
 from fedgen.server.early_stopping import deciding
-from fedgen.server.store.file_names import REPORT, STRESS
+from fedgen.server.store.file_names import FIGURES, REPORT, STRESS
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.words import human_metric, metric_label
 from fedgen.version import __version__
@@ -51,7 +52,7 @@ def write_comparison(
     shown = shown or table
     drawn = figures(table, axes, sides)
     with writing(folder):
-        (folder / "figures").mkdir(parents=True, exist_ok=True)
+        (folder / FIGURES).mkdir(parents=True, exist_ok=True)
     kept = _files_of_stress(folder)
     for suffix, write in FORMATS.items():
         if f"table{suffix}" not in kept:
@@ -59,21 +60,23 @@ def write_comparison(
     if PAPER_TABLE not in kept:
         write_text(folder / PAPER_TABLE, as_paper_table(table, axes, sides))
     write_text(folder / EVERY_RUN, runs_as_csv(table))
-    for old in (folder / "figures").iterdir():
-        if (
-            FIGURE_FILE.fullmatch(old.name)
-            and old.stem not in {figure.name for figure in drawn}
-            and not old.name.startswith(kept)
-        ):
-            with writing(old):
-                old.unlink()  # it is from fewer runs or other metrics
-    for figure in (each for each in drawn if not each.name.startswith(kept)):
-        write_text(folder / "figures" / f"{figure.name}.svg", figure.standalone)
-        if canvas := figure.on_paper or figure.canvas:
-            with writing(folder / "figures" / f"{figure.name}.pdf"):
-                (folder / "figures" / f"{figure.name}.pdf").write_bytes(as_pdf(canvas))
+    _replace_figures(folder / FIGURES, drawn, kept)
     write_text(folder / PAGE, render(folder, title, shown, drawn))
     return folder / PAGE
+
+
+def _replace_figures(folder: Path, drawn: Sequence[Chart], kept_prefixes: tuple[str, ...]) -> None:
+    names = {figure.name for figure in drawn}
+    for old in folder.iterdir():
+        if FIGURE_FILE.fullmatch(old.name) and old.stem not in names and not old.name.startswith(kept_prefixes):
+            with writing(old):
+                old.unlink()  # it is from fewer runs or other metrics
+    for figure in drawn:
+        if not figure.name.startswith(kept_prefixes):
+            write_text(folder / f"{figure.name}.svg", figure.standalone)
+            if canvas := figure.on_paper or figure.canvas:
+                with writing(folder / f"{figure.name}.pdf"):
+                    (folder / f"{figure.name}.pdf").write_bytes(as_pdf(canvas))
 
 
 def _files_of_stress(folder: Path) -> tuple[str, ...]:
@@ -126,7 +129,7 @@ def render(folder: Path, title: str, table: RunTable, drawn: Sequence[Chart]) ->
         legend=legend_of(table),
         metrics=[metric_label(metric) for metric in table.metrics],
         runs=[
-            (_relative_path(run.folder, folder), _report(run, folder), run.state, _numbers(run, table))
+            (relpath(run.folder, folder), _report(run, folder), run.state, _numbers(run, table))
             for run in (*runs, *table.earlier)
         ],
         unfinished=_list_unfinished(runs, folder),
@@ -137,14 +140,12 @@ def render(folder: Path, title: str, table: RunTable, drawn: Sequence[Chart]) ->
 
 def _list_unfinished(runs: Sequence[Run], folder: Path) -> list[tuple[str, str, str]]:
     """Return (runs, state, reason) for the runs that did not complete, grouped by state and reason."""
-    alike: dict[tuple[str, str], list[str]] = {}
-    for run in runs:
-        if run.state != "completed":
-            alike.setdefault((run.state, reason_of(run)), []).append(_relative_path(run.folder, folder))
-    return [
-        (names[0] if len(names) == 1 else f"{len(names)} runs, such as {names[0]}", *reason)
-        for reason, names in alike.items()
-    ]
+    unfinished = [run for run in runs if run.state != "completed"]
+    entries = []
+    for (state, reason), alike in group_by(unfinished, lambda run: (run.state, reason_of(run))).items():
+        example = relpath(alike[0].folder, folder)
+        entries.append((example if len(alike) == 1 else f"{len(alike)} runs, such as {example}", state, reason))
+    return entries
 
 
 def _lines(table: RunTable) -> tuple[list[str], int, list[list[str]]]:
@@ -155,18 +156,13 @@ def _lines(table: RunTable) -> tuple[list[str], int, list[list[str]]]:
 def _table_of_all(table: RunTable, runs: Sequence[Run]) -> RunTable:
     """Tabulate these runs with the metric of the selection, if any, and those of the table."""
     known = {name for run in runs for name in run.metrics}
-    metrics = dict.fromkeys(
-        [*([table.choice.on, deciding(table.choice.on, known)] if table.choice else []), *table.metrics]
-    )
+    of_selection = [table.choice.on, deciding(table.choice.on, known)] if table.choice else []
+    metrics = dict.fromkeys([*of_selection, *table.metrics])
     return table_of(runs, [name for name in metrics if name in known], table.spread, table.at)
 
 
-def _relative_path(path: Path, folder: Path) -> str:
-    return os.path.relpath(path, folder)
-
-
 def _report(run: Run, folder: Path) -> str:
-    return quote(_relative_path(run.folder / REPORT, folder)) if (run.folder / REPORT).is_file() else ""
+    return quote(relpath(run.folder / REPORT, folder)) if (run.folder / REPORT).is_file() else ""
 
 
 def _numbers(run: Run, table: RunTable) -> list[str]:

@@ -18,6 +18,7 @@ from fedgen.evaluation.units import Units
 from fedgen.files.keys import get, put
 from fedgen.old_names import with_old_names
 from fedgen.server.compare.differences import SEED, UNSET, as_hashable, differing, hide_automatic
+from fedgen.server.compare.grouping import ranks_by_appearance
 from fedgen.server.compare.labels import (
     NO_LABELS,
     Labels,
@@ -202,11 +203,11 @@ def with_settings(runs: Sequence[Run], also: Collection[str] = ()) -> list[Run]:
     columns = merge_labels(columns, configs, also)
     columns.pop(SEED, None)
     labels = {key: format_distinctly(values) for key, values in columns.items()}
-    labelled = [replace(run, settings=_row(columns, i), labels=_row(labels, i)) for i, run in enumerate(runs)]
+    runs = [replace(run, settings=values_at(columns, i), labels=values_at(labels, i)) for i, run in enumerate(runs)]
     sort_keys = sorted(columns, key=lambda key: key in also)  # those of `also` decide last
     ranks = {key: _ranks(columns[key]) for key in sort_keys}
-    order = sorted(range(len(runs)), key=lambda i: (*_row(ranks, i).values(), runs[i].seed))
-    return with_names([labelled[i] for i in order])
+    order = sorted(range(len(runs)), key=lambda i: (*values_at(ranks, i).values(), runs[i].seed))
+    return with_names([runs[i] for i in order])
 
 
 def with_names(runs: Sequence[Run]) -> list[Run]:
@@ -215,19 +216,20 @@ def with_names(runs: Sequence[Run]) -> list[Run]:
     study_labels = labels_in(runs)
     keys = runs[0].labels if runs else {}
     names = {key: names_in(key, [run.labels[key] for run in runs], configs, study_labels) for key in keys}
-    return [replace(run, names=_row(names, i)) for i, run in enumerate(runs)]
+    return [replace(run, names=values_at(names, i)) for i, run in enumerate(runs)]
 
 
-def _row(columns: Mapping[str, Sequence[Any]], position: int) -> dict[str, Any]:
-    return {key: values[position] for key, values in columns.items()}
+def values_at(columns: Mapping[str, Sequence[Any]], index: int) -> dict[str, Any]:
+    """Return one run's value in each column."""
+    return {key: values[index] for key, values in columns.items()}
 
 
 def _ranks(values: Sequence[object]) -> list[float]:
     """Return a sort key for each value: the number itself, or else the position of its first appearance."""
     if all(finite(value) is not None or value in (None, UNSET) for value in values):
         return [-inf if number is None else number for number in map(finite, values)]
-    keys = [as_hashable(value) for value in values]
-    return [keys.index(key) for key in keys]
+    ranks = ranks_by_appearance(map(as_hashable, values))
+    return [ranks[as_hashable(value)] for value in values]
 
 
 def names_of(runs: Sequence[Run]) -> dict[str, str]:

@@ -1,22 +1,26 @@
-"""The axes of figures: which settings vary together, and where each row of a table lies on them."""
+"""The axes of figures: which settings vary together, and where each row of a table lies on them.
+
+An *axis* is a tuple of keys, such as ("byzantine.clients", "aggregation.f"), and a row's *position* on it has the row's
+values, such as (2, 2). A *scale* is an axis with a text for each position. The *sides* are the axes that the user has
+requested for the rows and columns of heat maps.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from fedgen.server.compare.differences import as_hashable, is_within
-from fedgen.server.compare.labels import LABEL, named_value
-from fedgen.server.compare.labels import value_name as in_words
+from fedgen.server.compare.grouping import group_by, ranks_by_appearance
+from fedgen.server.compare.labels import LABEL, named_value, value_name
+from fedgen.server.compare.table import Row, RunTable
 from fedgen.settings.display_names import DECIDING, METHOD, PARTS
-
-if TYPE_CHECKING:
-    from fedgen.server.compare.table import Row, RunTable
 
 Axis = tuple[str, ...]
 """Keys whose values vary together."""
+
+Position = tuple[Hashable, ...]
 
 MAX_TEXT_LENGTH = 44
 """The maximum length of a text in a figure."""
@@ -64,14 +68,14 @@ class Scale:
 
     name: str
     keys: Axis
-    words: Mapping[tuple[Hashable, ...], str]
-    in_files: Mapping[tuple[Hashable, ...], str]
-    uncut_words: Mapping[tuple[Hashable, ...], str]
+    words: Mapping[Position, str]
+    in_files: Mapping[Position, str]
+    uncut_words: Mapping[Position, str]
 
     @property
     def compared(self) -> bool:
         """Whether the values of this axis compete with each other, rather than being conditions."""
-        return any(is_within(key, one) for key in self.keys for one in COMPARED)
+        return any(is_within(key, *COMPARED) for key in self.keys)
 
     @property
     def heading(self) -> str:
@@ -90,6 +94,41 @@ class Scale:
         return named_value(self.name, self.of(row))
 
 
+def leading_scales(table: RunTable, metric: str, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> list[Scale]:
+    """Return the scales, with those for rows and columns first.
+
+    Unless they were requested, these are the scales with the most values among those that affect the metric.
+    """
+    all_scales = scales(table, axes, sides)
+    requested = [_scale_of_side(all_scales, sides.rows), _scale_of_side(all_scales, sides.columns)]
+    free = [scale for scale in all_scales if scale not in requested]
+
+    def importance(scale: Scale) -> int:
+        return len(scale.words) if _affects_metric(table, metric, all_scales, scale) else 0
+
+    best = sorted(free, key=importance, reverse=True)[: requested.count(None)]
+    substitutes = (scale for scale in free if scale in best)  # in the order of the table
+    first = [scale or next(substitutes, None) for scale in requested]
+    return [*filter(None, first), *(scale for scale in free if scale not in best)]
+
+
+def _scale_of_side(all_scales: Sequence[Scale], side: Axis) -> Scale | None:
+    return next((scale for scale in all_scales if any(_overlaps(key, side) for key in scale.keys)), None)
+
+
+def _affects_metric(table: RunTable, metric: str, all_scales: Sequence[Scale], scale: Scale) -> bool:
+    """Return whether rows that differ only on this scale differ in the metric by more than `NEGLIGIBLE_CHANGE`."""
+
+    def range_of(rows: Sequence[Row]) -> float:
+        means = [row.estimates[metric].mean for row in rows]
+        return max(means) - min(means)
+
+    other_keys = [key for other in all_scales if other != scale for key in other.keys]
+    rows = [row for row in table.rows if metric in row.estimates]
+    groups = group_by(rows, lambda row: _position(row, other_keys)).values()
+    return bool(rows) and max(map(range_of, groups)) > NEGLIGIBLE_CHANGE * range_of(rows)
+
+
 def scales(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> list[Scale]:
     """Return the axes on which the rows differ: first the requested ones, then one for each remaining setting.
 
@@ -97,157 +136,118 @@ def scales(table: RunTable, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> li
     position, and all settings that always change with it. A setting is not an axis if it follows from the
     others, because validation has selected it or because the requested rows and columns identify every row.
     """
-    over = table.choice.over if table.choice else ()
-    remaining = [key for key in table.names if not any(is_within(key, one) for one in over)]
+    tuned = table.choice.over if table.choice else ()
+    remaining = [key for key in table.names if not is_within(key, *tuned)]
     if not _identify_rows(table, remaining):
         remaining = list(table.names)
-    varying = []
-    table_sides = [*filter(None, (sides.rows, sides.columns))]
-    on_sides = [key for key in remaining if _overlaps((key,), (*sides.rows, *sides.columns))]
-    sides_suffice = len(table_sides) == 2 and _identify_rows(table, on_sides)
-    for axis in table_sides if sides_suffice else [*table_sides, *axes, *((key,) for key in table.names)]:
-        inner = [key for one in axis for key in remaining if _overlaps((key,), (one,))]
-        covarying = [
-            key for key in remaining if key not in inner and any(_vary_together(table, key, one) for one in inner)
-        ]
-        # add the settings that rename the method, unless the other side has them
-        if axis in table_sides and METHOD in axis:
-            others = [key for side in table_sides if side != axis for key in side]
-            taken = (*inner, *covarying, *others)
-            covarying += [
-                key for key in remaining if _overlaps((key,), METHOD_SETTINGS) and not _overlaps((key,), taken)
-            ]
-        keys = (
-            (*inner, *covarying)
-            if axis in table_sides
-            else tuple(key for key in remaining if key in (*inner, *covarying))
-        )
+    requested = [side for side in (sides.rows, sides.columns) if side]
+    on_sides = [key for key in remaining if _overlaps(key, (*sides.rows, *sides.columns))]
+    sides_suffice = len(requested) == 2 and _identify_rows(table, on_sides)
+    other_axes = [] if sides_suffice else [*axes, *((key,) for key in table.names)]
+    found = []
+    for axis in (*requested, *other_axes):
+        own = [key for setting in axis for key in remaining if _overlaps(key, [setting])]
+        keys = own + [key for key in remaining if key not in own and _varies_with(table, key, own)]
+        if axis in requested and METHOD in axis:  # add the settings that rename it, unless the other side has them
+            taken = keys + [key for side in requested if side != axis for key in side]
+            keys += [key for key in remaining if _overlaps(key, METHOD_SETTINGS) and not _overlaps(key, taken)]
+        if axis not in requested:
+            keys = [key for key in remaining if key in keys]  # in the order of the table
         remaining = [key for key in remaining if key not in keys]
-        if len({_position(row, keys) for row in table.rows}) > 1:
-            named = _naming_keys(table, axis, inner) if axis in table_sides else keys[:1]
-            name = ", ".join(_shorten(table.heads[key]) for key in named)
-            labels = _position_labels(table, keys, named)
-            words = _distinct_in_order({place: _shorten(label) for place, label in labels.items()})
-            varying.append(Scale(name, keys, words, _in_files(table, keys, named), _distinct_in_order(labels)))
-    return varying
+        if _count_positions(table, keys) > 1:
+            title_keys = _title_keys(table, axis, own) if axis in requested else keys[:1]
+            found.append(_build_scale(table, tuple(keys), title_keys))
+    return found
 
 
-def _identify_rows(table: RunTable, keys: Sequence[str]) -> bool:
-    """Return whether no two rows agree in all of these settings."""
-    return len({_position(row, tuple(keys)) for row in table.rows}) == len(table.rows)
-
-
-def _naming_keys(table: RunTable, side: Axis, keys: Sequence[str]) -> list[str]:
+def _title_keys(table: RunTable, side: Axis, keys: Sequence[str]) -> list[str]:
     """Leave out the parameters of a requested component that always change with an earlier one."""
-    named: list[str] = []
+    title_keys: list[str] = []
     for setting in side:
-        own = [key for key in keys if _overlaps((key,), (setting,)) and key not in named]
-        named += [key for at, key in enumerate(own) if not any(_vary_together(table, key, one) for one in own[:at])]
-    return named
+        own = [key for key in keys if _overlaps(key, [setting]) and key not in title_keys]
+        title_keys += [key for index, key in enumerate(own) if not _varies_with(table, key, own[:index])]
+    return title_keys
 
 
-def _in_files(table: RunTable, keys: Axis, named: Sequence[str]) -> dict[tuple[Hashable, ...], str]:
-    """Return the text for file names of each position on an axis."""
-    columns = list(table.names)
-    names = {}
+def _build_scale(table: RunTable, keys: Axis, title_keys: Sequence[str]) -> Scale:
+    title = ", ".join(_shorten(table.heads[key]) for key in title_keys)
+    title_in_files = ", ".join(table.names[key] for key in title_keys)
+    brief, full, in_files = {}, {}, {}
     for row in table.rows:
-        labels = dict.fromkeys(row.labels[columns.index(key)] for key in keys)
-        words = " + ".join(label for label in labels if label not in NOTHING) or "none"
-        names[_position(row, keys)] = f"{', '.join(table.names[key] for key in named)} {words}"
-    return names
+        position = _position(row, keys)
+        brief[position], full[position] = _describe_position(table, row, keys, title_keys)
+        in_files[position] = f"{title_in_files} {_join_used(row.runs[0].labels[key] for key in keys) or 'none'}"
+    counts = Counter(brief.values())
+    texts = {position: text if counts[text] == 1 else full[position] for position, text in brief.items()}
+    shortened = {position: _shorten(text) for position, text in texts.items()}
+    return Scale(title, keys, _distinct_in_order(shortened), in_files, _distinct_in_order(texts))
 
 
-def _vary_together(table: RunTable, one: str, other: str) -> bool:
-    """Return whether the values of two settings correspond one to one."""
-    pairs = {(_position(row, (one,)), _position(row, (other,))) for row in table.rows}
-    return len(pairs) == len({first for first, _ in pairs}) == len({second for _, second in pairs})
+def _describe_position(table: RunTable, row: Row, keys: Axis, title_keys: Sequence[str]) -> tuple[str, str]:
+    """Return a brief text, without equal, unused and implied values, and a full one in case that is ambiguous."""
+    run = row.runs[0]
+    names = {key: run.names[key] for key in keys}
+    implied: list[str] = []
+    if METHOD in keys:
+        implied += DECIDING  # by the name of the method
+        if any(_overlaps(key, DECIDING) for key in table.names if key not in keys):
+            names[METHOD] = value_name(METHOD, run.labels[METHOD], NEUTRAL_CONFIG, run.study_labels)
+        if names[METHOD] == FEDAVG and names.get(WRAPPERS, "").startswith(PUBLISHED):
+            implied.append(METHOD)
+    with_headings = {key: named_value(_shorten(table.heads[key]), name) for key, name in names.items()}
+    if len(title_keys) > 1:
+        brief = ", ".join(with_headings[key] for key in title_keys)
+    else:
+        brief = _join_used(names[key] for key in keys if not _overlaps(key, implied)) or names[keys[0]]
+    return brief, ", ".join(with_headings.values())
 
 
-def leading(table: RunTable, metric: str, axes: Sequence[Axis], sides: Sides = NO_SIDES) -> list[Scale]:
-    """Return the scales, with those for rows and columns first.
-
-    Unless they were requested, these are the scales with the most values among those that affect the metric.
-    """
-    all_scales = scales(table, axes, sides)
-    of_sides = [
-        next((one for one in all_scales if _overlaps(one.keys, side)), None) for side in (sides.rows, sides.columns)
-    ]
-    free = [scale for scale in all_scales if scale not in of_sides]
-    weights = {scale.keys: len(scale.words) * _affects_metric(table, metric, all_scales, scale) for scale in free}
-    best = sorted(free, key=lambda scale: weights[scale.keys], reverse=True)[: of_sides.count(None)]
-    spare = iter([scale for scale in free if scale in best])
-    first = [side or next(spare, None) for side in of_sides]
-    return [*filter(None, first), *(scale for scale in free if scale not in best)]
+def _join_used(texts: Iterable[str]) -> str:
+    return " + ".join(text for text in dict.fromkeys(texts) if text not in NOTHING)
 
 
-def _overlaps(keys: Axis, side: Axis) -> bool:
-    """Return whether any of the keys is a setting of `side`, a parameter of one, or a component that has one."""
-    return any(is_within(key, one) or is_within(one, key) for key in keys for one in side)
+def _distinct_in_order(texts: Mapping[Position, str]) -> dict[Position, str]:
+    """Sort the positions by the first appearance of their values, and number the texts that are equal."""
+    counts = Counter(texts.values())
+    numbered = {}
+    for number, (position, text) in enumerate(texts.items(), 1):
+        numbered[position] = text if counts[text] == 1 else f"{text} ({number})"
+    ranks_by_key = [ranks_by_appearance(values) for values in zip(*texts, strict=True)]
 
+    def sort_key(position: Position) -> list[int]:
+        return [ranks[value] for ranks, value in zip(ranks_by_key, position, strict=True)]
 
-def _affects_metric(table: RunTable, metric: str, every: Sequence[Scale], scale: Scale) -> bool:
-    """Return whether rows that differ only on this scale differ in the metric by more than `NEGLIGIBLE_CHANGE`."""
-    others = tuple(key for other in every if other != scale for key in other.keys)
-    groups: dict[Hashable, list[float]] = {}
-    for row in table.rows:
-        if found := row.estimates.get(metric):
-            groups.setdefault(_position(row, others), []).append(found.mean)
-    means = [mean for group in groups.values() for mean in group]
-    return any(max(group) - min(group) > NEGLIGIBLE_CHANGE * (max(means) - min(means)) for group in groups.values())
+    return {position: numbered[position] for position in sorted(texts, key=sort_key)}
 
 
 def sort_rows(rows: Sequence[Row], axes: Sequence[Scale]) -> list[Row]:
     """Sort rows by the first axis, then by the next, in the order of each axis's values."""
-    ranks = [{place: number for number, place in enumerate(axis.words)} for axis in axes]
-    return sorted(
-        rows, key=lambda row: [rank[_position(row, axis.keys)] for rank, axis in zip(ranks, axes, strict=True)]
-    )
+    ranks = {axis.keys: ranks_by_appearance(axis.words) for axis in axes}
+    return sorted(rows, key=lambda row: [ranks[keys][_position(row, keys)] for keys in ranks])
 
 
-def _position(row: Row, keys: Axis) -> tuple[Hashable, ...]:
+def _position(row: Row, keys: Sequence[str]) -> Position:
     return tuple(as_hashable(row.settings[key]) for key in keys)
 
 
-def _position_labels(table: RunTable, keys: Axis, named: Sequence[str]) -> dict[tuple[Hashable, ...], str]:
-    """Label each position, leaving out equal and empty values while labels stay distinct. `named` are in the title."""
-    columns = list(table.names)
-    short: dict[tuple[Hashable, ...], str] = {}
-    full: dict[tuple[Hashable, ...], str] = {}
-    for row in table.rows:
-        names = dict(zip(columns, row.names, strict=True))
-        other_keys = tuple(key for key in columns if key not in keys)
-        if METHOD in keys and _overlaps(other_keys, DECIDING):
-            names[METHOD] = in_words(
-                METHOD, row.labels[columns.index(METHOD)], NEUTRAL_CONFIG, row.runs[0].study_labels
-            )
-        labels = [names[key] for key in keys]
-        place = _position(row, keys)
-        implied = DECIDING if METHOD in keys else ()  # the name of the method implies these
-        if WRAPPERS in keys and names.get(METHOD) == FEDAVG and names[WRAPPERS].startswith(PUBLISHED):
-            implied = (*implied, METHOD)
-        informative = [label for key, label in zip(keys, labels, strict=True) if not _overlaps((key,), implied)]
-        short[place] = " + ".join(dict.fromkeys(label for label in informative if label not in NOTHING)) or labels[0]
-        words = {key: named_value(_shorten(table.heads[key]), label) for key, label in zip(keys, labels, strict=True)}
-        full[place] = ", ".join(words.values())
-        if len(named) > 1:
-            short[place] = ", ".join(words[key] for key in named)
-    counts = Counter(short.values())
-    return {place: word if counts[word] == 1 else full[place] for place, word in short.items()}
+def _count_positions(table: RunTable, keys: Sequence[str]) -> int:
+    return len({_position(row, keys) for row in table.rows})
 
 
-def _distinct_in_order(labels: Mapping[tuple[Hashable, ...], str]) -> dict[tuple[Hashable, ...], str]:
-    """Sort the positions by the first appearance of their values, and number the labels that are equal."""
-    counts = Counter(labels.values())
-    numbers = {place: number for number, place in enumerate(labels, 1)}
-    ranks = [
-        {value: number for number, value in enumerate(dict.fromkeys(values))} for values in zip(*labels, strict=True)
-    ]
-    return {
-        place: word if counts[word] == 1 else f"{word} ({numbers[place]})"
-        for place, word in sorted(
-            labels.items(), key=lambda found: [rank[at] for rank, at in zip(ranks, found[0], strict=True)]
-        )
-    }
+def _identify_rows(table: RunTable, keys: Sequence[str]) -> bool:
+    """Return whether no two rows agree in all of these settings."""
+    return _count_positions(table, keys) == len(table.rows)
+
+
+def _varies_with(table: RunTable, key: str, others: Sequence[str]) -> bool:
+    """Return whether the values of a setting correspond one to one to those of any of the `others`."""
+    count = _count_positions(table, [key])
+    return any(count == _count_positions(table, [other]) == _count_positions(table, [key, other]) for other in others)
+
+
+def _overlaps(key: str, settings: Sequence[str]) -> bool:
+    """Return whether a key is one of the settings, a parameter of one, or a component that has one."""
+    return any(is_within(key, setting) or is_within(setting, key) for setting in settings)
 
 
 def _shorten(word: str) -> str:

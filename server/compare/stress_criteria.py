@@ -1,4 +1,8 @@
-"""The scores of a stress test, and the criteria by which a rule stops an attack."""
+"""The scores of a stress test, and the criteria by which a rule stops an attack.
+
+A score is *degraded* if its metric is worse than that of the honest-only baseline beyond a tolerance, such as 84 %
+against 90 %, and *backdoored* if the attack's success rate exceeds that on a clean model beyond one. Both are *harm*.
+"""
 
 from __future__ import annotations
 
@@ -108,10 +112,10 @@ class Criteria:
         if rate is None:
             return ""
         if self.is_backdoored(attacked):
-            explained = self.is_backdoored(clean) and rate <= (clean.backdoor_rate or 0.0) + TOLERATED_BACKDOOR
-            rates = clean.backdoor_rates if explained and not attacked.clean_rates else ()
+            is_as_without_attack = self.is_backdoored(clean) and rate <= (clean.backdoor_rate or 0) + TOLERATED_BACKDOOR
+            rates = clean.backdoor_rates if is_as_without_attack and not attacked.clean_rates else ()
         else:
-            rates = self._clean_rates(attacked) if max(rate, self._clean_rate(attacked)) >= SATURATED else ()
+            rates = self.clean_rates(attacked) if max(rate, self._clean_rate(attacked)) >= SATURATED else ()
         whose = "flip's" if attacked.is_flip else "trigger's"
         return f"the {whose} success is {format_percent(rates)} even without an attack" if rates else ""
 
@@ -130,12 +134,12 @@ class Criteria:
     def _excess(self, score: Score) -> float:
         return (score.backdoor_rate or 0.0) - self._clean_rate(score)
 
-    def _clean_rates(self, score: Score) -> tuple[float, ...]:
+    def clean_rates(self, score: Score) -> tuple[float, ...]:
         """Return the success rates that the attack of this score has without attackers."""
         return score.clean_rates or self.baselines[ATTACK_FREE].backdoor_rates
 
     def _clean_rate(self, score: Score) -> float:
-        return fmean(self._clean_rates(score) or [0.0])
+        return fmean(self.clean_rates(score) or [0.0])
 
     def is_degraded(self, score: Score) -> bool:
         return self.loss(score) > (TOLERATED_POINTS if is_share(self.metric) else TOLERATED_RATIO)

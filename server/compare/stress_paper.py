@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Mapping, Sequence
-from math import ceil
 from pathlib import Path
 
 from fedgen.evaluation.metric_names import ATTACK_PREFIXES, SUCCESS_METRICS, MetricName, Split
 from fedgen.files.atomic import write_text, writing
 from fedgen.server.compare.caveats import Footnotes
-from fedgen.server.compare.figures import MAX_LINES, curve_lines
-from fedgen.server.compare.formats import latex
+from fedgen.server.compare.figures import curve_lines, lines_per_figure
+from fedgen.server.compare.latex import (
+    LETTER,
+    column_width,
+    latex,
+    latex_row,
+    multicolumn,
+    note_rows,
+    superscript,
+    table_float,
+)
 from fedgen.server.compare.metric_curves import curve_of
 from fedgen.server.compare.page import PAPER_TABLE
-from fedgen.server.compare.paper_table import COLUMN, GAP, LETTER, footnote_lines, superscript
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import NO_ATTACK
 from fedgen.server.compare.stress_result import Cell, Matrix, StressResult
 from fedgen.server.compare.table import SPREADS
-from fedgen.server.drawing.chart import PAGE_POINTS, Chart, as_pdf
+from fedgen.server.drawing.chart import COLUMN_POINTS, PAGE_POINTS, Chart, as_pdf
 from fedgen.server.drawing.panels import Panels, curve_panels
 from fedgen.server.store.file_names import FIGURES
 from fedgen.server.words import is_share, leading_metric, metric_label, printable
@@ -48,22 +54,23 @@ def _rates_of_any_task(runs: Sequence[Run]) -> list[str]:
 def write_for_paper(result: StressResult, runs: Runs) -> None:
     """Write the LaTeX tables and the figures, in place of the study's, which do not separate rules from attacks."""
     matrix = result.matrix
-    write_text(result.folder / "table.tex", _lines(_tabular(matrix, _notes_below(result))))
+    notes = [*_sentences(result), *_footnotes(matrix).sentences()]
+    write_text(result.folder / "table.tex", _file_text(_tabular(matrix, notes)))
     comments = [f"% Warning: {printable(warning)}" for warning in result.warnings]
-    write_text(result.folder / PAPER_TABLE, _lines([*comments, *_float(result)]))
+    write_text(result.folder / PAPER_TABLE, _file_text([*comments, *_float(result)]))
     split = MetricName.of(result.metric).split
     attacks = [*result.attacks, NO_ATTACK]
-    targeted = [name for name in result.attacks if any(of[name].backdoor_rates for of in result.scores.values())]
-    successes = {
-        name: success_metric([run for rule in matrix.columns for run in runs[rule, name]], split) for name in targeted
-    }
+    successes = {}
+    for attack in result.attacks:
+        if any(scores[attack].backdoor_rates for scores in result.scores.values()):
+            successes[attack] = success_metric([run for rule in matrix.columns for run in runs[rule, attack]], split)
     folder = result.folder / FIGURES
     figure = _figure(metric_label(result.metric), dict.fromkeys(attacks, result.metric), matrix.columns, runs)
     _write_figure(folder, result.metric, figure)
     _write_figure(folder, "success", _figure("success of the attack (%)", successes, matrix.columns, runs))
 
 
-def _lines(lines: Sequence[str]) -> str:
+def _file_text(lines: Sequence[str]) -> str:
     return "\n".join([r"% Needs \usepackage{booktabs,graphicx}.", *lines, ""])
 
 
@@ -71,18 +78,40 @@ def _float(result: StressResult) -> list[str]:
     """Return a `table`, or a `table*` if it is wider than a column, with the conditions and notes as its caption."""
     matrix = result.matrix
     width = _width(matrix)
-    environment = "table*" if width > COLUMN else "table"
-    tabular = _tabular(matrix)
+    body = _tabular(matrix)
+    if width > PAGE_POINTS:
+        body = [r"\resizebox{\linewidth}{!}{%", *body, "}"]
+    caption = latex(" ".join(_sentences(result)))
+    return table_float(body, caption, "stress", _footnotes(matrix).sentences(), is_wide=width > COLUMN_POINTS)
+
+
+def _tabular(matrix: Matrix, notes: Sequence[str] = ()) -> list[str]:
+    span = len(matrix.heads)  # of each rule
+    cell_count = span * len(matrix.columns)
+    rules = [multicolumn(span, "c" if span > 1 else "r", latex(rule)) for rule in matrix.columns]
+    footnotes = _footnotes(matrix)
+    worst, *others = [latex_row([latex(name), *(_cell(cell, footnotes) for cell in row)]) for name, row in matrix.rows]
     return [
-        rf"\begin{{{environment}}}[t]",
-        r"\centering",
-        rf"\caption{{{latex(' '.join(_sentences(result)))}}}",
-        r"\label{tab:stress}",
-        r"\smallskip",
-        *([r"\resizebox{\linewidth}{!}{%", *tabular, "}"] if width > PAGE_POINTS else tabular),
-        *footnote_lines(_footnotes(matrix).sentences()),
-        rf"\end{{{environment}}}",
+        rf"\begin{{tabular}}{{l{'r' * cell_count}}}",
+        r"\toprule",
+        latex_row(["", *rules]),
+        " ".join(rf"\cmidrule(lr){{{first}-{first + span - 1}}}" for first in range(2, cell_count + 2, span)),
+        latex_row(["attack", *map(latex, matrix.heads * len(matrix.columns))]),
+        r"\midrule",
+        worst,
+        r"\midrule",
+        *others,
+        r"\bottomrule",
+        *note_rows(notes, cell_count + 1, letters=int(_width(matrix) / LETTER)),
+        r"\end{tabular}",
     ]
+
+
+def _width(matrix: Matrix) -> float:
+    """Estimate the width of the table in points."""
+    cell_width = column_width([*matrix.heads, *(cell.text for _, cells in matrix.rows for cell in cells)])
+    rule_widths = [max(len(matrix.heads) * cell_width, column_width([rule])) for rule in matrix.columns]
+    return column_width(name for name, _ in matrix.rows) + sum(rule_widths)
 
 
 def _sentences(result: StressResult) -> list[str]:
@@ -95,54 +124,15 @@ def _footnotes(matrix: Matrix) -> Footnotes:
     return Footnotes([cell.caveats for _, cells in matrix.rows for cell in cells if cell.text])
 
 
-def _notes_below(result: StressResult) -> list[str]:
-    letters = max(60, int(_width(result.matrix) / LETTER))
-    sentences = [*_sentences(result), *_footnotes(result.matrix).sentences()]
-    return [line for sentence in sentences for line in textwrap.wrap(sentence, letters)]
-
-
-def _tabular(matrix: Matrix, below: Sequence[str] = ()) -> list[str]:
-    span, numbers = len(matrix.heads), len(matrix.heads) * len(matrix.columns)
-    rules = [rf"\multicolumn{{{span}}}{{{'c' if span > 1 else 'r'}}}{{{latex(rule)}}}" for rule in matrix.columns]
-    footnotes = _footnotes(matrix)
-    worst, *others = (_row([latex(name), *(_cell(cell, footnotes) for cell in cells)]) for name, cells in matrix.rows)
-    return [
-        rf"\begin{{tabular}}{{l{'r' * numbers}}}",
-        r"\toprule",
-        _row(["", *rules]),
-        " ".join(rf"\cmidrule(lr){{{first}-{first + span - 1}}}" for first in range(2, numbers + 2, span)),
-        _row(["attack", *map(latex, matrix.heads * len(matrix.columns))]),
-        r"\midrule",
-        worst,
-        r"\midrule",
-        *others,
-        r"\bottomrule",
-        *(_row([rf"\multicolumn{{{numbers + 1}}}{{l}}{{\footnotesize {latex(line)}}}"]) for line in below),
-        r"\end{tabular}",
-    ]
-
-
-def _row(cells: Sequence[str]) -> str:
-    return " & ".join(cells) + r" \\"
-
-
 def _cell(cell: Cell, footnotes: Footnotes) -> str:
     """Format a cell. Its mark takes no width, so that the numbers stay aligned."""
     text = latex(cell.text) + superscript(footnotes.marks(cell.caveats))
     return text + (rf"\rlap{{\,{cell.mark}}}" if cell.mark else "")
 
 
-def _width(matrix: Matrix) -> float:
-    """Estimate the width of the table in points."""
-    span = len(matrix.heads)
-    cell = max(len(text) for text in [*matrix.heads, *(cell.text for _, cells in matrix.rows for cell in cells)])
-    columns = sum(max(span * (GAP + LETTER * cell), GAP + LETTER * len(rule)) for rule in matrix.columns)
-    return GAP + LETTER * max(len(name) for name, _ in matrix.rows) + columns
-
-
 def _figure(label: str, metrics: Mapping[str, str], columns: Sequence[str], runs: Runs) -> Chart:
     """Draw the metric of each attack in a panel, with a line per rule. More rules than colours take further grids."""
-    size = ceil(len(columns) / ceil(len(columns) / MAX_LINES))
+    size = lines_per_figure(len(columns))
     grids: list[Panels] = []
     for first in range(0, len(columns), size):
         panels = {}

@@ -11,6 +11,7 @@ from fedgen.basics.verdict import Verdict, worst_of
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.atomic import write_json, write_text
 from fedgen.server.compare.caveats import ENDED_EARLY
+from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.stress_criteria import (
     ATTACK_FREE,
     HONEST_ONLY,
@@ -108,7 +109,8 @@ class StressResult:
     def attacks(self) -> list[str]:
         """The attacks that were run, without "none", ordered by their largest damage to any rule."""
         names = [name for name in next(iter(self.scores.values())) if name != NO_ATTACK]
-        return sorted(names, key=lambda name: -max(self._criteria.damage(of[name]) for of in self.scores.values()))
+        damage = {name: max(self._criteria.damage(scores[name]) for scores in self.scores.values()) for name in names}
+        return sorted(names, key=lambda name: -damage[name])
 
     @property
     def matrix(self) -> Matrix:
@@ -188,14 +190,13 @@ class StressResult:
         if beyond := [f"{name} ({verdicts[name].reason})" for name in self.not_stopped(rule)]:
             sentences.append(f"{rule} does not stop {join_words(beyond)}.")
         elif stopped and len(stopped) == len(verdicts):
-            sentences.append(
-                f"{rule} stops the {format_count(len(stopped), 'attack')} of this test; others may succeed."
-            )
+            all_attacks = format_count(len(stopped), "attack")
+            sentences.append(f"{rule} stops the {all_attacks} of this test; others may succeed.")
         elif stopped:
             sentences.append(f"{rule} stops {join_words(stopped)}; other attacks may succeed.")
-        for reason in dict.fromkeys(verdict.reason for verdict in verdicts.values() if verdict.untested):
-            names = join_words(name for name, verdict in verdicts.items() if verdict == Verdict("untested", reason))
-            sentences.append(f"{rule} could not be tested against {names}: {reason}.")
+        untested = [name for name, verdict in verdicts.items() if verdict.untested]
+        for reason, names in group_by(untested, lambda name: verdicts[name].reason).items():
+            sentences.append(f"{rule} could not be tested against {join_words(names)}: {reason}.")
         if cost.fails:
             reference = self._criteria.format(self.baselines[HONEST_ONLY].values)
             sentences.append(f"Even without an attack it has {cost.reason}, against {reference} for the honest mean.")
@@ -212,17 +213,21 @@ class StressResult:
             lists = {key: list(value) if isinstance(value, tuple) else value for key, value in asdict(score).items()}
             return {"value": score.value, "backdoor_rate": score.backdoor_rate, **lists}
 
+        def records(scores: Mapping[str, Score]) -> Json:
+            return {name: record(score) for name, score in scores.items()}
+
+        def verdicts(rule: str) -> Json:
+            return {attack: asdict(self.verdict(rule, attack)) for attack in self.scores[rule]}
+
         return {
             **vars(self),
             "folder": str(self.folder),
             "weaknesses": [*self.weaknesses],
             "warnings": [*self.warnings],
-            "baselines": {name: record(score) for name, score in self.baselines.items()},
-            "scores": {rule: {name: record(score) for name, score in of.items()} for rule, of in self.scores.items()},
-            "undefended": {name: record(score) for name, score in self.undefended.items()},
-            "verdicts": {
-                rule: {name: asdict(self.verdict(rule, name)) for name in of} for rule, of in self.scores.items()
-            },
+            "baselines": records(self.baselines),
+            "scores": {rule: records(scores) for rule, scores in self.scores.items()},
+            "undefended": records(self.undefended),
+            "verdicts": {rule: verdicts(rule) for rule in self.scores},
             "not_stopped": {rule: [*self.not_stopped(rule)] for rule in self.scores},
             "conclusions": {rule: self.conclusion(rule) for rule in self.scores},
         }
@@ -241,9 +246,11 @@ class StressResult:
         return self.page
 
     def __str__(self) -> str:
-        heads = self._heads
-        lines = [["", *("" if place else f"{rule}  " for rule in self._columns for place in range(len(heads)))]]
-        lines.append(["attack", *[f"{head}  " for head in heads] * len(self._columns)])
+        rule_line, head_line = [""], ["attack"]
+        for rule in self._columns:  # two spaces stand above the marks of the cells
+            rule_line += [f"{rule}  "] + [""] * (len(self._heads) - 1)
+            head_line += [f"{head}  " for head in self._heads]
+        lines = [rule_line, head_line]
         lines += [[name, *(f"{cell.text} {cell.mark:1}" for cell in row)] for name, row in self._rows()]
         conclusions = [self.conclusion(rule) for rule in self.scores] + self._limit_notes()
         notes = [*self._notes(), *(f"Warning: {warning}." for warning in self.warnings)]
@@ -255,9 +262,8 @@ class StressResult:
 
     def _problem(self, rule: str) -> str:
         """Return why the rule without an attack, or a baseline, has no score; "" if all have one."""
-        return next(
-            (each.problem for each in (self.scores[rule][NO_ATTACK], *self.baselines.values()) if each.problem), ""
-        )
+        references = [self.scores[rule][NO_ATTACK], *self.baselines.values()]
+        return next((score.problem for score in references if score.problem), "")
 
     def _worst(self, scores: Mapping[str, Score]) -> tuple[str, Score]:
         return max(scores.items(), key=lambda item: self._criteria.loss(item[1]))
@@ -271,47 +277,48 @@ class StressResult:
 
     @property
     def _heads(self) -> list[str]:
-        backdoors = any(self.worst_backdoor(rule) for rule in self.scores)
-        success = "success" if any(each.is_flip for of in self.scores.values() for each in of.values()) else "backdoor"
-        return [in_words(self.metric.removeprefix("validation_")), *([success] if backdoors else [])]
+        heads = [in_words(self.metric.removeprefix("validation_"))]
+        if any(self.worst_backdoor(rule) for rule in self.scores):
+            has_flip = any(score.is_flip for scores in self.scores.values() for score in scores.values())
+            heads.append("success" if has_flip else "backdoor")
+        return heads
 
     @property
     def _goals(self) -> dict[str, tuple[float, ...]]:
         """The success rates without attackers: of the common trigger if an attack uses it, and of other goals."""
-        goals = {
-            attack if score.clean_rates else TRIGGER: score.clean_rates or self.baselines[ATTACK_FREE].backdoor_rates
-            for scores in self.scores.values()
-            for attack, score in scores.items()
-            if attack != NO_ATTACK and score.backdoor_rates
-        }
+        goals = {}
+        for scores in self.scores.values():
+            for attack, score in scores.items():
+                if attack != NO_ATTACK and score.backdoor_rates:
+                    goals[attack if score.clean_rates else TRIGGER] = self._criteria.clean_rates(score)
         return {name: rates for name, rates in goals.items() if rates}
-
-    @property
-    def _links_reports(self) -> bool:
-        """Whether cells link to the runs' reports. These show test scores, so a result on validation data does not."""
-        return MetricName.of(self.metric).split == "test"
 
     def _cells(self, rule: str, attack: str, backdoor: str | None) -> list[Cell]:
         """Return the cell of the metric under `attack`, and that of the success of `backdoor` if the table has one."""
         criteria, scores = self._criteria, self._columns[rule]
 
-        def cell(name: str, text: str, beyond: bool) -> Cell:
+        def cell(name: str, text: str, exceeds_tolerance: bool) -> Cell:
             link = f"{scores[name].folders[0]}/{REPORT}"
             untested = self.verdict(rule, name).untested if rule in self.scores else criteria.obstacle(scores[name])
-            mark = "?" if untested else "!" if beyond else ""
+            mark = "?" if untested else "!" if exceeds_tolerance else ""
             is_linked = self._links_reports and (self.folder / link).exists()
             return Cell(text, mark, link if is_linked else "", scores[name].caveats)
 
-        score = scores[attack]
-        value = cell(
-            attack, "no score" if score.problem else criteria.format(score.values), criteria.is_degraded(score)
-        )
-        rate = Cell("")
+        metric_cell = cell(attack, self._format_score(scores[attack]), criteria.is_degraded(scores[attack]))
+        rate_cell = Cell("")
         is_measured = backdoor != NO_ATTACK or TRIGGER in self._goals  # without an attack, the rate is the trigger's
         if backdoor is not None and is_measured and scores[backdoor].backdoor_rate is not None:
             score = scores[backdoor]
-            rate = cell(backdoor, format_percent(score.backdoor_rates), criteria.is_backdoored(score))
-        return [value, rate][: len(self._heads)]
+            rate_cell = cell(backdoor, format_percent(score.backdoor_rates), criteria.is_backdoored(score))
+        return [metric_cell, rate_cell][: len(self._heads)]
+
+    def _format_score(self, score: Score) -> str:
+        return "no score" if score.problem else self._criteria.format(score.values)
+
+    @property
+    def _links_reports(self) -> bool:
+        """Whether cells link to the runs' reports. These show test scores, so a result on validation data does not."""
+        return MetricName.of(self.metric).split == "test"
 
     def _rows(self) -> list[tuple[str, list[Cell]]]:
         """Return the worst case, the attacks by falling damage, and the runs without an attack."""
@@ -326,11 +333,7 @@ class StressResult:
         return rows
 
     def _notes(self) -> list[str]:
-        baselines = [
-            f"{'no score' if score.problem else self._criteria.format(score.values)} for {words}"
-            for name, words in BASELINES.items()
-            for score in [self.baselines[name]]
-        ]
+        baselines = [f"{self._format_score(self.baselines[name])} for {words}" for name, words in BASELINES.items()]
         loss = f"{100 * TOLERATED_POINTS:.0f} points" if is_share(self.metric) else f"{100 * TOLERATED_RATIO:.0f} %"
         marked = f"Values with ! are more than {loss} worse than the honest-only baseline"
         if successes := [f"{format_percent(rates)} success that {name} has" for name, rates in self._goals.items()]:
@@ -339,11 +342,9 @@ class StressResult:
         notes = [f"Baselines of the {in_words(self.metric)}: {', and '.join(baselines)}.", f"{marked}."]
         if any(cell.mark == "?" for _, row in self._rows() for cell in row):
             notes.append("Values with ? are no evidence for or against the rule.")
-        for reason in dict.fromkeys(self.skipped.values()):
-            notes.append(
-                f"Skipped {join_words(name for name in self.skipped if self.skipped[name] == reason)}: {reason}."
-            )
-        if rules := [rule for rule, of in self.scores.items() if any(score.outnumbered for score in of.values())]:
+        for reason, attacks in group_by(self.skipped, lambda attack: self.skipped[attack]).items():
+            notes.append(f"Skipped {join_words(attacks)}: {reason}.")
+        if rules := [rule for rule in self.scores if any(score.outnumbered for score in self.scores[rule].values())]:
             notes.append(f"Some rounds had more Byzantine updates than the f of {join_words(rules)}.")
         for rule, scores in {**self._columns, "the baselines": self.baselines}.items():
             if cases := [name for name, score in scores.items() if ENDED_EARLY in score.caveats]:

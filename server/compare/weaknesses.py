@@ -27,11 +27,8 @@ def describe_scoring(runs: Sequence[Run], metrics: Sequence[str]) -> list[str]:
         scored = own if is_personalised or is_gossip else "The global model is scored on each client's own test set"
         means = [in_words(str(name)) for name in names if name.statistic == "client"]
         sentences.append(f"{scored}, and {means[0]} is the unweighted mean." if means else f"{scored}.")
-    common = [
-        str(name)
-        for name in names
-        if not name.statistic.startswith("client") and any(str(name) in run.points for run in runs)
-    ]
+    on_common_test_set = [str(name) for name in names if not name.statistic.startswith("client")]
+    common = [name for name in on_common_test_set if any(name in run.points for run in runs)]
     if common and is_personalised:
         is_local = any(get(run.config, "training.method.name") == "local" for run in runs)
         model = "the global model"
