@@ -28,7 +28,7 @@ from fedgen.models.head_trace import find_used_last
 from fedgen.models.last_layer import FindLastLayer
 from fedgen.models.model import Model
 from fedgen.models.task_modules import Pretrained
-from fedgen.settings.choice import traits_of
+from fedgen.settings.choice import Choice, traits_of
 from fedgen.settings.conditions import has_known_head, may_use_custom_head, uses_custom_head
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import TrainingSection
@@ -122,7 +122,9 @@ def _trace_call(x: Tensor, module: nn.Module) -> set[str]:
     return find_used_last(module.eval(), lambda module: module(x))
 
 
-def _trace_loss(training: TrainingSection, collate_name: str | None, dataset: Dataset, module: nn.Module) -> set[str]:
+def _trace_loss(
+    training: TrainingSection, collate_name: str | Choice | None, dataset: Dataset, module: nn.Module
+) -> set[str]:
     device = next(module.parameters()).device
     compute_loss = load_function("training.compute_loss", training.compute_loss, "model", "batch")
     assert compute_loss is not None

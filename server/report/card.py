@@ -10,12 +10,12 @@ from typing import Any
 
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName, in_words
+from fedgen.evaluation.units import Units
 from fedgen.server.drawing.canvas import COLOURS, inline
 from fedgen.server.drawing.curves import Series, by_round
 from fedgen.server.early_stopping import Points
-from fedgen.server.store.file_names import REPORT, RESOLVED, RESULT, STUDY
+from fedgen.server.store.file_names import ENVIRONMENT, REPORT, RESOLVED, RESULT, STUDY
 from fedgen.server.store.run_folder import resume_command
-from fedgen.server.store.shown_run import with_fractions
 from fedgen.server.store.stored_run import StoredRun, points_of
 from fedgen.server.words import (
     STATE_MARKS,
@@ -31,6 +31,7 @@ from fedgen.server.words import (
     metric_label,
     without_warnings,
 )
+from fedgen.tracking.as_fractions import result_with_fractions
 from fedgen.tracking.record import RoundRecord, final_metrics, parse_metrics
 from fedgen.tracking.result import Best, Result, RunReader
 
@@ -97,7 +98,7 @@ def _measured_on(name: str) -> str:
 
 
 def card_of(result: Result) -> Card:
-    result = with_fractions(result)
+    result = result_with_fractions(result, Units.recorded_in(StoredRun(result.folder).contents(ENVIRONMENT)))
     metrics = measures(result.metrics)
     name = leading_metric(metrics, result.leading)
     leading = "" if name is None else format_metric(name, metrics[name])

@@ -98,7 +98,7 @@ class NotebookView(ProgressView):
         self.notes.append(f"note: {message}")
 
     def end(self, result: Result) -> None:
-        lines = [*self.notes, end_line(result, repeats_warnings=False)]
+        lines = [*self.notes, end_line(result, repeats_warnings=False, units=self.tally.units)]
         data = f"<pre>{escape(self.data)}</pre>" if self.data else ""
         self.output.show(data + "".join(f"<div>{escape(line)}</div>" for line in lines))
 

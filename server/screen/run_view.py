@@ -10,10 +10,10 @@ from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Self, TextIO
 
 from fedgen.evaluation.metric_names import in_words
+from fedgen.evaluation.units import Units
 from fedgen.server.screen.panels import OpenPanel, command_panel
 from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
 from fedgen.server.screen.view_base import Clock, ProgressView, Tally, say
-from fedgen.server.store.shown_run import with_fractions
 from fedgen.server.words import (
     OUTCOMES,
     STATE_MARKS,
@@ -32,6 +32,7 @@ from fedgen.server.words import (
     sparkline,
     without_warnings,
 )
+from fedgen.tracking.as_fractions import result_with_fractions
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import Event, RoundRecord
 from fedgen.tracking.result import Result
@@ -113,7 +114,7 @@ class PlainView(ProgressView):
 
     def end(self, result: Result) -> None:
         self._release()
-        self._say(end_line(result, repeats_warnings=self.is_of_command))
+        self._say(end_line(result, repeats_warnings=self.is_of_command, units=self.tally.units))
 
     def _release(self) -> None:
         line = self._unsaid
@@ -155,9 +156,9 @@ def describe_cohort(plan: Plan) -> str:
     return f", {experiment.cohort_size:,} of {format_count(experiment.data.clients, 'client')} per round"
 
 
-def end_line(result: Result, repeats_warnings: bool = True) -> str:
+def end_line(result: Result, repeats_warnings: bool = True, units: Units | None = None) -> str:
     """State, metric and message of the ended run, its best round, and the path of its report or folder."""
-    result = with_fractions(result)
+    result = result_with_fractions(result, units or Units())
     metrics = measures(result.metrics)
     name = leading_metric(metrics, result.leading)
     ended = result.rounds == 0 and result.state in ("completed", "degraded")  # all that it does comes before training
@@ -243,7 +244,7 @@ class LiveView(ProgressView):
 
         self._close()
         style = {"completed": "green", "degraded": "yellow", "stopped": "yellow", "failed": "red"}
-        line = Text(end_line(result, repeats_warnings=False), style=style[result.state])
+        line = Text(end_line(result, repeats_warnings=False, units=self.tally.units), style=style[result.state])
         self.console.print(line, soft_wrap=True)  # no line breaks in commands, so that they can be copied
 
     def panel(self) -> RenderableType:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from fedgen.basics.lazy import lazy_property
 from fedgen.evaluation.units import Units
-from fedgen.server.store.file_names import ENVIRONMENT
 from fedgen.server.store.stored_run import Record, StoredRun
+from fedgen.tracking.as_fractions import record_with_fractions
 from fedgen.tracking.record import RoundRecord
-from fedgen.tracking.result import Result
 
 
 class ShownRun(StoredRun):
@@ -32,7 +29,7 @@ class ShownRun(StoredRun):
 
     @lazy_property
     def records(self) -> tuple[RoundRecord, ...]:
-        return tuple(_convert_record(record, self.units) for record in self._stored.records)
+        return tuple(record_with_fractions(record, self.units) for record in self._stored.records)
 
     @lazy_property
     def result(self) -> Record:
@@ -43,25 +40,3 @@ class ShownRun(StoredRun):
         if isinstance(best := converted.get("best"), dict):
             converted["best"] = {**best, "metrics": self.units.as_fractions(best.get("metrics"))}
         return converted
-
-
-def with_fractions(result: Result) -> Result:
-    """Convert the metrics of a result as `ShownRun` does."""
-    recorded = Units.recorded_in(StoredRun(result.folder).contents(ENVIRONMENT))
-    units = recorded.after(result.metrics, result.initial_metrics, *(record.metrics for record in result.records))
-    if not units.in_per_cent:
-        return result
-    return replace(
-        result,
-        metrics=units.as_fractions(result.metrics),
-        initial_metrics=units.as_fractions(result.initial_metrics),
-        best=result.best and replace(result.best, metrics=units.as_fractions(result.best.metrics)),
-        records=tuple(_convert_record(record, units) for record in result.records),
-    )
-
-
-def _convert_record(record: RoundRecord, units: Units) -> RoundRecord:
-    if not units.in_per_cent:
-        return record
-    peers = {name: [units.as_fraction(name, value) for value in values] for name, values in record.peers.items()}
-    return replace(record, metrics=units.as_fractions(record.metrics), peers=peers)
