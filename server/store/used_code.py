@@ -47,8 +47,8 @@ PATCHED_LIBRARIES = {"fedgen", "numpy", "peft", "torch", "torchvision", "transfo
 CONFIGURES_TORCH = re.compile(r"torch\.(set_default_dtype|set_float32_matmul_precision|.*register_module_\w+)")
 
 
-class Use(IntEnum):
-    """How a statement was reached. A higher use includes the lower ones."""
+class Dependency(IntEnum):
+    """How a statement was reached. A higher value includes the lower ones."""
 
     VALUE = 1  # through an assignment whose value is hashed
     CODE = 2  # through definitions alone
@@ -61,8 +61,8 @@ class UsedCode:
     def __init__(self, strings: Collection[str] = ()) -> None:
         self._strings = strings
         self._sources: dict[str, ModuleSource] = {}
-        self._uses: dict[tuple[str, str], Use] = {}  # by (module, name)
-        self._followed_imports = set[tuple[str, tuple[str, ...], Use]]()
+        self._uses: dict[tuple[str, str], Dependency] = {}  # by (module, name)
+        self._followed_imports = set[tuple[str, tuple[str, ...], Dependency]]()
         self._uses_all_modules = False
         self._file_of = cache(own_sources.file_of)
 
@@ -70,7 +70,7 @@ class UsedCode:
         """Add a module's effects, and one of its names, with all that these use."""
         self._import(module)
         if name is not None and module in self._sources:
-            self._use(module, (name,), Use.CODE)
+            self._use(module, (name,), Dependency.CODE)
 
     def add_patches(self, module: str) -> list[str]:
         """Add what a module's patches of libraries use, but not its other effects. Return these patches as text."""
@@ -79,7 +79,7 @@ class UsedCode:
         if patches:
             self._sources[module] = source
         for patch in patches:
-            self._follow(module, patch, Use.UNHASHED)
+            self._follow(module, patch, Dependency.UNHASHED)
         return [describe(patch) for patch in patches]
 
     def hashes(self) -> tuple[StatementHashes, StatementHashes]:
@@ -96,7 +96,7 @@ class UsedCode:
                 parts = [*sorted({*source.bindings, *source.imports})]
             else:
                 parts = [*source.bindings.get(name, ()), *sorted(set(source.imports.get(name, ())))]
-            (assignments if use == Use.VALUE else definitions)[module][name] = short_hash(describe(parts))
+            (assignments if use == Dependency.VALUE else definitions)[module][name] = short_hash(describe(parts))
         return definitions, dict(assignments)
 
     def _read(self, module: str) -> ModuleSource:
@@ -119,21 +119,21 @@ class UsedCode:
                 for imported in source.imported_modules():
                     self._import(imported)
             if source.effects:
-                self._uses[module, EFFECTS] = Use.UNHASHED
+                self._uses[module, EFFECTS] = Dependency.UNHASHED
             for statement in source.effects:
-                self._follow(module, statement, Use.UNHASHED)
+                self._follow(module, statement, Dependency.UNHASHED)
 
     def _is_user_module(self, module: str) -> bool:
         file = None if module == MAIN_MODULE else self._file_of(module)
         return module == MAIN_MODULE or (file is not None and file.suffix == ".py")
 
-    def _use(self, module: str, dotted: tuple[str, ...], use: Use) -> None:
+    def _use(self, module: str, dotted: tuple[str, ...], use: Dependency) -> None:
         """Add a global name of a module. The further parts of `dotted` are the attributes that are read of it."""
         source = self._sources[module]
         name, *attributes = dotted
         statements = source.bindings.get(name, [])
-        if use == Use.CODE and not all(isinstance(statement, Definition) for statement in statements):
-            use = Use.VALUE
+        if use == Dependency.CODE and not all(isinstance(statement, Definition) for statement in statements):
+            use = Dependency.VALUE
         if (statements or name in source.imports) and self._uses.get((module, name), 0) < use:
             self._uses[module, name] = use
             for statement in statements:
@@ -145,7 +145,7 @@ class UsedCode:
             for target in source.imports.get("*", ()):
                 self._use_imported([*target.split("."), *dotted], use)
 
-    def _use_imported(self, parts: Sequence[str], use: Use) -> None:
+    def _use_imported(self, parts: Sequence[str], use: Dependency) -> None:
         """Add what a dotted name such as lab.rules.SCALE stands for, if it begins with one of the user's modules."""
         dotted = ".".join(parts)
         self._import(dotted)
@@ -160,15 +160,15 @@ class UsedCode:
     def _use_whole(self, module: str) -> None:
         if (module, NAMES) in self._uses:
             return
-        self._uses[module, NAMES] = Use.UNHASHED
+        self._uses[module, NAMES] = Dependency.UNHASHED
         source = self._sources[module]
         for name in sorted({*source.bindings, *source.imports} - {"*"}):
             if not (module == MAIN_MODULE and _starts_runs(source, source.bindings.get(name, ()))):
-                self._use(module, (name,), Use.UNHASHED)
+                self._use(module, (name,), Dependency.UNHASHED)
         for target in source.imports.get("*", ()):
-            self._use_imported(target.split("."), Use.UNHASHED)
+            self._use_imported(target.split("."), Dependency.UNHASHED)
 
-    def _follow(self, module: str, statement: ast.stmt, use: Use) -> None:
+    def _follow(self, module: str, statement: ast.stmt, use: Dependency) -> None:
         """Add all that a statement uses."""
         source = self._sources[module]
         inner_imports = defaultdict[str, list[str]](list)
@@ -201,7 +201,7 @@ class UsedCode:
         files = (path for pattern in ("*.py", "*/*.py", "*/*/*.py") for path in root.glob(pattern) if path != script)
         names = {".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__") for path in files}
         for name in sorted(modules_with_computable_names(names, {*strings, *self._strings})):
-            self._use_imported(name.split("."), Use.UNHASHED)
+            self._use_imported(name.split("."), Dependency.UNHASHED)
 
 
 def script_file() -> Path | None:
