@@ -84,8 +84,8 @@ def compare_candidates(runs: Sequence[Run], on: str, over: Collection[str]) -> l
     lower_is_better = next(run.directions[on] for run in runs if on in run.directions)
     comparisons = []
     for group in _group_by_part(runs, over, "compared"):
-        seeds_of_candidates = _group_by_part(group, over, "tuned")
-        candidates = [Candidate(each, _scores(each, on, lower_is_better)) for each in seeds_of_candidates]
+        runs_by_candidate = _group_by_part(group, over, "tuned")
+        candidates = [Candidate(seeds, _scores(seeds, on, lower_is_better)) for seeds in runs_by_candidate]
         comparisons.append(_compare(candidates))
     return comparisons
 

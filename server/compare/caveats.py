@@ -56,9 +56,8 @@ def describe_mixture(runs: Sequence[Run]) -> str:
     """Say whether the runs of one row had "different data", "different code" or both; "" if they agree."""
     begun = [run for run in runs if run.begun]
     # A feature skew and the sites' splits change the samples with the seed.
-    follows_seed = any(
-        get(run.config, "data.feature_skew.name", "none") != "none" or _is_at_sites(run) for run in begun
-    )
+    has_skew = any(get(run.config, "data.feature_skew.name", "none") != "none" for run in begun)
+    follows_seed = has_skew or any(get(run.config, "data.dataset.name") == "sites" for run in begun)
     seeds = [run.seed if follows_seed else None for run in begun]
     differences = {
         "data": len({(seed, run.data) for seed, run in zip(seeds, begun, strict=True)}) > len(set(seeds)),
@@ -66,10 +65,6 @@ def describe_mixture(runs: Sequence[Run]) -> str:
     }
     what = join_words(name for name, differs in differences.items() if differs)
     return f"different {what}" if what else ""
-
-
-def _is_at_sites(run: Run) -> bool:
-    return bool(get(run.config, "data.dataset.name") == "sites")
 
 
 def caveats_of_run(run: Run) -> list[str]:

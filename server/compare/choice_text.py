@@ -77,7 +77,7 @@ class ChoiceText:
                 conditions[FAILED].append(self._condition(comparison))
             if self._on_ends(comparison):
                 conditions[AT_END].append(self._condition(comparison))
-        return [f"{clause}{_name_conditions(each, len(self._comparisons))}." for clause, each in conditions.items()]
+        return [f"{clause}{_name_conditions(names, len(self._comparisons))}." for clause, names in conditions.items()]
 
     def _name(self, candidate: Candidate) -> str:
         """Return the candidate's tuned settings, such as "learning rate 0.1"."""
@@ -105,14 +105,15 @@ class ChoiceText:
             return [f"nothing was chosen, as no run has a {self._metric}."]
         compared = comparison.compared
         left_out = [candidate for candidate in comparison.candidates if candidate not in compared]
-        remarks = [f"{self._name(each)} was left out, {self._why_left_out(each)}." for each in left_out]
+        remarks = [f"{self._name(candidate)} was left out, {self._why_left_out(candidate)}." for candidate in left_out]
         all_seeds = {run.seed for candidate in compared for run in candidate.runs}
         if all_seeds != comparison.seeds:
             lacking = {candidate: all_seeds - candidate.scores.keys() for candidate in compared}
             gaps = [f"{self._name(each)} lacks {_format_seeds(seeds)}" for each, seeds in lacking.items() if seeds]
             remarks.append(f"compared by {_format_seeds(comparison.seeds)} alone, as {'; '.join(gaps)}.")
-        diverged = [candidate for candidate in compared if -inf in candidate.scores.values()]
-        remarks += [f"{self._name(each)} counts as the worst: {self._metric} is not finite." for each in diverged]
+        for candidate in compared:
+            if -inf in candidate.scores.values():
+                remarks.append(f"{self._name(candidate)} counts as the worst: {self._metric} is not finite.")
         return remarks
 
     def _why_left_out(self, candidate: Candidate) -> str:

@@ -73,8 +73,10 @@ def _label_chosen(runs: Sequence[Run], comparisons: Sequence[Comparison], over: 
     tuned_keys += [setting for setting in over if not any(is_within(key, setting) for key in tuned_keys)]
     label_of_value = {(key, as_hashable(value)): run.labels[key] for run in runs for key, value in run.settings.items()}
     chosen = [run for comparison in comparisons for run in comparison.chosen_runs]
-    undecided = {run.folder for each in comparisons if each.winner is None for run in each.chosen_runs}
+    without_winner = [comparison for comparison in comparisons if comparison.winner is None]
+    undecided = {run.folder for comparison in without_winner for run in comparison.chosen_runs}
     original_configs = {(run.folder, get(run.config, LABEL)): run.config for run in chosen}
+    # Where nothing was chosen, all candidates share one row. They get their own settings back below.
     marked = [_with_unset(run, over) if run.folder in undecided else run for run in chosen]
     labelled = []
     for run in with_settings(marked, tuned_keys):
@@ -104,22 +106,24 @@ def select_on_validation(index: Index, runs: Sequence[Run]) -> RunSelection:
         return _choice_by_label(index, runs)
     candidates = [run for run in runs if run.folder.name not in index.final_runs.values()]
     choice = _choice_by_label(index, with_settings([_truncated(run, selection_rounds) for run in candidates]))
-    final = index.select.get("rounds")
-    if final is None:
+    final_rounds = index.select.get("rounds")
+    if final_rounds is None:
         return choice
     by_folder = {run.folder: run for run in runs}
-    for run in candidates:  # one that could not be continued has a longer run beside it
-        longer_name = index.final_runs.get(run.folder.name)
-        by_folder[run.folder] = by_folder.get(run.folder.with_name(longer_name), run) if longer_name else run
-    chosen_folders = {by_folder[run.folder].folder for run in choice.runs}
-    others = {run.folder for run in choice.others} | (by_folder.keys() - chosen_folders)
+    winners = []
+    for chosen in choice.runs:
+        # A run that could not be continued has a longer one beside it.
+        longer_folder = chosen.folder.with_name(index.final_runs.get(chosen.folder.name, chosen.folder.name))
+        whole = by_folder.get(longer_folder, by_folder[chosen.folder])
+        winners.append(_with_final_result(chosen, _truncated(whole, final_rounds), final_rounds))
+    others = {run.folder for run in choice.others} | (by_folder.keys() - {run.folder for run in winners})
     summary, *remarks = choice.sentences
     return replace(
         choice,
-        runs=tuple(_with_final_result(run, _truncated(by_folder[run.folder], final), final) for run in choice.runs),
+        runs=tuple(winners),
         tried=tuple(runs),
         others=tuple(run for run in runs if run.folder in others),
-        sentences=(f"{summary.removesuffix('.')}, after {selection_rounds} of {final} rounds.", *remarks),
+        sentences=(f"{summary.removesuffix('.')}, after {selection_rounds} of {final_rounds} rounds.", *remarks),
     )
 
 

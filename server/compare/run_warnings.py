@@ -81,7 +81,6 @@ def warning_groups(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> 
 
     If tuning has `chosen` some of the runs, the outcomes and the settings of the others are no mistakes.
     """
-    has_distinct_names = len({run.folder.name for run in runs}) == len(runs)
     winners = {run.folder for run in (runs if chosen is None else chosen)}
     of_winners = {warning for run in runs if run.folder in winners for warning in run.warnings}
     shared = {warning for warning in of_winners if warning.topic not in BAD_OUTCOME_TOPICS}
@@ -96,7 +95,9 @@ def warning_groups(runs: Sequence[Run], chosen: Sequence[Run] | None = None) -> 
     by_settings = group_by(runs, lambda run: tuple(run.labels.values()))
     for seeds in filter(share_initial_weights, by_settings.values()):
         warnings += [(run, SHARED_WEIGHTS) for run in seeds]
-    return group_warnings((run.folder.name if has_distinct_names else str(run.folder), each) for run, each in warnings)
+    has_distinct_names = len({run.folder.name for run in runs}) == len(runs)
+    names = {run.folder: run.folder.name if has_distinct_names else str(run.folder) for run in runs}
+    return group_warnings((names[run.folder], warning) for run, warning in warnings)
 
 
 def _attacked_for_comparison(runs: Sequence[Run]) -> set[Path]:

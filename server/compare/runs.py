@@ -184,10 +184,12 @@ def group_by_code(runs: Sequence[Run]) -> list[list[Run]]:
     """Group the runs that were made with the same code, variables and input files."""
     groups: list[list[Run]] = []
     for run in runs:
-        group = next((group for group in groups if not group[0].code.changes_to(run.code).changed), [])
-        if not group:
-            groups.append(group)
-        group.append(run)
+        for group in groups:
+            if not group[0].code.changes_to(run.code).changed:
+                group.append(run)
+                break
+        else:
+            groups.append([run])
     return groups
 
 

@@ -37,13 +37,13 @@ def with_cost_columns(table: RunTable, against: Sequence[str] = (), target: floa
 
     def extend_row(row: Row) -> Row:
         runs = tuple(map(add_costs, row.runs))
-        counting = [run for run in runs if run.is_usable]
+        usable = [run for run in runs if run.is_usable]
         estimates = {
-            name: estimate([run.metrics[name] for run in counting], table.spread)
+            name: estimate([run.metrics[name] for run in usable], table.spread)
             for name in columns.values()
-            if counting and all(name in run.metrics for run in counting)
+            if usable and all(name in run.metrics for run in usable)
         }
-        missed = sum(not run.costs.to_reach(target, run.points.get(metric, []), lower) for run in counting)
+        missed = sum(not run.costs.to_reach(target, run.points.get(metric, []), lower) for run in usable)
         return replace(row, runs=runs, estimates={**row.estimates, **estimates}, missed=missed)
 
     rows, metrics = tuple(map(extend_row, table.rows)), (*table.metrics, *columns.values())
