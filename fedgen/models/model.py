@@ -525,8 +525,18 @@ class Model:
     @lazy_property
     def has_own_state(self) -> bool:
         """Whether the module's results may depend on earlier passes, or on the weights that it had at `eval()`."""
+        if self.remembers or not any(map(_has_custom_modes, self.skeleton.modules())):
+            return bool(self.remembers)
         changes_tensors = bool(self.kept or self.policy.aggregated)
-        return bool(self.remembers) or (changes_tensors and any(map(_has_custom_modes, self.skeleton.modules())))
+        return changes_tensors or (self.policy.is_checked and self._eval_writes_trained_weights())
+
+    def _eval_writes_trained_weights(self) -> bool:
+        """Try `eval()` on a new module. Its weights are made large first, as it may only clip or round them."""
+        module = self.fresh()
+        with torch.no_grad(), isolated_rng():
+            before = {name: weight.mul_(10).add_(1.01).clone() for name, weight in trained_of(module).items()}
+            after = dict(module.eval().named_parameters())
+            return any(name not in after or not torch.equal(after[name], weight) for name, weight in before.items())
 
     def _module_to_score(self, row: Tensor) -> nn.Module:
         """Proceed as plain PyTorch does: make a new module, load row[d] and the local tensors, then call `eval()`."""

@@ -56,6 +56,32 @@ class Copying(nn.Module):
         return x @ (self.weight if self.training else self.copy).T
 
 
+class Clipping(nn.Linear):
+    """Clips its trained weights in `eval()`, and has neither buffers nor attributes that change."""
+
+    def __init__(self):
+        super().__init__(4, 3)
+
+    def train(self, mode=True):
+        if not mode:
+            self.weight.data.clamp_(-1, 1)
+        return super().train(mode)
+
+
+class Freezing(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Dropout(), nn.Linear(4, 3))
+
+    def train(self, mode=True):
+        super().train(mode)
+        self[0].eval()
+        return self
+
+
+def test_a_custom_mode_that_writes_nothing_keeps_the_fast_path(tiny):
+    assert not Federation(tiny(data=DATA, model={"name": Freezing}, federation=EVERYONE)).learner.model.has_own_state
+
+
 class Hooking(nn.Module):
     """Installs hooks in its first pass, as transformers does for hidden states."""
 
@@ -74,7 +100,7 @@ class Hooking(nn.Module):
 
 
 @pytest.mark.parametrize("training", [{}, {"compute_loss": compute_loss}], ids=["loss", "compute_loss"])
-@pytest.mark.parametrize("module", [Merging, Copying, Hooking])
+@pytest.mark.parametrize("module", [Merging, Copying, Clipping, Hooking])
 def test_every_model_gets_the_loss_of_a_new_module(tiny, module, training):
     federation = Federation(tiny(data=DATA, model={"name": module}, training=training, federation=EVERYONE))
     model, test = federation.learner.model, federation.evaluations[0]
