@@ -8,6 +8,7 @@ from dataclasses import replace
 from statistics import fmean
 
 from fedgen.errors import SettingError
+from fedgen.evaluation.units import Units
 from fedgen.server.compare.runs import Run
 
 LAST_EVALUATIONS = re.compile(r"last_(?P<count>[1-9]\d*)_(?P<metric>.+)")
@@ -32,4 +33,6 @@ def _with_mean(run: Run, name: str, metric: str, count: int) -> Run:
     if len(values) < count:
         return run
     direction = {name: run.directions[metric]} if metric in run.directions else {}
-    return replace(run, metrics={**run.metrics, name: fmean(values)}, directions={**run.directions, **direction})
+    units = Units(run.units.in_per_cent | {name}) if run.units.is_per_cent(metric) else run.units
+    metrics = {**run.metrics, name: fmean(values)}
+    return replace(run, metrics=metrics, directions={**run.directions, **direction}, units=units)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -74,7 +75,7 @@ class Run:
         leading: The metric that `training.evaluate` puts first; empty without that function.
         requested: The settings that the rule "auto" has replaced in `config`, by dotted key.
         has_stop_event: Whether early stopping or the privacy budget ended the run.
-        units: The units of the run's own records. `metrics` and `points` always have fractions.
+        units: The units of the run's own records. `metrics` and `points` have fractions until `in_reported_units`.
         identity: Its settings and data as text. Runs are repeats if these and their `code` are equal.
         evaluations: The rounds that were evaluated as scheduled, or as the last one.
         has_changed_code: Whether it was resumed with other code than it began with.
@@ -196,6 +197,19 @@ def group_by_code(runs: Sequence[Run]) -> list[list[Run]]:
 def factor_in_files(runs: Sequence[Run], metric: str) -> int:
     """Return 100 if a run has reported the metric in per cent, which CSV files and frames then use for all; else 1."""
     return 100 if any(run.units.is_per_cent(metric) for run in runs) else 1
+
+
+def in_reported_units(runs: Sequence[Run], among: Sequence[Run]) -> tuple[Run, ...]:
+    """Convert the metrics that a run `among` these has reported in per cent. The result is not for formatting."""
+    if not any(run.units.in_per_cent for run in among):
+        return tuple(runs)
+    factor = cache(partial(factor_in_files, among))
+    converted = []
+    for run in runs:
+        metrics = {name: factor(name) * value for name, value in run.metrics.items()}
+        points = {name: [(at, factor(name) * value) for at, value in curve] for name, curve in run.points.items()}
+        converted.append(replace(run, metrics=metrics, points=points))
+    return tuple(converted)
 
 
 def with_settings(runs: Sequence[Run], also: Collection[str] = ()) -> list[Run]:

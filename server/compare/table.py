@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import sqrt
 from typing import Literal
 
@@ -17,7 +17,7 @@ from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.last_evaluations import with_means_of_last
-from fedgen.server.compare.runs import Run, heads_in, names_of
+from fedgen.server.compare.runs import Run, factor_in_files, heads_in, in_reported_units, names_of
 from fedgen.server.store.stored_run import direction_of
 from fedgen.server.words import format_count, leading_metric, states_of
 
@@ -145,6 +145,22 @@ def table_of(
     by_settings = group_by(runs, lambda run: tuple(map(as_hashable, run.settings.values())))
     rows = tuple(_row(seeds, metrics, spread, at) for seeds in by_settings.values())
     return RunTable(names_of(runs), metrics, rows, spread, at, choice, tuple(earlier), heads_in(runs))
+
+
+def table_in_reported_units(table: RunTable) -> RunTable:
+    """Convert the metrics that a run has reported in per cent. The result is for the user, not for formatting."""
+    runs = table.runs
+
+    def convert(metric: str, estimate: Estimate) -> Estimate:
+        factor = factor_in_files(runs, metric)
+        values = tuple(factor * value for value in estimate.values)
+        return Estimate(values, factor * estimate.mean, factor * estimate.low, factor * estimate.high)
+
+    rows = []
+    for row in table.rows:
+        estimates = {metric: convert(metric, estimate) for metric, estimate in row.estimates.items()}
+        rows.append(replace(row, runs=in_reported_units(row.runs, runs), estimates=estimates))
+    return replace(table, rows=tuple(rows))
 
 
 def _default_metrics(runs: Sequence[Run], known: Sequence[str]) -> list[str]:

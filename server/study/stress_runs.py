@@ -15,6 +15,7 @@ from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import FedgenError
 from fedgen.files.keys import get
 from fedgen.server.compare.labels import LABEL
+from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.run_warnings import BAD_OUTCOME_TOPICS
 from fedgen.server.compare.runs import Run
 from fedgen.server.compare.stress_criteria import ATTACK_FREE, HONEST_ONLY
@@ -92,7 +93,8 @@ def _label(rule: str, attack: str) -> str:
 def _runs_by_id(study: Study) -> dict[str, Run]:
     """Return the runs by their ids, with which the names of their folders end."""
     # A run's `repeats` are other folders that hold the same run.
-    by_name = {folder.name: run for run in study.planned for folder in (run.folder, *run.repeats)}
+    runs = read_runs([study.folder])  # unlike those of `study`, they have accuracies as fractions
+    by_name = {folder.name: run for run in runs for folder in (run.folder, *run.repeats)}
     by_id = {name.rpartition("-")[2]: run for name, run in by_name.items()}
     for run_id, name in study.index.longer.items():  # runs that were continued in the folder of their first id
         if name in by_name:

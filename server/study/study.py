@@ -30,9 +30,9 @@ from fedgen.server.compare.page import PAGE, write_comparison
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.run_warnings import describe_warnings
-from fedgen.server.compare.runs import Run, without_dropped_runs
+from fedgen.server.compare.runs import Run, in_reported_units, without_dropped_runs
 from fedgen.server.compare.scales import Sides
-from fedgen.server.compare.table import At, RunTable, Spread, table_of, with_client_columns
+from fedgen.server.compare.table import At, RunTable, Spread, table_in_reported_units, table_of, with_client_columns
 from fedgen.server.compare.targets import with_cost_columns
 from fedgen.server.report.card import Card
 from fedgen.server.run.result import Stopped
@@ -91,9 +91,14 @@ class Study:
         return self.folder / PAGE
 
     @lazy_property
+    def _all_runs(self) -> tuple[Run, ...]:
+        """Like all private members, this has accuracies as fractions, which the code that shows them expects."""
+        return tuple(read_runs([self.folder])) if self.index.runs else ()
+
+    @lazy_property
     def planned(self) -> tuple[Run, ...]:
         """All runs, including those that were refused or have not begun."""
-        return tuple(read_runs([self.folder])) if self.index.runs else ()
+        return in_reported_units(self._all_runs, self._all_runs)
 
     @property
     def runs(self) -> tuple[Run, ...]:
@@ -109,14 +114,14 @@ class Study:
     @property
     def _current_runs(self) -> list[Run]:
         """All runs that are not dropped, whether or not they have begun."""
-        return without_dropped_runs(self.planned)
+        return without_dropped_runs(self._all_runs)
 
     @property
     def selected(self) -> Sequence[Run]:
         """The current runs that have begun. If validation has selected hyperparameters, only the runs with these."""
         selection = self._select_hyperparameters()
         runs = self._current_runs if selection is None else selection.runs
-        return [run for run in runs if run.begun]
+        return list(in_reported_units([run for run in runs if run.begun], self._all_runs))
 
     def _select_hyperparameters(self) -> RunSelection | None:
         """Apply `sweep.select` to the current runs. Return None without that option, or if it is too early."""
@@ -165,11 +170,14 @@ class Study:
         Raises:
             SettingError: No run has begun, or none has a metric of that name.
         """
+        return table_in_reported_units(self._table(*metrics, spread=spread, at=at))
+
+    def _table(self, *metrics: str, spread: Spread = "deviation", at: At = "last") -> RunTable:
         if not self.runs and not self.index.refused:
             raise SettingError(f"{self.folder}: no run has begun; `fedgen sweep` continues the study")
         selection = self._select_hyperparameters()
         compared = self._current_runs if selection is None else selection
-        dropped_runs = [run for run in self.planned if run.earlier]  # which the table only counts
+        dropped_runs = [run for run in self._all_runs if run.earlier]  # which the table only counts
         if metrics:
             return table_of(compared, metrics, spread, at, dropped_runs)
         table = table_of(compared, self._available_metrics(), spread, at, dropped_runs)
@@ -233,7 +241,7 @@ class Study:
         Returns:
             The path of compare.html.
         """
-        table = self.table(*metrics)
+        table = self._table(*metrics)
         shown = table if metrics else self._for_display(table)
         return write_comparison(self.folder, self.index.name, table, self.index.axes, self._heat_map_sides, shown)
 
@@ -242,7 +250,7 @@ class Study:
         return Sides(self.index.rows, self.index.columns)
 
     def __str__(self) -> str:
-        table = self._for_display(self.table())
+        table = self._for_display(self._table())
         note_on_dropped_runs = left_out(table)
         return "\n".join(filter(None, [as_text(table), note_on_dropped_runs]))
 
@@ -263,7 +271,7 @@ class Study:
         table_lines: tuple[list[str], ...] = ()
         notes: list[str] = []
         if any(run.metrics for run in self.runs):
-            table = self.table()
+            table = self._table()
             title = describe_run_counts(table)
             figure = summary(table, self.index.axes, self._heat_map_sides)
             shown = self._for_display(table)

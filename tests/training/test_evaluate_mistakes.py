@@ -9,7 +9,6 @@ import torch
 import fedgen
 from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
-from fedgen.server.compare.formats import as_text
 from fedgen.server.screen.run_view import end_line
 from fedgen.server.store.shown_run import ShownRun
 
@@ -93,6 +92,10 @@ def test_a_table_has_one_unit_for_all_rows(tiny, tmp_path):
     grid = {"training.evaluate": [accuracy_in(1), accuracy_in(100)]}
     study = fedgen.sweep(tiny(), grid=grid, out=tmp_path / "study", progress=False)
     per_cent = max(fedgen.Result.open(run.folder).metrics["accuracy"] for run in study.runs)
-    assert as_text(study.table("accuracy")).count(f"{per_cent:.2f}") == 2
+    assert str(study).count(f"{per_cent:.2f}") == 2
+    for metric in ("accuracy", "last_1_accuracy"):
+        assert [row.estimates[metric].mean for row in study.table(metric).rows] == pytest.approx([per_cent] * 2)
+    assert [curve.mean[-1] for curve in study.curves("accuracy")] == pytest.approx([per_cent] * 2)
+    assert [run.metrics["accuracy"] for run in (*study.runs, *study.selected)] == pytest.approx([per_cent] * 4)
     with (tmp_path / "study" / "runs.csv").open() as file:
         assert [float(row["accuracy"]) for row in csv.DictReader(file)] == pytest.approx([per_cent] * 2)
