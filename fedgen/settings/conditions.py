@@ -6,6 +6,7 @@ Each takes the tables of an experiment, which may lack any key if an earlier ver
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import PurePath
 from typing import Any
 
 from fedgen.basics.published_names import is_pretrained
@@ -89,9 +90,15 @@ def _dataset_before_encoding(tables: Tables) -> Tables:
     return dataset if isinstance(dataset, Mapping) else {"name": dataset}
 
 
+def _lists_shards(tables: Tables) -> bool:
+    """Return whether the partition is the file that a run has written, which determines the order of its samples."""
+    path = PurePath(str(get(tables, "data.partition.path", "")))
+    return get(tables, "data.partition.name") == "file" and path.name == "shards.json.gz"
+
+
 def lists_sorted_samples(tables: Tables) -> bool:
-    """Return whether index lists divide a data set whose reader sorts the samples."""
-    has_lists = get(tables, "data.partition.name") in ("file", "indices")
+    """Return whether index lists, other than a run's shards, divide a data set whose reader sorts the samples."""
+    has_lists = get(tables, "data.partition.name") in ("file", "indices") and not _lists_shards(tables)
     return has_lists and _dataset_before_encoding(tables).get("name") in SORTED_ON_LOADING
 
 
@@ -105,7 +112,8 @@ def may_count_sorted_samples(tables: Tables) -> bool:
     name = dataset.get("name", "digits")
     may_sort = name in SORTED_ON_LOADING or (name not in built_in["dataset"] and "reading" not in dataset)
     partition = get(tables, "data.partition.name", "iid")
-    return may_sort and (partition in ("file", "indices") or partition not in built_in["partition"])
+    may_count = partition in ("file", "indices") or partition not in built_in["partition"]
+    return may_sort and may_count and not _lists_shards(tables)
 
 
 def has_custom_optimizer(tables: Tables) -> bool:

@@ -27,6 +27,7 @@ Flat = Mapping[str, Any]
 """{dotted key: value}."""
 
 SEED = "experiment.seed"
+READING = "data.dataset.reading"
 IGNORED = ("runtime.", "tracking.", "experiment.name", "experiment.label")
 """Prefixes of the settings that do not affect results."""
 
@@ -146,6 +147,7 @@ def _reduce_components(values: Sequence[object], shared: Collection[str]) -> lis
     In a list, such as that of the wrappers, components keep their non-default parameters.
     """
     components = [value for value in values if isinstance(value, Mapping)]
+    components += [{"name": value} for value in values if isinstance(value, str)]  # a name without parameters
     kept_keys = {}
     for name, namesakes in group_by(components, lambda component: component.get("name")).items():
         varying = {key for key in _keys_in(namesakes) if values_differ(each.get(key) for each in namesakes)}
@@ -244,7 +246,20 @@ def complete_settings(configs: Sequence[Config], data: Sequence[str]) -> list[Co
             if component.get("name") in names_with_parameter and parameter not in component:
                 value = by_data.get(data[index], 1) if parameter == "reading" else LATER[path][0]
                 completed[index] = put(completed[index], path, value)
-    return completed
+    return _with_one_text_reading(completed, data)
+
+
+def _with_one_text_reading(configs: Sequence[Config], data: Sequence[str]) -> list[Config]:
+    """Give runs on the same labelled texts their latest `reading`, which affects nothing but the samples."""
+    readings = [
+        get(config, READING) if get(config, "data.dataset.name") in ("text", "tokenised") else None
+        for config in configs
+    ]
+    latest = dict(sorted((sha256, reading) for sha256, reading in zip(data, readings, strict=True) if reading))
+    return [
+        put(config, READING, latest[sha256]) if reading else config
+        for config, sha256, reading in zip(configs, data, readings, strict=True)
+    ]
 
 
 def _with_earlier_behaviour(config: Config) -> Config:

@@ -22,7 +22,7 @@ from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
 from fedgen.server.compare.requested import automatic_settings, requested_settings
 from fedgen.server.compare.runs import Outnumbered, Run, group_by_code, with_settings
 from fedgen.server.store.code_identity import CHANGED
-from fedgen.server.store.corrections import warnings_for_run
+from fedgen.server.store.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
 from fedgen.server.store.journal import OF_LAST_ROUND
@@ -122,6 +122,8 @@ def _read_all(folders: Iterable[Path], studies: Iterable[Index]) -> list[Run]:
 def _read(folder: Path, study: Index | None) -> Run:
     stored = ShownRun(folder)
     config = stored.config
+    if dataset := get(config, "data.dataset"):
+        config = put(config, "data.dataset", dataset_as_begun(stored, dataset))
     if study is not None:  # the study may have relabelled the run since it began
         config = put(config, LABEL, label_in_study(study, folder.resolve().name, get(config, LABEL)))
     metrics = {name: number for name, value in stored.metrics.items() if (number := finite(value)) is not None}

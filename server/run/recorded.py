@@ -51,13 +51,13 @@ from fedgen.server.run.initial_weights import OTHER_WEIGHTS, given_modules, modu
 from fedgen.server.run.loops import deployment_of
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.code_identity import ACCEPTED, CHANGED, VARIABLES, CodeChanges, CodeIdentity, is_accepted
-from fedgen.server.store.corrections import CORRECTED, began_with_fixed_transforms, correction_names
+from fedgen.server.store.corrections import CORRECTED, correction_names, dataset_as_begun
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, withhold
 from fedgen.server.store.journal import remedy
 from fedgen.server.store.moved import FOLDER, search_path_of
 from fedgen.server.store.run_folder import needs_script, read_object
-from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS
+from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS, StoredRun
 from fedgen.settings.choice import Choice, build_nested
 from fedgen.settings.completion import absent_settings, automatic_settings, changed_defaults, complete
 from fedgen.settings.conflicts import check_situation
@@ -172,14 +172,15 @@ class Recorded:
         resolved.toml has every key of its time: a run that lacks `reading` is older, and its environment has it.
         """
         written = self._tables().get("data", {})
-        changed: dict[str, object] = {}
+        changed: dict[str, Table] = {}
         for key in ("dataset", "partition"):
             choice = getattr(experiment.data, key)
             if "reading" in choice.params and "reading" not in written.get(key, ""):
                 own = registry.parameters(registry.find(key, choice.name))
                 changed[key] = {**choice.model_dump(), "reading": reading_of(own, self.environment["data"]["reading"])}
-        if "read_once" in experiment.data.dataset.params and began_with_fixed_transforms(self.folder):
-            changed["dataset"] = {**experiment.data.dataset.model_dump(), "read_once": True}
+        dataset = changed.get("dataset", experiment.data.dataset.model_dump())
+        if (as_begun := dataset_as_begun(StoredRun(self.folder), dataset)) != dataset:
+            changed["dataset"] = as_begun
         return experiment.replace(data=changed) if changed else experiment
 
     def _tables(self) -> Table:

@@ -10,11 +10,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.files.keys import get
-from fedgen.server.store.file_names import CLIENT_TESTS, PREPARATION, SHARDS
+from fedgen.files.table import are_numbers
+from fedgen.server.store.file_names import CLIENT_TESTS, PREPARATION
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
+from fedgen.settings.choice import name_of
 from fedgen.settings.conditions import is_gossip, lists_edges, lists_sorted_samples, uses_spsa
 
 CORRECTED = "corrections"
@@ -148,14 +151,20 @@ def _infers_outputs_without_gradients(run: StoredRun) -> bool:
     return "accuracy" in run.metrics if metrics == ["accuracy"] else bool(metrics)
 
 
-def _misreads_index_lists(run: StoredRun) -> bool:
-    return lists_sorted_samples(run.config) and Path(get(run.config, "data.partition.path", "")).name != SHARDS
-
-
 def _takes_labels_for_tokens(run: StoredRun) -> bool:
     if not any(events_with(run.folder, b"is read only once, as its targets are tokens or masks")):
         return False
     return get(run.contents(PREPARATION), "targets.kind") in ("classes", "labels")
+
+
+def _encodes_numbers_sorted_as_text(run: StoredRun) -> bool:
+    inner = get(run.config, "data.dataset.dataset")
+    if get(run.config, "data.dataset.name") != "encoded" or name_of(inner) not in ("text", "tokenised"):
+        return False
+    if get(run.config, "data.dataset.reading", 0) < 3 or (isinstance(inner, dict) and "reading" in inner):
+        return False  # these settings determine the order already
+    names = get(run.contents(PREPARATION), "targets.names", [])
+    return are_numbers(names) and names != sorted(names, key=float)
 
 
 def _skews_without_given_tests(run: StoredRun) -> bool:
@@ -167,6 +176,13 @@ FIXED_TRANSFORMS = Correction(
     "fixed_transforms",
     "random transforms were drawn only once, as arrays of labels were taken for tokens",
     _takes_labels_for_tokens,
+    is_kept=True,
+)
+
+ENCODED_LABEL_ORDER = Correction(
+    "encoded_label_order",
+    "the numbers that label the encoded texts were sorted as text, so that 10 came before 2",
+    _encodes_numbers_sorted_as_text,
     is_kept=True,
 )
 
@@ -318,10 +334,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         "sorted_index_lists",
         "index lists counted the samples in sorted order, so they selected other ones than in the data's file, "
         "unless they were computed from fedgen.load_data",
-        _misreads_index_lists,
+        lambda run: lists_sorted_samples(run.config),
         is_kept=True,
     ),
     FIXED_TRANSFORMS,
+    ENCODED_LABEL_ORDER,
     Correction(
         "skew_of_given_tests", "the clients' given test sets lacked their feature skew", _skews_without_given_tests
     ),
@@ -334,10 +351,16 @@ def correction_names() -> list[str]:
     return [correction.name for correction in CORRECTIONS]
 
 
-def began_with_fixed_transforms(folder: Path) -> bool:
-    """Return whether a run's samples are those of `data.dataset.read_once`, although it does not have that setting."""
-    run = StoredRun(folder)
-    return FIXED_TRANSFORMS.is_missing_in(run) and bool(FIXED_TRANSFORMS.affects(run))
+def dataset_as_begun(run: StoredRun, dataset: Table) -> Table:
+    """Give a run's `data.dataset`, or the data set that it encodes, the parameters that keep its samples."""
+    kept: Table = {}
+    for correction, parameter in ((FIXED_TRANSFORMS, {"read_once": True}), (ENCODED_LABEL_ORDER, {"reading": 3})):
+        if correction.is_missing_in(run) and correction.affects(run):
+            kept |= parameter
+    if kept and dataset["name"] == "encoded":
+        inner = dataset["dataset"] if isinstance(dataset["dataset"], dict) else {"name": dataset["dataset"]}
+        return {**dataset, "dataset": inner | kept}
+    return dataset | {key: value for key, value in kept.items() if key in dataset}
 
 
 def _missing_corrections(folder: Path) -> list[Correction]:

@@ -135,6 +135,11 @@ def _describe_changed_settings(stored: Index, new: Index, experiment: Experiment
         if not varies and not _has_more_rounds(key, old_value, new_value):
             before, now = format_distinctly([old_value, new_value])
             changes.append(f"{key} was {before}, is {now}")
+            if key == "data.partition.lists" and experiment.data.legacy_order:
+                changes.append(
+                    "if the lists come from fedgen.load_data, give it data.legacy_order = true, as this study counts "
+                    "the samples in their earlier order"
+                )
     return "; ".join(changes)
 
 

@@ -21,7 +21,7 @@ from fedgen.files.keys import get
 from fedgen.server.run.changes import ALL_SAMPLES, compare_samples
 from fedgen.server.run.recorded import Recorded, changed_pretrained_model, has_other_graph
 from fedgen.server.store import file_names
-from fedgen.server.store.corrections import began_with_fixed_transforms
+from fedgen.server.store.corrections import dataset_as_begun
 from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER
@@ -92,8 +92,9 @@ def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Exp
     if "reading" in dataset.params and dataset.name == experiment.data.dataset.name:
         with_planned_reader = {**experiment.data.dataset.model_dump(), "reading": dataset.params["reading"]}
         experiment = experiment.replace(data={"dataset": with_planned_reader})
-    if began_with_fixed_transforms(stored.folder):
-        experiment = experiment.replace(data={"dataset": {**experiment.data.dataset.model_dump(), "read_once": True}})
+    written = experiment.data.dataset.model_dump()
+    if (as_begun := dataset_as_begun(stored, written)) != written:
+        experiment = experiment.replace(data={"dataset": as_begun})
     # Dates in tabular data are read relative to a day, which must be that of the stored run.
     return with_reading_day(experiment, reading_day_of(stored.environment))
 

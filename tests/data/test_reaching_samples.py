@@ -8,11 +8,14 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+import fedgen
 from fedgen.basics.lazy_samples import is_random
 from fedgen.data.own_encoder import join_batches
 from fedgen.federation import Federation
 from fedgen.federation.samples import load_dataset
 from fedgen.models.find_frozen import find_cacheable_layers
+from fedgen.server.compare.reading import read_runs
+from fedgen.server.compare.table import table_of
 
 
 class Noisy(torch.utils.data.Dataset):
@@ -97,3 +100,33 @@ def test_padding_does_not_reach_a_loss_that_divides_by_its_targets(tiny, run_in)
         run_in(experiment.replace(training={"engine": name}), name).metrics["loss"] for name in ("vmap", "sequential")
     ]
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+
+
+def noisy():
+    return Noisy(1), Noisy(1)
+
+
+class AsFloats(nn.Module):
+    def forward(self, x):
+        return x.flatten(1).float()
+
+
+TEXTS = {"name": "tokenised", "train": "texts.csv", "test": "texts.csv", "tokenizer": "byte_pairs", "length": 4}
+TEXTS |= {"parameters": {"pairs": 0, "files": ["texts.csv:text"]}}
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("dataset", [f"{__name__}:noisy", TEXTS], ids=["transforms", "labels"])
+def test_a_stored_run_on_encoded_data_keeps_its_samples(tiny, run_in, tmp_path, monkeypatch, dataset):
+    (tmp_path / "texts.csv").write_text("text,category\n" + "".join(f"{n},{n % 3 + 8}\n" for n in range(30)))
+    data = {"dataset": {"name": "encoded", "dataset": dataset, "encoder": f"{__name__}:AsFloats"}, "clients": 2}
+    experiment = tiny(data=data, federation={"cohort": 1.0}, runtime={"data_dir": str(tmp_path)})
+    with monkeypatch.context() as earlier:
+        earlier.setattr("fedgen.data.imported._augments_labelled", lambda behaviour: False)
+        earlier.setattr("fedgen.data.texts.are_numbers", lambda labels: False)
+        earlier.setattr("fedgen.server.run.recorded.correction_names", list)
+        folder = run_in(experiment).folder
+        longer = run_in(experiment.replace(federation={"rounds": 3}), "longer")
+    assert fedgen.resume(folder, rounds=3).sha256 == longer.sha256
+    corrected = run_in(experiment.replace(federation={"rounds": 3}), "corrected").folder
+    assert len(table_of(read_runs([folder, corrected])).rows) == 2

@@ -17,6 +17,7 @@ from fedgen.data.sample_order import packed_lists
 from fedgen.data.texts import Sentences
 from fedgen.diagnostics import order_notes
 from fedgen.federation import Federation
+from fedgen.server.compare.differences import complete_settings, differing
 from fedgen.server.store.corrections import faults_of
 
 LABELS = np.random.default_rng(0).integers(0, 10, 200)
@@ -167,3 +168,22 @@ def test_numbers_as_labels_of_texts_are_ordered_by_value(tmp_path, reading, clas
     data = Lengths(train="texts.csv", test="texts.csv", reading=reading).load(tmp_path)
     assert data.classes == classes
     assert [classes[index] for index in data.y] == [classes[index] for index in data.test_y] == ["10", "-1", "2"]
+
+
+def test_runs_on_equal_samples_do_not_differ_in_their_version():
+    def columns(tables, hashes):
+        return [*differing(complete_settings([{"data": each} for each in tables], hashes))]
+
+    texts = [{"dataset": {"name": "text", "reading": reading}} for reading in (3, 4)]
+    assert columns(texts, "aa") == []
+    assert columns(texts, "ab") == ["data.dataset.reading"]
+    for path, expected in (("run/shards.json.gz", []), ("lists.json", ["data.legacy_order"])):
+        earlier = {"dataset": {"name": "mnist"}, "partition": {"name": "file", "path": path}}
+        assert columns([earlier, earlier | {"legacy_order": False}], "aa") == expected
+
+
+@pytest.mark.extra
+def test_a_stored_study_names_the_setting_for_lists_from_load_data(experiment, tmp_path):
+    fedgen.sweep(experiment(LISTS, legacy_order=True), out=tmp_path / "study", seeds=1, progress=False)
+    with pytest.raises(fedgen.SettingError, match=r"give it data\.legacy_order = true"):
+        fedgen.sweep(experiment(LISTS[::-1], legacy_order=True), out=tmp_path / "study", seeds=1, progress=False)
