@@ -22,6 +22,8 @@ def why_metric_cannot_select(on: str) -> str:
     """Explain why this metric must not select settings; "" for a validation metric."""
     if MetricName.of(on).split == "validation":
         return ""
+    if on.startswith("last_"):
+        return f'on = "{on}": a mean over evaluations cannot select; name a metric such as "validation_accuracy"'
     return (
         f'on = "{on}": selecting on the test set biases the reported result; name a validation metric, such as '
         '"validation_accuracy"'

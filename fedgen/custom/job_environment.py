@@ -43,7 +43,8 @@ class JobValues:
                 folders.add(os.path.normpath(value))
         self._numbers = {int(word) for word in words if word.isdecimal()}
         self._folders = re.compile(rf"\A({_any_of(folders - {os.sep})})(?=/|\Z)")
-        self._words = re.compile(rf"(?<![A-Za-z0-9])({_any_of(words - {''})})(?![A-Za-z0-9])")
+        numbers, names = _any_of(map(str, self._numbers)), _any_of(words - {""})
+        self._words = re.compile(rf"(?<![A-Za-z0-9])({names})(?![A-Za-z0-9])|(?<![0-9])({numbers})(?![0-9])")
 
     def replace_in(self, value: str | int) -> str | int:
         if isinstance(value, int):

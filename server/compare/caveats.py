@@ -11,7 +11,7 @@ from fedgen.basics.notes import Topic, WarningNote
 from fedgen.files.keys import get
 from fedgen.server.compare.labels import without_hashes
 from fedgen.server.compare.run_warnings import PRIVACY_TOPICS
-from fedgen.server.compare.runs import Run, group_by_code
+from fedgen.server.compare.runs import Run
 from fedgen.server.words import format_count, join_words, printable
 
 ENDED_EARLY = "a run ended early"
@@ -59,9 +59,10 @@ def describe_mixture(runs: Sequence[Run]) -> str:
     has_skew = any(get(run.config, "data.feature_skew.name", "none") != "none" for run in begun)
     follows_seed = has_skew or any(get(run.config, "data.dataset.name") == "sites" for run in begun)
     seeds = [run.seed if follows_seed else None for run in begun]
+    has_other_samples = len({(seed, run.data) for seed, run in zip(seeds, begun, strict=True)}) > len(set(seeds))
     differences = {
-        "data": len({(seed, run.data) for seed, run in zip(seeds, begun, strict=True)}) > len(set(seeds)),
-        "code": len(group_by_code(begun)) > 1 or any(run.has_changed_code for run in begun),
+        "data": has_other_samples or (not follows_seed and any(begun[0].has_other_inputs_than(run) for run in begun)),
+        "code": any(run.has_changed_code or begun[0].code.changes_to(run.code).changed for run in begun),
     }
     what = join_words(name for name, differs in differences.items() if differs)
     return f"different {what}" if what else ""

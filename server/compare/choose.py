@@ -162,7 +162,7 @@ def _truncated(run: Run, rounds: int) -> Run:
         message="",
         metrics=last | means,
         points=points,
-        evaluations=tuple(at for at in run.evaluations if at < rounds),
+        evaluations=(*(at for at in run.evaluations if at < rounds - 1), rounds - 1),
         broken=frozenset(),
     )
 

@@ -17,5 +17,18 @@ def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, lis
     return groups
 
 
+def group_equal(items: Iterable[Item], are_equal: Callable[[Item, Item], bool]) -> list[list[Item]]:
+    """Group items that have no key. Each joins the first group whose first item it equals."""
+    groups: list[list[Item]] = []
+    for item in items:
+        for group in groups:
+            if are_equal(group[0], item):
+                group.append(item)
+                break
+        else:
+            groups.append([item])
+    return groups
+
+
 def ranks_by_appearance(keys: Iterable[Key]) -> dict[Key, int]:
     return {key: rank for rank, key in enumerate(dict.fromkeys(keys))}

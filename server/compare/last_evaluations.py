@@ -27,12 +27,17 @@ def with_means_of_last(runs: Sequence[Run], metrics: Sequence[str]) -> list[Run]
 
 
 def _with_mean(run: Run, name: str, metric: str, count: int) -> Run:
-    """Add the mean, unless the run has too few evaluations, or one of them lacks a finite value."""
+    """Add the moving mean as a curve, and its end as a metric. It needs a finite value in each of its evaluations."""
     by_round = dict(run.points.get(metric, ()))
-    values = [by_round[round] for round in run.evaluations[-count:] if round in by_round]
-    if len(values) < count:
+    windows = (run.evaluations[end - count : end] for end in range(count, len(run.evaluations) + 1))
+    curve = {rounds[-1]: fmean(by_round[at] for at in rounds) for rounds in windows if by_round.keys() >= set(rounds)}
+    if not curve or run.evaluations[-1] not in curve:
         return run
     direction = {name: run.directions[metric]} if metric in run.directions else {}
-    units = Units(run.units.in_per_cent | {name}) if run.units.is_per_cent(metric) else run.units
-    metrics = {**run.metrics, name: fmean(values)}
-    return replace(run, metrics=metrics, directions={**run.directions, **direction}, units=units)
+    return replace(
+        run,
+        metrics={**run.metrics, name: curve[run.evaluations[-1]]},
+        points={**run.points, name: list(curve.items())},
+        directions={**run.directions, **direction},
+        units=Units(run.units.in_per_cent | {name}) if run.units.is_per_cent(metric) else run.units,
+    )

@@ -16,11 +16,11 @@ from statistics import fmean
 from fedgen.errors import SettingError
 from fedgen.files.keys import get, put
 from fedgen.server.compare.differences import complete_settings, result_affecting_settings, unset_other_modes
-from fedgen.server.compare.grouping import group_by
+from fedgen.server.compare.grouping import group_by, group_equal
 from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
 from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
 from fedgen.server.compare.requested import automatic_settings, requested_settings
-from fedgen.server.compare.runs import Outnumbered, Run, group_by_code, with_settings
+from fedgen.server.compare.runs import Outnumbered, Run, with_settings
 from fedgen.server.store.code_identity import CHANGED
 from fedgen.server.store.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.costs import Costs
@@ -157,6 +157,7 @@ def _read(folder: Path, study: Index | None) -> Run:
         requested=requested_settings(stored),
         has_stop_event=any(map(stored.has_event, OF_LAST_ROUND)),
         automatic=automatic_settings(stored),
+        further_hashes=_further_hashes(stored),
         evaluations=_scheduled_evaluations(stored),
         warnings=tuple(dict.fromkeys((*stored.warnings, *warnings_for_run(folder)))),
         initial_weights=str(stored.environment.get("initial_weights") or ""),
@@ -170,6 +171,13 @@ def _data_hash(stored: StoredRun) -> str:
         sha256 += f" {stored.contents(NETWORK).get('sha256')}"
     cross_silo = get(stored.config, "data.dataset.name") == "sites"
     return f"{sha256} {stored.contents(PARTITION).get('samples')}" if cross_silo else sha256
+
+
+def _further_hashes(stored: StoredRun) -> dict[str, str]:
+    models = get(stored.environment, "pretrained.models", [])
+    hashes = {f"{model['name']}/{file}": value for model in models for file, value in model["sha256"].items()}
+    all_samples = get(stored.environment, "data.all_samples_sha256")
+    return hashes | {"samples": all_samples} if all_samples else hashes
 
 
 def outnumbered_in(folder: Path, config: Mapping[str, object]) -> Outnumbered | None:
@@ -193,7 +201,8 @@ def _scheduled_evaluations(stored: StoredRun) -> tuple[int, ...]:
     rounds = [record.round for record in stored.records if record.evaluated]
     interval = stored.setting("federation", "evaluate_every")
     interval = interval if isinstance(interval, int) else 1
-    return tuple(round for round in rounds if (round + 1) % interval == 0 or round == rounds[-1])
+    always_evaluated = (*rounds[-1:], stored.setting("byzantine", "stop"))
+    return tuple(round for round in rounds if (round + 1) % interval == 0 or round in always_evaluated)
 
 
 def _with_config(run: Run, config: Mapping[str, object]) -> Run:
@@ -206,8 +215,12 @@ def _merge_repeats(runs: Sequence[Run]) -> list[Run]:
     """Keep one run per experiment, preferably the last completed one, because repeating a seed adds no information."""
     merged = []
     for same_settings in group_by(runs, lambda run: run.identity).values():
-        for repeats in group_by_code(same_settings):
+        for repeats in group_equal(same_settings, _is_repeat):
             usable = [run for run in repeats if run.is_usable]
             kept = (usable or repeats)[-1]
             merged.append(replace(kept, repeats=tuple(run.folder for run in repeats if run is not kept)))
     return merged
+
+
+def _is_repeat(run: Run, other: Run) -> bool:
+    return not (run.code.changes_to(other.code).changed or run.has_other_inputs_than(other))

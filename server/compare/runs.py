@@ -77,6 +77,7 @@ class Run:
         has_stop_event: Whether early stopping or the privacy budget ended the run.
         units: The units of the run's own records. `metrics` and `points` have fractions until `in_reported_units`.
         identity: Its settings and data as text. Runs are repeats if these and their `code` are equal.
+        further_hashes: The hashes of all custom samples and of pretrained weights, which a run may have recorded.
         evaluations: The rounds that were evaluated as scheduled, or as the last one.
         has_changed_code: Whether it was resumed with other code than it began with.
         superseded_privacy: The privacy records of the runs that its study has superseded, by folder.
@@ -118,6 +119,7 @@ class Run:
     code: CodeIdentity = field(default_factory=CodeIdentity)
     has_changed_code: bool = False
     evaluations: tuple[int, ...] = ()
+    further_hashes: Mapping[str, str] = field(default_factory=dict)
     superseded_privacy: Mapping[Path, Mapping[str, Any]] = field(default_factory=dict)
 
     @property
@@ -167,11 +169,17 @@ class Run:
     def seed(self) -> int:
         return int(self.config.get("experiment", {}).get("seed", 0))
 
+    def has_other_inputs_than(self, other: Run) -> bool:
+        """Return whether one of the `further_hashes` that both runs have differs."""
+        return any(other.further_hashes.get(name, value) != value for name, value in self.further_hashes.items())
+
     def chosen(self, metric: str) -> float | None:
         """Return a test metric in the round with the best validation metric."""
         if unlearns(self.config):
             return self.metrics.get(metric)
-        choice = select_round(metric, self.points, self.directions)
+        scheduled = set(self.evaluations)
+        points = {name: [point for point in curve if point[0] in scheduled] for name, curve in self.points.items()}
+        choice = select_round(metric, points if scheduled else self.points, self.directions)
         return None if choice is None else choice.value
 
 
@@ -179,19 +187,6 @@ def without_dropped_runs(runs: Sequence[Run]) -> list[Run]:
     """Return the runs that their studies still include, with the settings that differ between them."""
     current = [run for run in runs if not run.earlier]
     return current if len(current) == len(runs) else with_settings(current)
-
-
-def group_by_code(runs: Sequence[Run]) -> list[list[Run]]:
-    """Group the runs that were made with the same code, variables and input files."""
-    groups: list[list[Run]] = []
-    for run in runs:
-        for group in groups:
-            if not group[0].code.changes_to(run.code).changed:
-                group.append(run)
-                break
-        else:
-            groups.append([run])
-    return groups
 
 
 def factor_in_files(runs: Sequence[Run], metric: str) -> int:

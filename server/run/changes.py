@@ -32,7 +32,8 @@ from fedgen.server.pools.project.mentions import strings_in_settings
 from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import MAIN_MODULE, PLACE, PYTHON, CodeChanges, CodeIdentity
 from fedgen.server.store.moved import Move, move_of
-from fedgen.server.store.used_code import UsedCode, hash_patches, script_file, short_hash
+from fedgen.server.store.patches import patched_values, script_file
+from fedgen.server.store.used_code import UsedCode, short_hash
 from fedgen.settings.experiment import Experiment
 
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -102,7 +103,6 @@ class CurrentCode:
         self._read_variables = cache(_read_variables)
         self._read_sources = cache(self._hash_sources)
         self._hash_file = cache(own_sources.hash_file)
-        self._hash_patches = cache(hash_patches)
 
     def identity(self, experiment: Experiment, folder: Path, like: CodeIdentity | None = None) -> CodeIdentity:
         """Return the identity of the code for a run in this folder, without its input files.
@@ -135,14 +135,14 @@ class CurrentCode:
         return CodeIdentity(**self._variable_fields(names, folder, like))
 
     def _variable_fields(self, names: tuple[str, ...], folder: Path, like: CodeIdentity | None) -> dict[str, Any]:
-        if not names:
-            return {}
         before = like.variables if like is not None and like.variables.get(PYTHON) == VERSION else {}
         place = before.get(PLACE) or str(folder.resolve())
         # Earlier versions hashed every variable as a whole, rather than the fields that are read of it.
         with_fields = {re.sub(r"\.\w+$|\[.*", "", name) for name in before if "." in name or "[" in name}
         hashed_whole = frozenset(before) - with_fields
         variables = self._read_variables(names, move_of(place, folder), hashed_whole)
+        if not variables.hashes:
+            return {}
         return {
             "variables": {PYTHON: VERSION, PLACE: place, **variables.hashes},
             "portable_variables": variables.portable_hashes,
@@ -172,7 +172,6 @@ class CurrentCode:
             definitions=definitions,
             assignments=assignments,
             data_variables=self._hash_data_variables(code),
-            patches=self._hash_patches(),
         )
 
     def _hash_data_variables(self, code: CustomCode) -> str | None:
@@ -197,9 +196,9 @@ def _entry_points(names: Iterable[str]) -> Iterator[tuple[str, str | None]]:
 
 
 def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: frozenset[str]) -> Variables:
-    if not names:
+    roots = import_all(names) | patched_values(own_sources.custom_modules({"": names}))
+    if not roots:
         return variables_read_by({})
-    roots = import_all(names)
     imported = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
     files = own_sources.modules_of(own_sources.custom_modules({"": names}))
     project_folders = {str(file.absolute().parent) for file in (*files.values(), script_file()) if file}
@@ -224,6 +223,12 @@ def without_unstable(identity: CodeIdentity, experiment: Experiment, folder: Pat
         return before
     now = CurrentCode().variables(CustomCode.of(experiment).components, folder, like=identity).variables
     return {name: value if now.get(name) == value else "" for name, value in {**now, **before}.items()}
+
+
+def hash_shared_state(experiment: Experiment) -> Mapping[str, str]:
+    """Hash the variables that a run's code reads, and that the next run in this process would inherit."""
+    variables = CurrentCode().variables(CustomCode.of(experiment).components, Path(), like=CodeIdentity()).variables
+    return {name: value for name, value in variables.items() if not name.startswith("object.")}  # a run gets copies
 
 
 def changes_of_model(identity: CodeIdentity, experiment: Experiment, folder: Path) -> CodeChanges:

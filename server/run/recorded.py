@@ -287,7 +287,7 @@ class Recorded:
         """Raise SettingError if the user's source code or an input file has changed since the run began."""
         if not self.environment["code"]:
             return
-        now = replace(self._current_code(experiment), patches={})  # using a model is no continuation of its training
+        now = self._current_code(experiment)
         changes = self.code.changed_sources(now)
         if changes.changed and not is_accepted(now, self.environment, self.folder):
             raise SettingError(f"{changes.describe_changed('this run began')}; restore it")

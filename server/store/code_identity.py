@@ -41,6 +41,9 @@ FILES, VARIABLES, USED_CODE = "code", "variables", "used_code"
 ACCEPTED, CHANGED = "accepted_code", "changed_code"
 """In environment.json: later code for which a study keeps the run, and what has changed while the run was resumed."""
 
+PATCHED = "the patch of "
+"""In `Hashes`: precedes the name of a library's attribute that the user has patched (`patches.py`)."""
+
 ENVIRONMENT_VARIABLE = re.compile(r"os\.environ\['(.*)'\]")
 
 
@@ -79,13 +82,12 @@ class CodeIdentity:
 
     Attributes:
         files: The user's modules and input files, each as a whole.
-        variables: The values that the code reads (`fedgen/custom/variables.py`).
+        variables: The values that the code reads (`fedgen/custom/variables.py`), and its patches of libraries.
         portable_variables: Their second hashes, which are equal in other jobs and folders.
         definitions: The statements that the run may use (`used_code.py`); None if an earlier version has made the
             record. A module without an entry is compared as a whole.
         assignments: The further statements that matter only if `variables` cannot be compared.
         data_variables: One hash of the values that a custom data set reads, or "" if some cannot be hashed.
-        patches: By the name of the script, the changes that it makes to libraries.
         imports_late: Whether a function imports one of the user's modules, so that a call may add variables.
         unknown: The inputs of the current code that cannot be hashed. They are not stored.
     """
@@ -96,7 +98,6 @@ class CodeIdentity:
     definitions: StatementHashes | None = None
     assignments: StatementHashes = field(default_factory=dict)
     data_variables: str | None = None
-    patches: Mapping[str, str] = field(default_factory=dict)
     imports_late: bool = False
     unknown: frozenset[str] = frozenset()
 
@@ -130,10 +131,6 @@ class CodeIdentity:
         if not changed:  # otherwise these follow from the changes
             changed |= self._used_by_only_one(other)
             files |= changed
-        for script in self.patches.keys() & other.patches.keys():
-            if self.patches[script] != other.patches[script]:
-                changed.add("its patches of libraries")
-                files.add(script)
         return CodeChanges(frozenset(changed), files=frozenset(files))
 
     def _used_by_only_one(self, other: CodeIdentity) -> set[str]:
@@ -169,22 +166,31 @@ class CodeIdentity:
 
     def changed_variables(self, other: CodeIdentity) -> CodeChanges:
         """Compare the values that the code reads."""
-        if not other.variables:
-            return CodeChanges()
-        if self.variables.get(PYTHON) != other.variables[PYTHON]:
-            return CodeChanges(unknown=frozenset({"another version of fedgen or Python recorded them"}))
+        if not self._has_comparable_variables(other):
+            reason = "another version of fedgen or Python recorded them"
+            return CodeChanges(unknown=frozenset({reason} if other.variables else ()))
         before, after = self._compared_variables(), other._compared_variables()
         common = before.keys() & after.keys()
         unstable = {name for name in common if not (self.variables[name] and other.variables[name])}
         changed = {name for name in common - unstable if before[name].isdisjoint(after[name])}
         unknown = {*other.unknown, *(f"the run changes {name}" for name in unstable if other.variables[name])}
-        if self.imports_late or other.imports_late:
+        in_only_one = before.keys() ^ after.keys()
+        of_modules = {
+            name for name in in_only_one if not (ENVIRONMENT_VARIABLE.match(name) or name.startswith(PATCHED))
+        }
+        if of_modules and (self.imports_late or other.imports_late):  # one process has imported more than the other
             unknown |= {f"{name} was not yet imported" for name in after.keys() - before.keys()}
-        elif not changed:
-            changed = before.keys() ^ after.keys()
-            if self.definitions is None or other.definitions is None:  # earlier versions found other variables
-                changed = set(filter(ENVIRONMENT_VARIABLE.fullmatch, changed))
+        elif self.definitions is None or other.definitions is None:  # earlier versions found other variables
+            changed = changed or set(filter(ENVIRONMENT_VARIABLE.match, in_only_one))
+        else:
+            changed = changed or in_only_one
         return CodeChanges(frozenset(changed), frozenset(unknown))
+
+    def _has_comparable_variables(self, other: CodeIdentity) -> bool:
+        if self.variables and other.variables:
+            return self.variables.get(PYTHON) == other.variables.get(PYTHON)
+        # An earlier version may not have recorded the variables that there were.
+        return all(each.variables or each.definitions is not None for each in (self, other))
 
     def _compared_variables(self) -> dict[str, set[str]]:
         """Return the one or two hashes of each variable that may affect a result."""
@@ -196,7 +202,7 @@ class CodeIdentity:
         return hashes
 
 
-_USED_CODE_FIELDS = ("definitions", "assignments", "portable_variables", "data_variables", "patches", "imports_late")
+_USED_CODE_FIELDS = ("definitions", "assignments", "portable_variables", "data_variables", "imports_late")
 
 
 def is_accepted(current: CodeIdentity, environment: Mapping[str, Any], folder: Path) -> bool:

@@ -27,6 +27,7 @@ Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
 HARMLESS_CALLS = {
     *("bool", "int", "float", "str", "tuple", "list", "dict", "set", "frozenset", "range", "len", "min", "max"),
+    *("abs", "round", "sum", "sorted", "zip", "enumerate", "keys", "values", "items", "default_rng", "Generator"),
     *("property", "setter", "staticmethod", "classmethod", "abstractmethod", "override", "contextmanager"),
     *("dataclass", "field", "Field", "namedtuple", "TypeVar", "Namespace", "SimpleNamespace"),
     *("partial", "cache", "lru_cache", "cached_property", "wraps", "getLogger", "Lock"),

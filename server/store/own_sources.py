@@ -218,7 +218,7 @@ def parse_source(source: str | bytes) -> ast.Module:
         return ast.Module(body=[], type_ignores=[])
 
 
-def imports_in(source: bytes, package: str) -> Iterator[str]:
+def imports_in(source: str | bytes, package: str) -> Iterator[str]:
     """Names that a module imports anywhere in its code; some are members of modules, not modules."""
     for node in ast.walk(parse_source(source)):
         if isinstance(node, ast.Import):

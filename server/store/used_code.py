@@ -24,7 +24,6 @@ from pathlib import Path
 from symtable import symtable
 
 from fedgen.clients.project.imports import import_folder_of
-from fedgen.custom.origin import is_user_code
 from fedgen.custom.reach import modules_with_computable_names
 from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import EFFECTS, MAIN_MODULE, NAMES, StatementHashes
@@ -37,14 +36,12 @@ from fedgen.server.store.module_source import (
     loaded_modules,
     read_source,
 )
+from fedgen.server.store.patches import script_file
 
 LOOKUPS_IN_MODULE = {"globals", "eval", "exec"}
 LOOKUPS_ANYWHERE = re.compile(r"sys\.modules\b.*|.*\b(__globals__|__subclasses__|f_globals)\b.*")
 IMPORTS_BY_NAME = {"import_module", "__import__"}
 STARTS_RUNS = re.compile(r"fedgen\.(run|resume|sweep|stress)")
-
-PATCHED_LIBRARIES = {"fedgen", "numpy", "peft", "torch", "torchvision", "transformers"}
-CONFIGURES_TORCH = re.compile(r"torch\.(set_default_dtype|set_float32_matmul_precision|.*register_module_\w+)")
 
 
 class Dependency(IntEnum):
@@ -71,16 +68,6 @@ class UsedCode:
         self._import(module)
         if name is not None and module in self._sources:
             self._use(module, (name,), Dependency.CODE)
-
-    def add_patches(self, module: str) -> list[str]:
-        """Add what a module's patches of libraries use, but not its other effects. Return these patches as text."""
-        source = self._read(module)
-        patches = [*_find_patches(source)]
-        if patches:
-            self._sources[module] = source
-        for patch in patches:
-            self._follow(module, patch, Dependency.UNHASHED)
-        return [describe(patch) for patch in patches]
 
     def hashes(self) -> tuple[StatementHashes, StatementHashes]:
         """Return the hashes of the statements that are always compared, and of those that hashes of values cover."""
@@ -204,57 +191,8 @@ class UsedCode:
             self._use_imported(name.split("."), Dependency.UNHASHED)
 
 
-def script_file() -> Path | None:
-    """Return the user's script that this process executes, if any."""
-    file = getattr(sys.modules[MAIN_MODULE], "__file__", None)
-    return (
-        Path(file).absolute() if file and file.endswith(".py") and is_user_code(file) and Path(file).is_file() else None
-    )
-
-
-def hash_patches() -> dict[str, str]:
-    """Return {name of the script: hash} of the changes that it, and the modules that it imports, make to libraries.
-
-    These affect every run of the script, also one without custom components.
-    """
-    script = script_file()
-    if script is None:
-        return {}
-    used = UsedCode()
-    modules = own_sources.modules_of(own_sources.imports_in(script.read_bytes(), package=""))
-    names = [MAIN_MODULE, *sorted(name for name, file in modules.items() if file.suffix == ".py")]
-    try:
-        patches = [patch for name in names for patch in used.add_patches(name)]
-        return {script.name: short_hash(repr([patches, used.hashes()]))}
-    except RecursionError:  # the source is nested too deeply, as by hundreds of `elif`
-        return {}
-
-
 def short_hash(text: str) -> str:
     return sha256(text.encode(errors="backslashreplace")).hexdigest()[:12]
-
-
-def _find_patches(source: ModuleSource) -> Iterator[ast.stmt]:
-    """Yield the statements at any depth that set an attribute of a library, or configure how torch computes."""
-    nodes = [node for statement in source.statements for node in ast.walk(statement)]
-    imports = dict(binding for node in nodes for binding in imported_names(node, source.package))
-
-    def full_name(node: ast.AST) -> str:
-        first, *attributes = dotted_name(node) or ("",)
-        return ".".join([imports[first], *attributes]) if first in imports else ""
-
-    for node in nodes:
-        match node:
-            case ast.Assign(targets=[ast.Attribute() as target]) | ast.AugAssign(target=ast.Attribute() as target):
-                patched = full_name(target)
-            case ast.Expr(value=ast.Call(func=ast.Name(id="setattr"), args=[owner, *_])):
-                patched = full_name(owner)
-            case ast.Expr(value=ast.Call(func=function)) if CONFIGURES_TORCH.fullmatch(full_name(function)):
-                patched = "torch"
-            case _:
-                continue
-        if patched.partition(".")[0] in PATCHED_LIBRARIES:
-            yield node
 
 
 def _starts_runs(source: ModuleSource, statements: Iterable[ast.stmt]) -> bool:

@@ -8,15 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
+from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.earlier_runs import read_rounds, was_continued
-from fedgen.server.study.extension import plan_final_runs, restart_if_needed, stretched_run_warnings
+from fedgen.server.study.extension import find_overlong_runs, plan_final_runs, restart_if_needed, stretched_run_warnings
 from fedgen.server.study.index import build_index, read_index_bytes
 from fedgen.server.study.inputs import with_study_defaults
 from fedgen.server.study.kept_defaults import kept_default_warnings, reset_parameter_warnings
@@ -66,6 +67,7 @@ def plan_command(
     planned = _expand(tables, sweep, source, options)
     first_experiment = planned[0].experiment
     _check_selection_rounds(sweep, first_experiment)
+    _check_enough_evaluations(sweep, planned)
     study_name = first_experiment.experiment.name
     folder = local_path(out) if out is not None else Path("runs") / study_name
 
@@ -99,9 +101,7 @@ def plan_command(
         final_runs={candidate: run.name for candidate, run in final_runs.items() if run.name in index.runs},
         resets_parameters=bool(earlier_plan),
     )
-    if options.rerun_changed and not final_rounds:
-        longer_runs = (run for run in runs if was_continued(folder, run))
-        other_settings |= {run.name: f"federation.rounds was {read_rounds(folder, run)}" for run in longer_runs}
+    other_settings |= find_overlong_runs(folder, runs, final_rounds, options.rerun_changed)
     kept_runs = [run for run in runs if run.name not in other_settings]
     warnings += [*stretched_run_warnings(folder, kept_runs), *_old_key_warnings(tables, first_experiment)]
     return CommandPlan(study_name, runs, final_runs, other_settings, index, notes, warnings, stored_index_bytes)
@@ -149,3 +149,17 @@ def _check_selection_rounds(table: Sweep, experiment: Experiment) -> None:
             f"sweep.select.rounds = {final}: expected more than federation.rounds = {first}, after which the runs are "
             "selected"
         )
+
+
+def _check_enough_evaluations(table: Sweep, runs: Sequence[PlannedRun]) -> None:
+    """Raise SettingError if a metric is the mean over more evaluations than any run will have."""
+    most = 0
+    for run in runs:
+        if run.experiment.data.dataset.name == "app":  # it decides on its rounds itself
+            return
+        section = run.experiment.federation
+        rounds = (table.select and table.select.rounds) or section.rounds
+        most = max(most, ceil(rounds / (1 if section.evaluate_every == "auto" else section.evaluate_every)))
+    for match in filter(None, map(LAST_EVALUATIONS.fullmatch, table.metrics)):
+        if int(match["count"]) > most:
+            raise SettingError(f"sweep.metrics: {match[0]} needs more evaluations than the {most} of a run; name fewer")

@@ -21,7 +21,8 @@ from fedgen.files.keys import paths
 from fedgen.server.run.changes import CustomCode, import_all
 from fedgen.server.run.loops import loop_of
 from fedgen.server.store import file_names
-from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER, read_rounds, with_rounds
+from fedgen.server.store.stored_run import StoredRun
+from fedgen.server.study.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER, read_rounds, with_rounds
 from fedgen.server.study.plan import PlannedRun
 from fedgen.server.words import format_count
 from fedgen.settings.choice import Choice, build_nested
@@ -65,6 +66,39 @@ def plan_final_runs(folder: Path, runs: Sequence[PlannedRun], rounds: int) -> tu
         _check_not_private(experiment, reason, remedy="leave sweep.select.rounds out")
     have_begun = any(read_rounds(folder, run) for run in final_runs.values())
     return final_runs, [f"selected runs start again from round 0, as {reason}" for reason in reasons if not have_begun]
+
+
+def find_overlong_runs(
+    folder: Path, runs: Sequence[PlannedRun], final_rounds: int | None, rerun_changed: bool
+) -> dict[str, str]:
+    """Return {run: reason} of the stored runs with more rounds than planned, which `rerun_changed` repeats.
+
+    A selection needs a run's metrics after the planned rounds, and after `final_rounds`. Without the option, a run
+    that was not evaluated there raises SettingError.
+    """
+    reasons = {}
+    for run in runs:
+        planned_rounds, stored_rounds = run.experiment.federation.rounds, read_rounds(folder, run) or 0
+        if stored_rounds <= planned_rounds:
+            continue
+        stored = StoredRun(folder / file_names.RUNS / run.name)
+        needed = [rounds for rounds in (planned_rounds, final_rounds) if rounds < stored_rounds] if final_rounds else []
+        if missing := [rounds for rounds in needed if not _has_metrics_after(stored, rounds)]:
+            reasons[run.name] = f"it was continued to {stored_rounds} rounds, without an evaluation after {missing[0]}"
+        elif rerun_changed and stored_rounds > (final_rounds or 0):
+            reasons[run.name] = f"federation.rounds was {stored_rounds}"
+    if reasons and not rerun_changed:
+        name, reason = next(iter(reasons.items()))
+        raise SettingError(
+            f"sweep.select cannot use {format_count(len(reasons), 'run')} in {folder}, such as {name}: {reason}; "
+            f"{RERUN_CHANGED}, or {USE_ANOTHER_FOLDER}"
+        )
+    return reasons
+
+
+def _has_metrics_after(stored: StoredRun, rounds: int) -> bool:
+    later_records = [record for record in stored.records if record.round + 1 >= rounds]
+    return later_records[0].evaluated if later_records else stored.has_finished  # it has stopped early
 
 
 def stretched_run_warnings(folder: Path, runs: Sequence[PlannedRun]) -> list[WarningNote]:

@@ -31,7 +31,7 @@ from fedgen.server.compare.labels import format_distinctly
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.common_settings import changed_common_settings
-from fedgen.server.study.earlier_runs import RERUN_CHANGED, begun_folders
+from fedgen.server.study.earlier_runs import RERUN_CHANGED, begun_folders, was_continued
 from fedgen.server.study.matching import ROUNDS_KEY
 from fedgen.server.study.plan import PlannedRun
 from fedgen.server.study.table import LABEL, Sweep
@@ -58,8 +58,9 @@ def build_index(
         return _merge(stored, new, runs), {}
     outdated = [run.name for run in begun_folders(stored) if run.name not in current_names]
     if not drops_other_settings:
+        count = len(outdated) + sum(was_continued(folder, run) for run in runs)
         raise SettingError(
-            f"{folder} has a study of other settings: {changes}; this affects {format_count(len(outdated), 'run')}; "
+            f"{folder} has a study of other settings: {changes}; this affects {format_count(count, 'run')}; "
             f"{RERUN_CHANGED}, name another folder with --out, or let these settings vary"
         )
     return _merge(_restricted_to(stored, current_names), new, runs), dict.fromkeys(outdated, changes)

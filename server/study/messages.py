@@ -48,12 +48,16 @@ class TerminalMessage:
 
 @dataclass(frozen=True)
 class Ended:
-    """The end of a run, with the state of its result, or "refused" if it could not begin."""
+    """The end of a run, with the state of its result, or "refused" if it could not begin.
+
+    If it `has_changed_variables` of the user's modules, such as a random generator, its process takes no further run.
+    """
 
     name: str
     state: str
     message: str = ""
     metric: str = ""
+    has_changed_variables: bool = False
 
 
 @dataclass(frozen=True)

@@ -96,6 +96,12 @@ class PoolProcess:
         with suppress(ProcessLookupError):
             self.process.send_signal(signal.SIGKILL)
 
+    def await_exit(self) -> None:
+        """Wait until a process that was asked to exit has released its workers, and end it."""
+        while self.receive() is not None:
+            pass
+        self.end()
+
     def end(self) -> str:
         """Close the connection, which ends the process, and return its exit code or signal in words."""
         self.connection.close()

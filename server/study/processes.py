@@ -10,7 +10,7 @@ import os
 import shutil
 import signal
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -100,12 +100,14 @@ def _answer(call: ProcessCall) -> object:
 def run_job(job: RunJob, connection: Connection) -> Ended:
     """Execute a run to its end, from its checkpoint if it has one."""
     from fedgen.server.report.page import write_report
-    from fedgen.server.run.changes import using_identity_of_study
+    from fedgen.server.run.changes import hash_shared_state, using_identity_of_study
     from fedgen.server.run.result import RunFailed, RunStopped
 
     sender = MessageSender(job.name, connection, job.hides_test_metrics)
+    state_before: Mapping[str, str] = {}
     try:
         _prepare(job)
+        state_before = hash_shared_state(job.experiment)
         with (
             using_identity_of_study(job.code),
             copying_output(sender.on_output),
@@ -117,18 +119,18 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
         result = ended.result
     except FedgenError as error:
         print_user_frames(error)
-        return Ended(job.name, "refused", str(error))
+        return Ended(job.name, "refused", str(error), has_changed_variables=bool(state_before))
     except KeyboardInterrupt:  # a request to stop, before the first round
         return Ended(job.name, "stopped")
     except Exception as error:  # a component failed in a way that the run cannot explain
         raise_if_bug()
         traceback.print_exc()
-        return Ended(job.name, "failed", format_exception(error))
+        return Ended(job.name, "failed", format_exception(error), has_changed_variables=bool(state_before))
     if job.writes_report:
         with suppress_unless_bug():  # `fedgen report` draws it again, and says what is wrong
             write_report(job.folder)
     metric = format_leading_metric(result.metrics, job.hides_test_metrics, preferred=result.leading)
-    return Ended(job.name, result.state, result.message, metric)
+    return Ended(job.name, result.state, result.message, metric, hash_shared_state(job.experiment) != state_before)
 
 
 def _start_or_resume(job: RunJob, sender: MessageSender) -> Result:

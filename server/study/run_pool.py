@@ -137,6 +137,10 @@ class RunPool:
         """Give the member the next run, or let it exit if there is no run or no room."""
         member.job = None
         if self._can_start_run():
+            if message.has_changed_variables:
+                member.send(None)
+                member.await_exit()
+                member = self._start_successor(member)
             self._assign(member, self.waiting.popleft())
         else:
             member.send(None)  # it exits, and leaves its Ray workers to the others

@@ -24,6 +24,7 @@ from fedgen.server.compare.differences import UNSET
 from fedgen.server.compare.expanded import with_expanded_settings
 from fedgen.server.compare.figures import summary
 from fedgen.server.compare.formats import as_text, cells, heads
+from fedgen.server.compare.last_evaluations import with_means_of_last
 from fedgen.server.compare.metric_curves import MetricCurve, curve_of
 from fedgen.server.compare.notes import automatic_value_notes, describe_run_counts, left_out
 from fedgen.server.compare.page import PAGE, write_comparison
@@ -228,6 +229,7 @@ class Study:
             SettingError: pandas is not installed.
         """
         runs = [run for run in with_expanded_settings(self._current_runs) if run.begun]
+        runs = with_means_of_last(runs, self.index.metrics)
         csv_rows = run_rows(runs, self._select_hyperparameters())
         metrics = list(dict.fromkeys(name for run in runs for name in run.metrics))
         return frame_of([_frame_row(run, metrics, csv_row) for run, csv_row in zip(runs, csv_rows, strict=True)])

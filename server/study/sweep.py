@@ -34,7 +34,7 @@ from fedgen.server.study.inputs import as_plain_list, read_tables, replace_objec
 from fedgen.server.study.runner import StudyOptions, StudyRunner
 from fedgen.server.study.study import Study, StudyStopped
 from fedgen.server.study.table import parse_sweep
-from fedgen.server.study.unchanged import RunComparison, announce_repeats
+from fedgen.server.study.unchanged import RunComparison, announce_repeats, privacy_warnings
 from fedgen.server.study.views import study_view
 from fedgen.settings.experiment import Experiment, Keys
 
@@ -174,6 +174,7 @@ def run_sweep(
         view.alert(warning)  # a script gets these as Python warnings, which it can turn into errors
     logged_warnings = [*plan.setting_warnings, *(comparison.acceptance_warnings() if options.accept_code else ())]
     print_notes([*logged_warnings, *plan.notes, *announce_repeats(folder, superseded)])
+    print_notes(privacy_warnings(plan.study_index, superseded, plan.runs))
     index = replace(plan.study_index, warnings=(*reuse_warnings, *logged_warnings))
 
     # 3. Execute the missing runs, and write the comparison.

@@ -142,7 +142,7 @@ class RunComparison:
 
 
 def announce_repeats(folder: Path, reasons: Mapping[str, str]) -> list[str]:
-    """Say which runs are superseded and why, given {run: reason}, and warn if some are private."""
+    """Say which runs are superseded and why, given {run: reason}."""
     names_by_reason = defaultdict[str, list[str]](list)
     for name, reason in reasons.items():
         names_by_reason[reason].append(name)
@@ -151,12 +151,18 @@ def announce_repeats(folder: Path, reasons: Mapping[str, str]) -> list[str]:
         shown = names if len(names) <= MOST_SHOWN + 1 else [*names[:MOST_SHOWN], f"{len(names) - MOST_SHOWN} more"]
         notes.append(f"{reason}; moving {format_count(len(names), 'run')} to {next_destination(folder)}")
         notes += [f"superseded: {name}" for name in shown]
-    private_count = sum(bool(StoredRun(folder / file_names.RUNS / name).privacy) for name in reasons)
-    if private_count:
-        notes.append(
-            Topic.PRIVACY_COST.warning(
-                f"repeating {format_count(private_count, 'private run')} spends privacy again, as superseded runs "
-                "still count in the epsilon of the study; to spend less, develop your code on public data"
-            )
-        )
     return notes
+
+
+def privacy_warnings(index: Index, superseded: Collection[str], runs: Sequence[PlannedRun]) -> list[WarningNote]:
+    """Warn if new runs take the place of private ones: of those that are superseded, or that this command drops."""
+    home = index.folder / file_names.RUNS
+    has_new_runs = not all((home / run.name / file_names.RESOLVED).is_file() for run in runs)
+    is_stored = (index.folder / file_names.STUDY).is_file()
+    dropped = {*index.earlier} - {*Index.read(index.folder).earlier} if is_stored and has_new_runs else set()
+    count = sum((home / name / file_names.PRIVACY).is_file() for name in {*superseded, *dropped})
+    text = (
+        f"replacing {format_count(count, 'private run')} spends privacy again, as all earlier runs still count in the "
+        "epsilon of the study; to spend less, develop your code on public data"
+    )
+    return [Topic.PRIVACY_COST.warning(text)] if count else []

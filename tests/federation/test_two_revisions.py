@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 
 from fedgen.data.hub import HubSnapshot
-from fedgen.errors import SettingError
 from fedgen.federation.pretrained import list_hub_models
 from fedgen.server.run import recorded
 from fedgen.settings.choice import Choice
@@ -28,9 +27,11 @@ def test_the_weights_of_both_commits_are_checked(monkeypatch: pytest.MonkeyPatch
     ]
     assert [record["revision"] for record in records] == ["old", "new"]
 
-    recorded._check_pretrained_weights(records, experiment)
-    recorded._check_pretrained_weights(records[1:], experiment)  # as earlier versions recorded it
-    recorded._check_pretrained_weights([{**records[1], "revision": "before the branch moved"}], experiment)
+    def changed_model(records):
+        return recorded.changed_pretrained_model({"pretrained": {"models": records}}, experiment)
+
+    assert not changed_model(records)
+    assert not changed_model(records[1:])  # as earlier versions recorded it
+    assert not changed_model([{**records[1], "revision": "before the branch moved"}])
     hashes["old"] = "3"
-    with pytest.raises(SettingError, match="owner/model"):
-        recorded._check_pretrained_weights(records, experiment)
+    assert changed_model(records) == "owner/model"

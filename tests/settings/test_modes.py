@@ -37,6 +37,7 @@ VALUES: dict[str, Any] = {
     "faults.loss": 0.1,
     "faults.late": 0.1,
     "gossip.seed_agreement": True,
+    "gossip.evaluate_mean_model": True,
     "byzantine.per_neighbour": True,
     "virtual_time.training_ticks": [1, 2],
     "virtual_time.stragglers": 0.2,

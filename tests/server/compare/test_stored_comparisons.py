@@ -99,3 +99,25 @@ def test_a_study_writes_the_mean_of_the_last_evaluations(tiny, tmp_path, monkeyp
     study = sweep(tiny(), out=tmp_path / "study", grid={"training.steps": [1, 2]}, metrics=["last_2_accuracy"])
     mean = fmean(value for _, value in study.runs[0].points["accuracy"])
     assert f"{100 * mean:.2f}" in (study.folder / "paper.tex").read_text()
+    assert study.curves()[0].mean.tolist() == [pytest.approx(mean)]
+    with pytest.raises(SettingError, match="last_3_accuracy"):
+        sweep(tiny(), out=tmp_path / "short", metrics=["last_3_accuracy"])
+    assert not (tmp_path / "short").exists()
+
+
+def test_the_chosen_round_is_not_the_end_of_a_shorter_plan(tiny, tmp_path):
+    attack = {"clients": 4, "attack": {"name": "sign_flip", "scale": 20.0}, "start": 2}
+    short = tiny(federation={"evaluate_every": 5, "cohort": 12}, byzantine=attack)
+    resume(run(short, "continued").folder, rounds=7)
+    run(short.replace(federation={"rounds": 7}), "alone")
+    continued, alone = (read_runs([tmp_path / name])[0] for name in ("continued", "alone"))
+    assert continued.chosen("accuracy") == alone.chosen("accuracy")
+
+
+def test_runs_whose_other_samples_differ_are_no_repeats(tiny, tmp_path):
+    for name in ("a", "b"):
+        file = run(tiny(), f"runs/{name}").folder / "environment.json"
+        environment = json.loads(file.read_text())
+        environment["data"]["all_samples_sha256"] = name
+        file.write_text(json.dumps(environment))
+    assert [row.remark for row in table_of(read_runs([tmp_path / "runs"])).rows] == ["different data"]

@@ -236,7 +236,7 @@ def test_a_study_does_not_mix_data_reader_versions(tmp_path: Path) -> None:
     copied("c6ccffd/pictures", tmp_path).rename(runs / "first")
     index = Index(tmp_path / "study", "study", base={}, axes=(), runs={"first": {}})
     with pytest.raises(SettingError, match=r"'pictures'.*parsed differently.*study"):
-        RunComparison.of(index, [PlannedRun("id", "first", {}, load_experiment(runs / "first" / "experiment.toml"))])
+        RunComparison.of(index, [PlannedRun("id", "first", {}, load_experiment(runs / "first" / "resolved.toml"))])
 
 
 def test_reports_show_what_an_earlier_format_kept_of_generated_samples(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from fedgen import Experiment, registry
 from fedgen.server.run.changes import CurrentCode
 from fedgen.server.store.code_identity import CodeIdentity
-from fedgen.server.store.used_code import hash_patches
+from fedgen.server.store.patches import patched_values
 
 RULE = "def rule(updates):\n    return "
 DATA = "def data():\n    return "
@@ -72,6 +72,8 @@ HARMLESS = {
     "main block of a module": {"lab.py": f"{RULE}1\nif __name__ == '__main__':\n    print(EDIT)"},
     "other function of an import": {"lab.py": f"import tools\n{RULE}tools.a()", "tools.py": "a = int\nb = EDIT"},
     "import of another function": {"lab.py": f"def plot():\n    import tools\n{RULE}1", "tools.py": "print(EDIT)"},
+    "unused patch": {"script.py": "import torch\ndef patch():\n    torch.relu = EDIT\nrule = 'mean'"},
+    "flag of torch": {"script.py": "import torch\nif 0:\n    torch.backends.cudnn.benchmark = EDIT\nrule = 'mean'"},
     "seeds of a script": {"script.py": f"{RULE}LR\nif __name__ == '__main__':\n    LR = 1\n    seeds = EDIT"},
     "seeds beside a lock": {"script.py": f"import threading\n{RULE}L\nif 1:\n    L = threading.Lock()\n    s = EDIT"},
     "seeds among options": {
@@ -127,6 +129,13 @@ AFFECTING = {
     "new import with a patch": {"lab.py": f"import toolsEDIT\n{RULE}1", "tools1.py": "", "tools2.py": "print()"},
     "call on import": {"lab.py": f"def configure():\n    return EDIT\n_ = configure()\n{RULE}1"},
     "patch of the script": {"script.py": f"{PATCH}rule = 'mean'"},
+    "patch behind a flag": {
+        "script.py": "import torch.nn.functional as F\nif EDIT == 2:\n    F.patched_by_a_test = abs\nrule = 'mean'"
+    },
+    "call of a patch": {
+        "script.py": "import tools\nEDIT == 2 and tools.patch()\nrule = 'mean'",
+        "tools.py": "import torch\ndef patch():\n    setattr(torch.nn.functional, 'patched_by_a_test', abs)",
+    },
     "patch that the script imports": {"script.py": "import tools\nrule = 'mean'", "tools.py": PATCH},
     "script sets a module's variable": {
         "lab.py": f"K = 0\n{RULE}K",
@@ -172,11 +181,9 @@ def test_a_script_is_read_as_python_reads_it(tmp_path, monkeypatch, start):
     script = ModuleType("__main__")
     script.__file__ = str(tmp_path / "script.py")
     monkeypatch.setitem(sys.modules, "__main__", script)
-    hashes = []
-    for value in (b"1", b"2"):
-        (tmp_path / "script.py").write_bytes(start + b"import torch\ntorch.value = " + value)
-        hashes.append(hash_patches())
-    assert hashes[0] != hashes[1]
+    monkeypatch.setattr("torch.patched_by_a_test", 1, raising=False)
+    (tmp_path / "script.py").write_bytes(start + b"import torch\ntorch.patched_by_a_test = 1")
+    assert patched_values([]) == {"the patch of torch.patched_by_a_test": 1}
 
 
 def test_a_change_is_named(identity_of):
@@ -204,6 +211,24 @@ def test_jobs_differ_only_by_indices_ranks_and_sizes(identity_of, monkeypatch, n
         monkeypatch.setenv(name, value)
         identities.append(identity_of({"lab.py": f"import os\n{source}".replace("NAME", name)}))
     assert bool(identities[0].changes_to(identities[1]).changed) == is_compared
+
+
+def test_a_job_id_within_a_word_is_ignored(identity_of, monkeypatch):
+    identities = []
+    for job in ("90041", "90042"):
+        monkeypatch.setenv("SLURM_JOB_ID", job)
+        identities.append(identity_of({"lab.py": f"import os\nTAG = 'job' + os.environ['SLURM_JOB_ID']\n{RULE}TAG"}))
+    assert not identities[0].changes_to(identities[1]).changed
+
+
+def test_a_removed_environment_variable_counts_beside_a_late_import(identity_of, monkeypatch):
+    files = {
+        "lab.py": "import os\ndef rule(updates):\n    import tools\n    return os.getenv('LAB_SCALE')",
+        "tools.py": "",
+    }
+    without = identity_of(files)
+    monkeypatch.setenv("LAB_SCALE", "2")
+    assert identity_of(files).changes_to(without).changed == {"os.environ['LAB_SCALE']"}
 
 
 def test_a_record_of_an_earlier_version_is_compared_by_its_files_and_variables(identity_of):

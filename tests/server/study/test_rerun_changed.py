@@ -97,6 +97,12 @@ def test_superseded_runs_count_in_the_privacy_cost(edit, tiny, tmp_path, capsys)
     assert "2 runs, 1 of them superseded" in " ".join(str(study).split())
 
 
+def test_new_private_runs_in_place_of_dropped_ones_warn_too(edit, tiny, capsys):
+    for steps, warns in (([1], False), ([1, 2], False), ([1, 3], True), ([1], False)):
+        sweep(tiny(privacy={"epsilon": 2.0}), out="study", grid={"training.steps": steps})
+        assert ("spends privacy again" in capsys.readouterr().err) == warns
+
+
 def test_accepted_code_is_named_once_and_hides_no_later_edit(edit, tiny, capsys):
     sweep(tiny(), out="study", grid=RULES, seeds=1)
     edit(2)

@@ -4,12 +4,14 @@ import json
 
 import numpy as np
 import pytest
+import torch
 from studies import play_here
 
 from fedgen import Experiment, Observer, RunFailed, SettingError, Study, resume, run, sweep
 from fedgen.files.keys import get
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.plan import plan_runs
+from fedgen.server.study.run_pool import RunPool
 from fedgen.server.study.table import parse_sweep
 
 SCALED = {"byzantine": {"clients": 1, "attack": {"name": "sign_flip", "scale": 4.0}}}
@@ -152,3 +154,31 @@ def test_a_run_has_no_result_while_it_gets_more_rounds(tiny, tmp_path):
     (tmp_path / "run/result.json").write_text(short_result)  # as earlier versions left it after a kill
     assert StoredRun(tmp_path / "run").state == "killed"
     assert run(tiny(federation={"rounds": 3}), "run", resume=True).rounds == 3
+
+
+@pytest.mark.parametrize(("rounds", "final_rounds"), [(2, 4), (3, 6)])
+def test_a_selection_uses_no_run_that_was_not_evaluated_after_its_rounds(tiny, rounds, final_rounds):
+    def study(out, rounds, final_rounds, **options):
+        experiment = tiny(federation={"rounds": rounds, "evaluate_every": 10})
+        select = {"over": ["training.steps"], "rounds": final_rounds}
+        return sweep(experiment, out=out, grid={"training.steps": [1, 3]}, select=select, **options)
+
+    study("study", 2, 6)
+    with pytest.raises(SettingError, match=r"1 run .*without an evaluation.*rerun_changed"):
+        study("study", rounds, final_rounds)
+    assert str(study("study", rounds, final_rounds, rerun_changed=True)) == str(study("new", rounds, final_rounds))
+
+
+GENERATOR = torch.Generator().manual_seed(0)
+
+
+def drawing_from_a_global(updates):
+    return updates.mean(0) * torch.rand(1, generator=GENERATOR)
+
+
+@pytest.mark.extra
+def test_a_run_inherits_no_variable_from_the_one_before_it(tiny, monkeypatch):
+    monkeypatch.setattr("fedgen.server.study.runner.RunPool", RunPool)
+    experiment = tiny(aggregation={"rule": drawing_from_a_global})
+    both, alone = (sweep(experiment, out=f"{len(seeds)}", seeds=seeds, runs_at_once=1) for seeds in ([0, 1], [1]))
+    assert both.runs[1].metrics == alone.runs[0].metrics
