@@ -47,7 +47,8 @@ CHEAP_S, TRIAL_S = 3.0, 0.1
 _HASHES = WeakKeyDictionary[CustomSamples, dict[tuple[float, bool], str]]()
 """The results of `_hash_all`, as the runs of a study share their samples."""
 
-_OF_STUDY: ContextVar[CodeIdentity | None] = ContextVar("of_study", default=None)
+_OF_STUDY: ContextVar[Mapping[Path, CodeIdentity]] = ContextVar("of_study")
+"""In a study's process: {folder of the current run: the identity that the study has computed for it}."""
 
 
 class CustomCode(NamedTuple):
@@ -109,7 +110,7 @@ class CurrentCode:
 
         If the run has begun, its record is `like`. The hashes then take that one's form, so that they are comparable.
         """
-        if (given := _OF_STUDY.get()) is not None:
+        if (given := _OF_STUDY.get({}).get(folder.resolve())) is not None:
             return given
         code = CustomCode.of(experiment)
         sources = self._read_sources(code, tuple(own_sources.named_in_main(experiment)))
@@ -207,9 +208,9 @@ def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: fro
 
 
 @contextmanager
-def using_identity_of_study(identity: CodeIdentity) -> Iterator[None]:
+def using_identity_of_study(folder: Path, identity: CodeIdentity) -> Iterator[None]:
     """Let a run take the identity that its study has computed. It has only copies of the variables."""
-    token = _OF_STUDY.set(identity)
+    token = _OF_STUDY.set({folder.resolve(): identity})
     try:
         yield
     finally:
@@ -219,7 +220,7 @@ def using_identity_of_study(identity: CodeIdentity) -> Iterator[None]:
 def without_unstable(identity: CodeIdentity, experiment: Experiment, folder: Path) -> dict[str, str]:
     """Return the hashes of the variables, with "" for those that the run has changed, such as a list of its losses."""
     before = dict(identity.variables)
-    if not before or _OF_STUDY.get() is not None:
+    if not before or folder.resolve() in _OF_STUDY.get({}):
         return before
     now = CurrentCode().variables(CustomCode.of(experiment).components, folder, like=identity).variables
     return {name: value if now.get(name) == value else "" for name, value in {**now, **before}.items()}

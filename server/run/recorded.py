@@ -255,7 +255,7 @@ class Recorded:
         if adjustment:
             latest = {**adjustment, "identity": self.environment["identity"]}
             now[ADJUSTMENTS] = [*self.environment.get(ADJUSTMENTS, []), latest]
-        kept = {name: value for name, value in self.environment.items() if name != ACCEPTED}
+        kept = {name: value for name, value in self.environment.items() if name not in (ACCEPTED, VARIABLES)}
         return {**now, "run_id": uuid4().hex, **kept, **now}
 
     @property

@@ -109,7 +109,7 @@ def run_job(job: RunJob, connection: Connection) -> Ended:
         _prepare(job)
         state_before = hash_shared_state(job.experiment)
         with (
-            using_identity_of_study(job.code),
+            using_identity_of_study(job.folder, job.code),
             copying_output(sender.on_output),
             reporting_to(sender.on_preparation),
             sending_warnings_to(sender.on_warning),

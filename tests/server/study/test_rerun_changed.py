@@ -12,6 +12,9 @@ from fedgen.server.cli import main
 from fedgen.server.compare.formats import as_text
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.table import table_of
+from fedgen.server.run.changes import using_identity_of_study
+from fedgen.server.run.recorded import Recorded
+from fedgen.server.store.code_identity import CodeIdentity
 
 MODULE = "edited_rules"
 SOURCE = "def first(updates):\n    return updates.mean(0) / {}\n\ndef second(updates):\n    return updates[0]\n"
@@ -101,6 +104,13 @@ def test_new_private_runs_in_place_of_dropped_ones_warn_too(edit, tiny, capsys):
     for steps, warns in (([1], False), ([1, 2], False), ([1, 3], True), ([1], False)):
         sweep(tiny(privacy={"epsilon": 2.0}), out="study", grid={"training.steps": steps})
         assert ("spends privacy again" in capsys.readouterr().err) == warns
+
+
+def test_a_run_of_a_study_checks_another_run_by_that_ones_code(edit, tiny, tmp_path):
+    other = run(tiny(aggregation={"rule": f"{MODULE}:first"}), "other")
+    with using_identity_of_study(tmp_path / "study/runs/one", CodeIdentity(definitions={})):
+        recorded = Recorded.read(other.folder)
+        assert not recorded.compare_code(recorded.experiment({}), accept=False)[1].changed
 
 
 def test_accepted_code_is_named_once_and_hides_no_later_edit(edit, tiny, capsys):
