@@ -69,9 +69,20 @@ def rdma_devices() -> list[str]:
 # Memory.
 
 
+def job_memory_bytes() -> int:
+    """Return the memory that Slurm has granted to a job on one node, or else 0. A larger job tells Ray its memory."""
+    if os.environ.get("SLURM_JOB_NUM_NODES") != "1" or "SLURM_HET_SIZE" in os.environ:
+        return 0
+    names = ("CPUS_ON_NODE", "GPUS_ON_NODE", "MEM_PER_NODE", "MEM_PER_CPU", "MEM_PER_GPU")
+    cpus, gpus, per_node, per_cpu, per_gpu = (int(os.environ.get(f"SLURM_{name}") or 0) for name in names)
+    return 2**20 * (per_gpu * gpus or per_node or per_cpu * cpus) if cpus else 0
+
+
 def available_bytes() -> int | None:
-    """Return the memory that the machine and this process's control groups have left; None if it is unknown."""
+    """Return the memory that the machine, the control groups and the Slurm job have left; None if it is unknown."""
     free = [1024 * kilobytes for kilobytes in _field(PROC / "meminfo", "MemAvailable:")]
+    if granted := job_memory_bytes():  # Slurm may enforce it without a control group
+        free.append(max(0, granted - resident_bytes()))
     for folder in _cgroups("memory"):
         for names in (("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes")):
             if len(sizes := _numbers(*(folder / name for name in names))) == 2:

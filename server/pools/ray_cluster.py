@@ -26,7 +26,7 @@ from torch import Tensor
 from fedgen.basics.leaves import with_leaves
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, device_of, environment_for_gpu, gpus, on_host, use_gpu
-from fedgen.machine.linux import kill_marked_processes, shared_memory_bytes
+from fedgen.machine.linux import job_memory_bytes, kill_marked_processes, shared_memory_bytes
 from fedgen.parameters import Array, canonical
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.ray_retries import retry_note
@@ -331,9 +331,11 @@ def _start_own_ray(start: Callable[[], _Home], on_retry: Callable[[str], None], 
 
 
 def store_settings(ray: ModuleType) -> dict[str, int]:
-    """Shrink Ray's object store to fit shared memory, so that it stays off the disk. Below 256 MiB, Ray decides."""
+    """Shrink Ray's object store to fit shared memory and 40 % of a Slurm job's memory. Below 256 MiB, Ray decides."""
     _, free = shared_memory_bytes() or (0, 0)
-    fits = int(0.95 * free)
+    fits = int(0.95 * free)  # so that it stays off the disk
+    if granted := job_memory_bytes():
+        fits = min(fits, granted * 2 // 5)
     default = ray._private.ray_constants.DEFAULT_OBJECT_STORE_MEMORY_PROPORTION * ray._common.utils.get_system_memory()
     return {"object_store_memory": fits} if 2**28 <= fits < default else {}
 

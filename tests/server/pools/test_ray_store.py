@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from fedgen.machine import linux
 from fedgen.server.pools import ray_cluster
 from fedgen.server.pools.ray_cluster import store_settings
 
@@ -38,3 +39,17 @@ def test_rays_default_store_is_used_if_shared_memory_is_too_small(monkeypatch: p
 
     monkeypatch.setattr(ray_cluster, "shared_memory_bytes", lambda: (64 * 2**20, 64 * 2**20))
     assert store_settings(ray) == {}
+
+
+@pytest.mark.parametrize("memory", [{"MEM_PER_NODE": 5120}, {"MEM_PER_CPU": 640}, {"MEM_PER_GPU": 2560}])
+def test_a_slurm_job_on_one_node_goes_by_its_own_memory(
+    memory: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import ray
+
+    for name, value in {"JOB_NUM_NODES": 1, "CPUS_ON_NODE": 8, "GPUS_ON_NODE": 2, **memory}.items():
+        monkeypatch.setenv(f"SLURM_{name}", str(value))
+    monkeypatch.setattr(ray_cluster, "shared_memory_bytes", lambda: (256 * GIB, 256 * GIB))
+    monkeypatch.setattr("ray._common.utils.get_system_memory", lambda: 512 * GIB)
+    assert store_settings(ray) == {"object_store_memory": 2 * GIB}
+    assert (linux.available_bytes() or 0) < 5 * GIB
