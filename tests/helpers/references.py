@@ -32,6 +32,9 @@ WITHOUT_RATE = (
 )
 """A written rate would stay when the user chooses a method with another default."""
 
+WITHOUT_ATTACKERS = ("\nclients = 0\n", "\n# clients = 0\n")
+"""A written 0 marks a baseline, so an attack whose attackers were forgotten would get no warning."""
+
 SHORT_HEAD = """\
 # `fedgen run FILE` runs this file. All other keys have their defaults; `fedgen init` writes a file with every key.
 """
@@ -41,7 +44,7 @@ def starter() -> str:
     """Return a commented experiment file with every key at its default, except for the two that `HEAD` names."""
     experiment = Experiment(data={"standardise": "auto"}, federation={"evaluate_every": "auto"})
     tables = [f"[{name}]\n{_commented(getattr(experiment, name))}" for name in Experiment.model_fields]
-    return "\n".join([HEAD, *tables]).replace(*WITHOUT_RATE)
+    return "\n".join([HEAD, *tables]).replace(*WITHOUT_RATE).replace(*WITHOUT_ATTACKERS)
 
 
 def starter_for(purpose: str) -> str:

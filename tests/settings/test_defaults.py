@@ -10,6 +10,7 @@ import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.basics.notes import WarningNote
 from fedgen.diagnostics.cohort_note import small_cohort_note
+from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
 from fedgen.server.commands.starters import written_for
 from fedgen.server.study.inputs import read_tables
@@ -62,6 +63,12 @@ def test_a_selection_that_the_default_cohort_disables_is_named(cohort, warns, ca
 def test_the_file_of_init_leaves_the_rate_to_the_method(method, rate):
     experiment = fedgen.load_experiment(written_for(None), {"training.method": method})
     assert experiment.training.optimizer.params["lr"] == rate
+
+
+def test_an_attack_that_is_added_to_the_file_of_init_warns_without_attackers():
+    experiment = fedgen.load_experiment(written_for(None), {"byzantine.attack": "alie"})
+    (warning,) = (note for note in notes(Federation(experiment), of_data=False) if isinstance(note, WarningNote))
+    assert warning.settings == ("byzantine.attack",)
 
 
 def network():
