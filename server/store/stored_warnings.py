@@ -45,8 +45,14 @@ def _parse(records: Iterable[object]) -> tuple[WarningNote, ...]:
 
 
 def _topic_of(record: Mapping[str, Any]) -> str:
-    """Return the topic of a stored warning. Version 0.5 stored none for those on privacy."""
-    old_texts = {Topic.NO_EPSILON: "reports no epsilon", Topic.COPYING: "do not publish it"}
+    """Return the topic of a stored warning. Version 0.5 stored none for these, which tables must not lose."""
+    old_texts = {
+        Topic.CHANGED_INPUT: "has changed since the study began",
+        Topic.COPYING: "do not publish it",
+        Topic.CORRECTED: "began with a fault that is now corrected",
+        Topic.LOST_FILES: "files will be lost",
+        Topic.NO_EPSILON: "reports no epsilon",
+    }
     return record.get("topic") or next((topic for topic, text in old_texts.items() if text in str(record)), "")
 
 
