@@ -241,7 +241,7 @@ def _run(parsed: argparse.Namespace) -> int:
     search_path = (module_folder_of(path), *_search_path_beside(path))
     search_in(search_path)
     if parsed.out is not None and not parsed.check:
-        choose(parsed.out, path.stem)  # before parts are imported that need torch
+        choose(parsed.out, path.stem, called="--out")  # before parts are imported that need torch
     experiment = _experiment_in(path, _overrides(parsed))
     from fedgen.server.run.start import run
 

@@ -23,7 +23,8 @@ def private_folder() -> Path:
     """Create this process's folder, which is removed when the process ends, even if it is killed."""
     folder = Path(tempfile.mkdtemp(prefix=PREFIX)).resolve()
     descriptor, scratch = tempfile.mkstemp(dir=folder)
-    fcntl.flock(descriptor, fcntl.LOCK_EX)  # until this process ends
+    with suppress(OSError):  # without locks, no other process takes the folder for abandoned either
+        fcntl.flock(descriptor, fcntl.LOCK_EX)  # until this process ends
     os.rename(scratch, folder / LOCK)
     reading_end, _ = os.pipe()  # the other end stays open for as long
     with suppress(OSError):  # without a shell, the next run removes the folder

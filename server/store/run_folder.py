@@ -64,7 +64,7 @@ def resume_command(folder: Path) -> str:
     return shlex.join(["fedgen", "resume", str(folder)])
 
 
-def choose(out: str | Path | None, name: str) -> Path:
+def choose(out: str | Path | None, name: str, called: str = "the folder") -> Path:
     """Choose the folder of a new run: `out`, or runs/NAME-TIME. Refuses one with files that a run would overwrite."""
     if out is None:
         return Path("runs") / f"{name}-{datetime.now():%Y%m%d-%H%M%S}"
@@ -72,11 +72,11 @@ def choose(out: str | Path | None, name: str) -> Path:
     existing = [name for name in file_names.ALL if (folder / name).exists()]
     if file_names.RESOLVED in existing:
         raise SettingError(
-            f"--out {folder} holds a run; continue it with `{resume_command(folder)}` or name another folder"
+            f"{called} {folder} holds a run; continue it with `{resume_command(folder)}` or name another folder"
         )
     if existing:
         raise SettingError(
-            f"--out {folder} already holds {', '.join(existing)}, which a run would overwrite; name another folder"
+            f"{called} {folder} already holds {', '.join(existing)}, which a run would overwrite; name another folder"
         )
     return folder
 

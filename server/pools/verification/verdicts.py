@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import pickle
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from hashlib import sha256
 from pathlib import Path
@@ -42,7 +41,8 @@ def verify_once(
 
 
 def _try_to_lock(file: IO[str]) -> bool:
-    with suppress(BlockingIOError, PermissionError):
+    try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        return True
-    return False
+    except OSError as error:  # on a file system without locks, runs that begin together each verify
+        return not isinstance(error, BlockingIOError | PermissionError)
+    return True

@@ -6,12 +6,26 @@ from unittest.mock import patch
 import pytest
 
 from fedgen import SettingError, run
+from fedgen.server.pools.pool import Interrupt
+from fedgen.server.pools.verification import verdicts
 from fedgen.server.run import start
 
 
 def test_a_run_works_without_file_locks(tiny, tmp_path):
     with patch("fcntl.flock", side_effect=OSError(errno.ENOSYS, "Function not implemented")):
         assert run(tiny(), tmp_path / "run").state == "completed"
+
+
+def test_a_study_shares_its_verdicts_without_file_locks(tmp_path):
+    token = verdicts.VERDICT_FOLDER.set(tmp_path)
+    try:
+        with patch("fcntl.lockf", side_effect=OSError(errno.ENOLCK, "No locks available")):
+            assert [verdicts.verify_once("code", verify, Interrupt()) for verify in ("a".upper, "b".upper)] == [
+                "A",
+                "A",
+            ]
+    finally:
+        verdicts.VERDICT_FOLDER.reset(token)
 
 
 def test_a_run_that_was_killed_among_its_first_files_starts_again(tiny, tmp_path):
@@ -39,6 +53,7 @@ def test_a_slow_job_leaves_a_run_alone_that_has_finished_meanwhile(tiny, tmp_pat
         logs.append((folder / "metrics.jsonl").read_text())
         return make_folder(folder, named)
 
-    with patch.object(start.run_folder, "make", after_another_job), pytest.raises(SettingError, match="holds a run"):
+    is_refused = pytest.raises(SettingError, match=r"^the folder .* holds a run")
+    with patch.object(start.run_folder, "make", after_another_job), is_refused:
         run(tiny(), tmp_path / "run")
     assert [(tmp_path / "run/metrics.jsonl").read_text()] == logs
