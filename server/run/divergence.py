@@ -20,6 +20,9 @@ DIVERGED = 0.5
 EXPLODED = 2
 """The multiple of the cross-entropy of a uniform guess that no stable training reaches."""
 
+FEW_ERRORS = 0.25
+"""The fraction of the majority class's error rate below which a model predicts well, whatever its loss."""
+
 TEST_ALONE = 5
 """The rise of the test loss from which a run without a training loss has diverged, rather than overfitted."""
 
@@ -114,9 +117,15 @@ def _with_gradients(federation: Federation, records: Sequence[RoundRecord], give
     # The local steps of the first round can diverge, so that no later loss is higher.
     guess = loss_of_guess(federation)
     has_exploded = guess > 0 and max(training) > EXPLODED * max(guess, given or 0.0)
-    if has_exploded and min(training[-1], test[-1]) > guess:
+    if has_exploded and min(training[-1], test[-1]) > guess and not _is_accurate(federation, records):
         return f"the run has diverged, as its training loss reached {max(training):.3g}, and a guess has {guess:.3g}"
     return ""
+
+
+def _is_accurate(federation: Federation, records: Sequence[RoundRecord]) -> bool:
+    """Return whether the model predicts well. A large rate may only scale its logits, and with them its loss."""
+    accuracy, baseline = final_metrics(records).get("accuracy"), federation.dataset.baseline
+    return accuracy is not None and baseline is not None and 0 <= 1 - accuracy < FEW_ERRORS * (1 - baseline)
 
 
 def loss_of_guess(federation: Federation) -> float:

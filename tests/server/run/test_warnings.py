@@ -294,3 +294,18 @@ def test_a_sweep_says_once_that_the_model_gives_probabilities(tmp_path, capfd):
     model = nn.Sequential(nn.Linear(8, 3), nn.Softmax(1))
     fedgen.sweep(experiment(model=model), out=tmp_path, seeds=2, runs_at_once=1)
     assert capfd.readouterr().err.count("(model.output_kind)") == 1
+
+
+def test_an_accurate_linear_model_with_large_logits_has_not_diverged(tmp_path):
+    experiment = fedgen.Experiment(
+        data={"clients": 15, "partition": "iid"},
+        model="logistic",
+        training={"optimizer": {"lr": 300.0}},
+        federation={"rounds": 8, "cohort": 1.0},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+    result = fedgen.run(experiment, tmp_path / "run")
+    assert result.metrics["accuracy"] > 0.8
+    assert result.metrics["loss"] > 10
+    assert not result.warnings
