@@ -10,12 +10,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from fedgen.server.compare.differences import as_hashable, is_within
 from fedgen.server.compare.grouping import group_by, ranks_by_appearance
 from fedgen.server.compare.labels import LABEL, named_value, value_name
-from fedgen.server.compare.table import Row, RunTable
 from fedgen.settings.display_names import DECIDING, METHOD, PARTS
+
+if TYPE_CHECKING:  # it imports NumPy, which the check of a sweep's names does without
+    from fedgen.server.compare.table import Row, RunTable
 
 Axis = tuple[str, ...]
 """Keys whose values vary together."""

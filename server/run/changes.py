@@ -24,6 +24,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.job_environment import JobValues
+from fedgen.custom.origin import names_custom_code
 from fedgen.custom.reach import find_reach
 from fedgen.custom.variables import Variables, is_user_module, variables_read_by
 from fedgen.data.custom_samples import CustomSamples
@@ -58,7 +59,7 @@ class CustomCode(NamedTuple):
         components: Those whose variables are compared.
         data: Those of the data set, whose samples are compared instead.
         app: Those of a Flower app, which only the processes of its runs may import.
-        texts: All texts in the settings if there is custom code, as these may name further modules.
+        texts: The texts among their parameters, which may name further modules.
     """
 
     components: tuple[str, ...] = ()
@@ -72,11 +73,21 @@ class CustomCode(NamedTuple):
         names = _custom_names(tables)
         if not names:
             return cls()
-        texts = frozenset(strings_in_settings(tables))
+        model = {"name": experiment.model.name, **experiment.model.params}  # a run resolves its other keys
+        texts = frozenset(_texts_for_custom_code({**tables, "model": model}))
         if registry.declared_class("method", experiment.training.method.name).traits.own_data:
             return cls(app=names, texts=texts)
         data = _custom_names(tables["data"].pop("dataset")) if experiment.data.feature_skew.name == "none" else ()
         return cls(_custom_names(tables), data, texts=texts)
+
+
+def _texts_for_custom_code(settings: object) -> Iterator[str]:
+    """Yield the texts in the tables of custom components."""
+    if isinstance(settings, Mapping) and names_custom_code(str(settings.get("name"))):
+        yield from strings_in_settings(settings)
+    elif isinstance(settings, Mapping | list | tuple):
+        for member in settings.values() if isinstance(settings, Mapping) else settings:
+            yield from _texts_for_custom_code(member)
 
 
 def _custom_names(tables: object) -> tuple[str, ...]:

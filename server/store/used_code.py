@@ -44,7 +44,7 @@ IMPORTS_BY_NAME = {"import_module", "__import__"}
 STARTS_RUNS = re.compile(r"fedgen\.(run|resume|sweep|stress)")
 
 
-class Dependency(IntEnum):
+class UseKind(IntEnum):
     """How a statement was reached. A higher value includes the lower ones."""
 
     VALUE = 1  # through an assignment whose value is hashed
@@ -58,8 +58,8 @@ class UsedCode:
     def __init__(self, strings: Collection[str] = ()) -> None:
         self._strings = strings
         self._sources: dict[str, ModuleSource] = {}
-        self._uses: dict[tuple[str, str], Dependency] = {}  # by (module, name)
-        self._followed_imports = set[tuple[str, tuple[str, ...], Dependency]]()
+        self._uses: dict[tuple[str, str], UseKind] = {}  # by (module, name)
+        self._followed_imports = set[tuple[str, tuple[str, ...], UseKind]]()
         self._uses_all_modules = False
         self._file_of = cache(own_sources.file_of)
 
@@ -67,7 +67,7 @@ class UsedCode:
         """Add a module's effects, and one of its names, with all that these use."""
         self._import(module)
         if name is not None and module in self._sources:
-            self._use(module, (name,), Dependency.CODE)
+            self._use(module, (name,), UseKind.CODE)
 
     def hashes(self) -> tuple[StatementHashes, StatementHashes]:
         """Return the hashes of the statements that are always compared, and of those that hashes of values cover."""
@@ -83,7 +83,7 @@ class UsedCode:
                 parts = [*sorted({*source.bindings, *source.imports})]
             else:
                 parts = [*source.bindings.get(name, ()), *sorted(set(source.imports.get(name, ())))]
-            (assignments if use == Dependency.VALUE else definitions)[module][name] = short_hash(describe(parts))
+            (assignments if use == UseKind.VALUE else definitions)[module][name] = short_hash(describe(parts))
         return definitions, dict(assignments)
 
     def _read(self, module: str) -> ModuleSource:
@@ -106,21 +106,21 @@ class UsedCode:
                 for imported in source.imported_modules():
                     self._import(imported)
             if source.effects:
-                self._uses[module, EFFECTS] = Dependency.UNHASHED
+                self._uses[module, EFFECTS] = UseKind.UNHASHED
             for statement in source.effects:
-                self._follow(module, statement, Dependency.UNHASHED)
+                self._follow(module, statement, UseKind.UNHASHED)
 
     def _is_user_module(self, module: str) -> bool:
         file = None if module == MAIN_MODULE else self._file_of(module)
         return module == MAIN_MODULE or (file is not None and file.suffix == ".py")
 
-    def _use(self, module: str, dotted: tuple[str, ...], use: Dependency) -> None:
+    def _use(self, module: str, dotted: tuple[str, ...], use: UseKind) -> None:
         """Add a global name of a module. The further parts of `dotted` are the attributes that are read of it."""
         source = self._sources[module]
         name, *attributes = dotted
         statements = source.bindings.get(name, [])
-        if use == Dependency.CODE and not all(isinstance(statement, Definition) for statement in statements):
-            use = Dependency.VALUE
+        if use == UseKind.CODE and not all(isinstance(statement, Definition) for statement in statements):
+            use = UseKind.VALUE
         if (statements or name in source.imports) and self._uses.get((module, name), 0) < use:
             self._uses[module, name] = use
             for statement in statements:
@@ -132,7 +132,7 @@ class UsedCode:
             for target in source.imports.get("*", ()):
                 self._use_imported([*target.split("."), *dotted], use)
 
-    def _use_imported(self, parts: Sequence[str], use: Dependency) -> None:
+    def _use_imported(self, parts: Sequence[str], use: UseKind) -> None:
         """Add what a dotted name such as lab.rules.SCALE stands for, if it begins with one of the user's modules."""
         dotted = ".".join(parts)
         self._import(dotted)
@@ -147,15 +147,15 @@ class UsedCode:
     def _use_whole(self, module: str) -> None:
         if (module, NAMES) in self._uses:
             return
-        self._uses[module, NAMES] = Dependency.UNHASHED
+        self._uses[module, NAMES] = UseKind.UNHASHED
         source = self._sources[module]
         for name in sorted({*source.bindings, *source.imports} - {"*"}):
             if not (module == MAIN_MODULE and _starts_runs(source, source.bindings.get(name, ()))):
-                self._use(module, (name,), Dependency.UNHASHED)
+                self._use(module, (name,), UseKind.UNHASHED)
         for target in source.imports.get("*", ()):
-            self._use_imported(target.split("."), Dependency.UNHASHED)
+            self._use_imported(target.split("."), UseKind.UNHASHED)
 
-    def _follow(self, module: str, statement: ast.stmt, use: Dependency) -> None:
+    def _follow(self, module: str, statement: ast.stmt, use: UseKind) -> None:
         """Add all that a statement uses."""
         source = self._sources[module]
         inner_imports = defaultdict[str, list[str]](list)
@@ -188,7 +188,7 @@ class UsedCode:
         files = (path for pattern in ("*.py", "*/*.py", "*/*/*.py") for path in root.glob(pattern) if path != script)
         names = {".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__") for path in files}
         for name in sorted(modules_with_computable_names(names, {*strings, *self._strings})):
-            self._use_imported(name.split("."), Dependency.UNHASHED)
+            self._use_imported(name.split("."), UseKind.UNHASHED)
 
 
 def short_hash(text: str) -> str:

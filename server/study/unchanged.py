@@ -63,6 +63,7 @@ class RunComparison:
         data_check = DataCheck(since=comparison._since)
         with reusing_data():
             changes = {run.name: data_check.describe_change(run, stored) for run, stored in stored_runs}
+            data_check.check_readers(index, runs)
         comparison.changed_data = {name: change for name, change in changes.items() if change}
         comparison.unknown |= data_check.unknown
         return comparison

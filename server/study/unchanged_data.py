@@ -8,7 +8,7 @@ That case gets its own message.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,8 +23,8 @@ from fedgen.server.run.recorded import Recorded, changed_pretrained_model, has_o
 from fedgen.server.store import file_names
 from fedgen.server.store.corrections import dataset_as_begun
 from fedgen.server.store.old_formats import reading_day_of
-from fedgen.server.store.stored_run import StoredRun
-from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER
+from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.study.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
 from fedgen.server.study.plan import PlannedRun
 from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day
 from fedgen.topology.network import network_of
@@ -47,6 +47,17 @@ class DataCheck:
         if key not in self._changes_by_data:
             self._changes_by_data[key] = self._compare_samples_and_weights(run.experiment, stored)
         return self._changes_by_data[key] or self._compare_graph(run.experiment, stored)
+
+    def check_readers(self, index: Index, runs: Sequence[PlannedRun]) -> None:
+        """Raise SettingError if the study would drop runs only because its reader now gives other samples."""
+        by_dataset = {run.experiment.data.dataset.name: run for run in runs}
+        readings = {run.experiment.data.dataset.params.get("reading") for run in runs}
+        for folder in begun_folders(index):
+            if folder.name in index.earlier and len(readings - {None}) == 1:
+                stored = StoredRun(folder)
+                run = by_dataset.get(get(stored.config, "data.dataset.name"))
+                if run is not None and get(stored.config, "data.dataset.reading") not in readings:
+                    self.describe_change(run, stored)
 
     def _compare_samples_and_weights(self, planned: Experiment, stored: StoredRun) -> str:
         experiment = _stored_experiment_reading_as(planned, stored)

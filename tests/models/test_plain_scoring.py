@@ -152,6 +152,7 @@ def compiled():
 @pytest.mark.extra
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_only_training_and_evaluation_compile(tiny, run_in):
+    torch.compiler.reset()  # earlier tests may have used up the recompilations of torch's own frames
     experiment = tiny(data=DATA, model={"name": compiled}, federation=EVERYONE)
     fedgen.check(experiment)
     assert not GRAPHS

@@ -93,7 +93,7 @@ def test_an_observer_receives_what_the_folder_records(
     lines = read_lines(tmp_path / "run" / "metrics.jsonl")
     assert watching.of("round") == [RoundRecord.from_json(line) for line in lines] == list(result.records)
     assert watching.of("end") == [result]
-    [note] = [each for each in watching.of("note") if "clients = 0" in each]
+    [note] = [each for each in watching.of("note") if "byzantine.clients" in each]
     assert note.startswith("byzantine.attack"), "the word note is the view's"
 
 

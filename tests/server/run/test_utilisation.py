@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import asdict
+from types import SimpleNamespace
 
 import pytest
 
@@ -97,4 +98,4 @@ def test_prometheus_has_the_totals_by_worker_and_activity(tiny, tmp_path):
     totals.append(USAGE + USAGE)
     assert value("fedgen_worker_bytes_total", worker) == 2_000_000
     assert value("fedgen_outside_rounds_seconds_total", {"run": tmp_path.name, "activity": "starting workers"}) == 6
-    exporter.end(None)
+    exporter.end(SimpleNamespace(state="completed"))

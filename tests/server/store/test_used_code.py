@@ -186,6 +186,12 @@ def test_a_script_is_read_as_python_reads_it(tmp_path, monkeypatch, start):
     assert patched_values([]) == {"the patch of torch.patched_by_a_test": 1}
 
 
+def test_settings_that_a_run_resolves_name_no_module(identity_of, tmp_path):
+    identity_of({"lab.py": f"import importlib\n{RULE}importlib.import_module('json')", "stacked.py": "X = 1"})
+    experiment = Experiment(aggregation={"rule": "lab:rule"}, training={"engine": "stacked"})
+    assert CurrentCode().identity(experiment, tmp_path).files.keys() == {"lab"}
+
+
 def test_a_change_is_named(identity_of):
     assert changes_by(identity_of, AFFECTING["helper"]) == {"lab.helper"}
 
