@@ -1,5 +1,8 @@
 """A module with state of its own is scored as plain PyTorch scores it, and trials leave `torch.compile` alone."""
 
+from contextvars import Context
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
@@ -8,6 +11,7 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.federation import Federation
+from fedgen.machine.compilation import without_compilation
 
 GENERATOR = torch.Generator().manual_seed(0)
 X, Y = torch.randn(60, 4, generator=GENERATOR), torch.arange(60) % 3
@@ -152,10 +156,23 @@ def compiled():
 @pytest.mark.extra
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_only_training_and_evaluation_compile(tiny, run_in):
-    torch.compiler.reset()  # earlier tests may have used up the recompilations of torch's own frames
     experiment = tiny(data=DATA, model={"name": compiled}, federation=EVERYONE)
     fedgen.check(experiment)
     assert not GRAPHS
     assert run_in(experiment).state == "completed"
     assert GRAPHS
     torch.compiler.reset()
+
+
+@pytest.mark.extra
+def test_overlapping_trials_of_two_threads_leave_compilation_on():
+    from torch._dynamo import eval_frame
+
+    first, second = (partial(Context().run, lambda step: step()) for _ in range(2))  # as threads have their own
+    blocks = [without_compilation(), without_compilation()]
+    for thread, block in zip((first, second), blocks, strict=True):
+        thread(block.__enter__)
+    for thread, block in zip((first, second), blocks, strict=True):
+        assert eval_frame._stance.stance == "force_eager"
+        thread(partial(block.__exit__, None, None, None))
+    assert eval_frame._stance.stance == "default"
