@@ -54,6 +54,7 @@ def test_changed_runs_are_refused_with_their_number_and_both_remedies(edit, tiny
     assert sweep(tiny(), out="study", grid={"aggregation.rule": RULES["aggregation.rule"][1:]}).state == "completed"
 
 
+@pytest.mark.quick
 def test_superseded_runs_stay_in_the_folder_but_in_no_table(edit, tiny, tmp_path, capsys):
     before = run_ids(sweep(tiny(), out="study", grid=RULES))
     edit(2)
