@@ -57,15 +57,16 @@ def plan_final_runs(folder: Path, runs: Sequence[PlannedRun], rounds: int) -> tu
         longer = with_rounds(run, rounds)
         if reason := _why_not_continued(longer.experiment, run.experiment.federation.rounds):
             final_runs[run.name] = _under_own_name(longer)
-            reasons[reason] = run.experiment
+            reasons[run.name] = reason
     if any(
         read_rounds(folder, run) == rounds and _has_epsilon(run.experiment) for run in runs if run.name in final_runs
     ):
         return {}, []  # an earlier version has continued them, of which `stretched_run_warnings` warns
-    for reason, experiment in reasons.items():
-        _check_not_private(experiment, reason, remedy="leave sweep.select.rounds out")
+    for name, reason in reasons.items():
+        _check_not_private(final_runs[name].experiment, reason, remedy="leave sweep.select.rounds out")
     have_begun = any(read_rounds(folder, run) for run in final_runs.values())
-    return final_runs, [f"selected runs start again from round 0, as {reason}" for reason in reasons if not have_begun]
+    notes = [f"selected runs start again from round 0, as {reason}" for reason in dict.fromkeys(reasons.values())]
+    return final_runs, [] if have_begun else notes
 
 
 def find_overlong_runs(

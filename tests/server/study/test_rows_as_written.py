@@ -105,6 +105,14 @@ def test_a_private_run_is_not_started_again(tiny, tmp_path, rerun_changed):
     assert len(Study.open("study").planned) == 1
 
 
+def test_a_private_candidate_is_not_started_again_beside_a_public_one(tiny, tmp_path):
+    experiment = tiny(training={"schedule": "cosine"})
+    grid = {"privacy.release": [{"name": "local", "clip": 1.0, "multiplier": 1.0}, "none"]}
+    with pytest.raises(SettingError, match=r"spend their privacy again.*select\.rounds"):
+        sweep(experiment, out="study", grid=grid, select={"over": ["privacy.release"], "rounds": 4})
+    assert not (tmp_path / "study").exists()
+
+
 def test_a_selected_run_starts_again_under_a_schedule(tiny):
     def study():
         select = {"over": ["training.steps"], "rounds": 4}
