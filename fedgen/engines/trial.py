@@ -59,7 +59,9 @@ def _with_changes(model: Model, changing: Sequence[str], remembers: str) -> Mode
     policy = model.policy.with_found(model.skeleton, changing)
     aggregated = policy.aggregated_names(model.skeleton)
     kept = tuple(name for name in dict.fromkeys([*changing, *model.kept]) if name not in aggregated)
-    return model.replace(policy=policy, kept=kept, remembers=remembers, settled=not (kept or aggregated or remembers))
+    keeps_only_counters = all(name.endswith(BATCH_COUNTER) for name in kept)  # which every client loads for itself
+    settled = keeps_only_counters and not (aggregated or remembers)
+    return model.replace(policy=policy, kept=kept, remembers=remembers, settled=settled)
 
 
 def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:

@@ -31,7 +31,7 @@ class ProbeResult:
         last_layer: The names of the parameters of the model's head.
         local_tensors: The buffers and frozen parameters that change in training and stay with each client.
         changing_attribute: The name of a plain attribute of the module that changes in training, or "".
-        changes_only_weights: Whether training changes nothing but parameters and running statistics.
+        changes_only_weights: Whether training changes nothing but parameters, running statistics and their counters.
         channels_last: Whether the module gets images in torch's channels-last memory format.
         smallest_batch: The fewest samples on which it can train.
         frozen: The frozen layers whose outputs can be cached.

@@ -79,7 +79,7 @@ class Model:
         policy: Which of the tensors that change without a gradient are aggregated.
         kept: The names of buffers and frozen parameters that training changes, and that stay with the client.
         remembers: An attribute other than a buffer that training changes, so that each client needs its own module.
-        settled: Whether training changes only parameters and statistics.
+        settled: Whether training changes only parameters, statistics and the counters of BatchNorm.
         copies_inputs: Whether the module, the loss or a metric is custom code, which may change its arguments in place.
         has_gradients: Whether the method differentiates the model. If not, neither do the trials.
         reach: Which parameters the gradient of the loss reached in a trial.
