@@ -18,6 +18,7 @@ from paths import ROOT
         pytest.param("byzantine_round", ("plain loop", "fedgen, `auto`"), marks=pytest.mark.slow),
         pytest.param("own_algorithm", ("FedProto", "FedGen"), marks=pytest.mark.slow),
         pytest.param("own_task", ("U-Net", "GRU"), marks=pytest.mark.slow),
+        pytest.param("whole_runs", ("`readme` |", "`gossip_recipe` |"), marks=pytest.mark.slow),
         pytest.param("loading", ("plain loop, persistent workers", "fedgen, `compute_loss`"), marks=pytest.mark.slow),
         pytest.param("loop", ("MLP 784-128-10", "LeNet-5"), marks=pytest.mark.slow),
         pytest.param(
