@@ -65,6 +65,7 @@ from fedgen.parameters import Tensors
 from fedgen.scheduling.devices import Devices
 from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.features import ExperimentSetup
 from fedgen.settings.privacy_gaps import find_privacy_gaps
 from fedgen.streams import Streams
 from fedgen.training.fit import module_at
@@ -447,7 +448,7 @@ class Federation(Components):
     @lazy_property
     def why_no_epsilon(self) -> list[str]:
         """The reasons why the run has no epsilon, although it has noise."""
-        return find_privacy_gaps(self.experiment, self)
+        return find_privacy_gaps(ExperimentSetup(self.experiment, self))
 
     @lazy_property
     def fits_custom_encoder(self) -> bool:

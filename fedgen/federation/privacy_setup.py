@@ -22,6 +22,7 @@ from fedgen.privacy.dp_sgd import PrivateSteps
 from fedgen.privacy.noise import PerParticipant, PerSample
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.features import ExperimentSetup
 from fedgen.settings.privacy_gaps import asks_for_epsilon
 from fedgen.training.learner import Learner
 
@@ -81,7 +82,7 @@ def build_privacy_mechanism(
 
 def check_schema_declared(experiment: Experiment, run_info: RunInfo, method: Method) -> None:
     """Refuse an epsilon for a table whose schema is inferred from its rows, as the schema would reveal them."""
-    epsilon_setting = asks_for_epsilon(experiment, SimpleNamespace(method=method))
+    epsilon_setting = asks_for_epsilon(ExperimentSetup(experiment, SimpleNamespace(method=method)))
     if epsilon_setting and run_info.table is not None:
         alternative = f"leave {epsilon_setting if epsilon_setting.startswith('privacy.') else 'its epsilon'} out"
         registry.tables().check_declared(run_info, epsilon_setting, alternative)

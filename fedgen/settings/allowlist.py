@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from enum import IntFlag, auto
 from typing import Any
 
 from fedgen import registry
@@ -40,6 +41,19 @@ def never(why: str) -> Values:
     return Values(lambda value: False, why)
 
 
+class RunCondition(IntFlag):
+    """The facts about a run with noise on which it depends whether a setting voids its epsilon."""
+
+    ALWAYS = auto()
+    NOISE_ON_UPDATES = auto()
+    NOISE_AT_SERVER = auto()
+    ATTACK_ON_SHARED_NOISE = auto()  # each client adds a share of the noise, and attackers act from the start
+    WEIGHTS_BY_SAMPLES = auto()  # under a privacy mechanism
+    SIMULATED_DATA = auto()
+    SIMULATED_ARRAYS = auto()  # simulated data other than a table
+    NO_SCHEMA = auto()
+
+
 @dataclass(frozen=True)
 class PolicyRow:
     """The accepted values of one setting or component, under each protection of a site and under a run's noise.
@@ -54,9 +68,6 @@ class PolicyRow:
         local: With `privacy.release = "local"`.
         kind: If the value names components, their kind. They have rows of their own.
         guarantee: The values with which a run has an epsilon, if any of the conditions `when` holds for it.
-        when: "noise": always. "updates": noise on training. "server": noise that the server adds. "shared": attacks on
-            noise of which each client adds a share. "weighted": a release with weights by samples. "data": simulated
-            data. "scaled": the same, other than a table. "no columns": the run has no schema to inspect.
     """
 
     always: Values = ANY
@@ -66,7 +77,7 @@ class PolicyRow:
     local: Values = ANY
     kind: str = ""
     guarantee: Values = ANY
-    when: tuple[str, ...] = ("noise",)
+    when: RunCondition = RunCondition.ALWAYS
 
 
 FREE = PolicyRow()
@@ -96,7 +107,7 @@ SIMULATION = PolicyRow(never(f"{SIMULATED}; leave it out"))
 INFERRED = "the schema was inferred from the data; declare the columns in a file, and name it as data.dataset.schema"
 READS_CLASSES = ("features", "hub", "images", "leaf", "sequences", "text", "tokenised")
 """The data sets whose classes are the labels that their files happen to have."""
-SCHEMA = PolicyRow(guarantee=Values(bool, INFERRED), when=("no columns",))
+SCHEMA = PolicyRow(guarantee=Values(bool, INFERRED), when=RunCondition.NO_SCHEMA)
 FITTED = "it is fitted to the training samples without noise"
 NORM = PolicyRow(guarantee=Values(lambda norm: norm in (None, "none"), f'{FITTED}; set it to "none"'))
 UNFITTED = Values(lambda encoder: name_of(encoder) != "patches", f"{FITTED}; choose another")
@@ -104,11 +115,11 @@ TOKENIZER = PolicyRow(kind="tokenizer")
 OMNISCIENT = replace(
     SIMULATION,
     guarantee=never("it can amplify honest updates before noise covers them; choose an attack that does not read them"),
-    when=("server", "shared"),
+    when=RunCondition.NOISE_AT_SERVER | RunCondition.ATTACK_ON_SHARED_NOISE,
 )
 UNSHARED = "it removes the attackers' shares of the noise; set byzantine.start = 1, or choose another attack"
-REPLACING = replace(SIMULATION, guarantee=never(UNSHARED), when=("shared",))
-SCALE = PolicyRow(guarantee=Values(lambda scale: scale >= 1, UNSHARED), when=("shared",))
+REPLACING = replace(SIMULATION, guarantee=never(UNSHARED), when=RunCondition.ATTACK_ON_SHARED_NOISE)
+SCALE = PolicyRow(guarantee=Values(lambda scale: scale >= 1, UNSHARED), when=RunCondition.ATTACK_ON_SHARED_NOISE)
 TEXTS = "train test client parameters revision"
 
 CATEGORIES: Mapping[Category, PolicyRow] = {
@@ -198,7 +209,7 @@ TABLE: Mapping[str, PolicyRow] = {
         "synthetic.samples",
         standardise=PolicyRow(
             guarantee=Values(lambda value: value is not True, f"{FITTED}; set data.standardise = false"),
-            when=("scaled",),
+            when=RunCondition.SIMULATED_ARRAYS,
         ),
         augment=PolicyRow(Values(lambda value: not value, f"{SIMULATED}; leave it out"), kind="augmentation"),
         dataset=PolicyRow(kind="dataset"),
@@ -229,7 +240,7 @@ TABLE: Mapping[str, PolicyRow] = {
                 lambda value: value != "balanced",
                 "it counts the labels of all samples, which no noise protects; give a number for each class",
             ),
-            when=("data",),
+            when=RunCondition.SIMULATED_DATA,
         ),
     ),
     **_settings(
@@ -254,7 +265,8 @@ TABLE: Mapping[str, PolicyRow] = {
         "federation",
         "rounds cohort evaluate_every finetune_steps stop.patience stop.min_delta",
         min_clients=PolicyRow(
-            guarantee=only(1, why="one client could have a round skipped without noise"), when=("server",)
+            guarantee=only(1, why="one client could have a round skipped without noise"),
+            when=RunCondition.NOISE_AT_SERVER,
         ),
         mode=PolicyRow(secure=only("star", why="in gossip no server adds updates")),
         server_optimizer=PolicyRow(kind="server_optimizer"),
@@ -265,7 +277,7 @@ TABLE: Mapping[str, PolicyRow] = {
             lambda name: not str(name).startswith("train_"),
             'exact training metrics would choose the last round; set it to "validation_loss"',
         ),
-        when=("updates",),
+        when=RunCondition.NOISE_ON_UPDATES,
     ),
     **_simulation_only(
         "federation", over_selection=0.0, buffer=None, concurrency=None, staleness_exponent=0.5, max_staleness=None
@@ -296,7 +308,7 @@ TABLE: Mapping[str, PolicyRow] = {
     ),
     **_simulation_only("aggregation", unlearning_lr=0.05, legacy_arguments=False),
     "aggregation.unlearning_samples": PolicyRow(
-        only(0, why=SIMULATED), guarantee=only(0, why="it trains without noise"), when=("updates",)
+        only(0, why=SIMULATED), guarantee=only(0, why="it trains without noise"), when=RunCondition.NOISE_ON_UPDATES
     ),
     **_settings(
         "privacy",
@@ -362,7 +374,7 @@ TABLE: Mapping[str, PolicyRow] = {
         PolicyRow(
             local=never("the weight of an update would reveal the label counts; leave it out"),
             guarantee=never('the weight of an update reveals label counts; set aggregation.weights = "equal"'),
-            when=("weighted",),
+            when=RunCondition.WEIGHTS_BY_SAMPLES,
         ),
         epsilon=PolicyRow(
             epsilon=Values(lambda value: value is not None, "its statistics need noise; give it an epsilon")

@@ -20,7 +20,7 @@ def find_conflicts(experiment: Any, built: object = None, stage: Stage = Stage.N
     setup = ExperimentSetup(experiment, built)
     rows = (row.message(setup) for row in TABLE if row.verdict != "note" and row.stage <= stage)
     declared = without_effect(experiment, refused=True) if stage > Stage.SETTINGS else ()
-    gaps = refused_gaps(experiment, built) if stage == Stage.NEW_RUN else ()
+    gaps = refused_gaps(setup) if stage == Stage.NEW_RUN else ()
     return [*dict.fromkeys(filter(None, (*rows, *declared, *gaps)))]
 
 

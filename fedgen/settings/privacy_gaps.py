@@ -1,161 +1,159 @@
-"""Finds what a run's noise does not cover. A run with any such gap has no epsilon."""
+"""Finds what a run's noise does not cover. A run with any such *gap* has no epsilon.
+
+The rows of `allowlist.py` decide about settings. Further gaps are what the data reader has learned from the samples,
+and custom code whose contract lets it read what the noise must hide. Other custom code is trusted.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from os.path import normpath
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from fedgen import registry
 from fedgen.files.keys import get
 from fedgen.files.toml_json import toml_value
-from fedgen.settings import allowlist as c
-from fedgen.settings import features as f
+from fedgen.settings.allowlist import INFERRED, OMNISCIENT, READS_CLASSES, TABLE, Checker, PolicyRow, RunCondition
+from fedgen.settings.features import CENTRAL_NOISE, EPSILON, OWN_NOISE, RELEASE, ExperimentSetup, Undecided
 
-Tables = Mapping[str, Any]
+if TYPE_CHECKING:
+    from torch import Tensor
 
+    from fedgen.contracts.dataset import Dataset
 
-class DataRecords(NamedTuple):
-    """The contents of columns.json and the intake of preparation.json. Both may be empty."""
-
-    columns: Tables
-    intake: Tables
+Record = Mapping[str, Any]  # an experiment's tables, the `columns` of columns.json or the `intake` of preparation.json
 
 
-def find_gaps(tables: Tables, reading: DataRecords, unknown: str = "", also: frozenset[str] = frozenset()) -> list[str]:
-    """Return why no epsilon holds for a noisy run, given further conditions `also` from the built components.
+def find_privacy_gaps(setup: ExperimentSetup, with_schema: bool = True) -> list[str]:
+    """Return why the noise of an experiment gives no epsilon, as far as it is built; [] without noise."""
+    if not (EPSILON | RELEASE | OWN_NOISE).match(setup):
+        return []
+    settings, columns, intake, gaps = setup.experiment.model_dump(), {}, {}, list[str]()
+    with suppress(Undecided):
+        dataset = setup.built("dataset")
+        if dataset.schema is not None:
+            columns = dataset.schema.record() if with_schema else {"declared": True}
+        intake = dataset.intake.record() if dataset.intake else {}
+        gaps += _gaps_in_samples(setup, dataset)
+    conditions = _find_conditions(settings, columns, has_central_noise=bool(CENTRAL_NOISE.match(setup)))
+    with suppress(Undecided):
+        is_custom_attack = ":" in setup["byzantine.attack"].name
+        if is_custom_attack and setup.declared("byzantine.attack").omniscient and conditions & OMNISCIENT.when:
+            gaps.append(f"{setup.named('byzantine.attack')}: {OMNISCIENT.guarantee.remedy}")
+    setting_gaps = _gaps_in_settings(settings, conditions, allow_unclassified=False)
+    return [*setting_gaps, *_gaps_in_reading(settings, columns, intake, check_encoders=not setting_gaps), *gaps]
 
-    `unknown` is the reason for anything without a row. By default that is skipped: stored runs may have retired keys.
-    """
-    conditions = _conditions(tables, reading) | also
 
-    def check(row: c.PolicyRow | None, path: str, value: Any) -> Iterator[str]:
-        holds = row.guarantee.holds(value) or conditions.isdisjoint(row.when) if row else not unknown
-        if not holds:
-            yield f"{path} = {toml_value(value)}: {row.guarantee.remedy if row else unknown}"
-
-    gaps = [*c.Checker(c.TABLE, check, registered_code=True).of_tables(tables)]
-    clip, limit = get(tables, "privacy.release.clip"), get(tables, "aggregation.norm_limit")
-    if "server" in conditions and clip and limit and limit <= clip:
-        gaps.append("aggregation.norm_limit: the data decide who is rejected, without noise; raise it above the clip")
-    return [*gaps, *_of_reading(tables, reading, fitted=not gaps)] if "data" in conditions else gaps
+def find_stored_gaps(settings: Record, columns: Record, intake: Record) -> list[str]:
+    """Return why no epsilon holds for a stored run with noise, whose settings may have keys that no longer exist."""
+    setting_gaps = _gaps_in_settings(settings, _find_conditions(settings, columns), allow_unclassified=True)
+    return [*setting_gaps, *_gaps_in_reading(settings, columns, intake, check_encoders=not setting_gaps)]
 
 
-def _conditions(tables: Tables, reading: DataRecords) -> set[str]:
-    release, dataset = get(tables, "privacy.release.name") or "none", get(tables, "data.dataset.name")
-    epsilon = get(tables, "privacy.epsilon") is not None
-    parts = [get(tables, "training.method") or {}, *(get(tables, "training.wrappers") or ())]
+def refused_gaps(setup: ExperimentSetup) -> list[str]:
+    """Return a refusal for each gap if the experiment asks for an epsilon. Schemas are checked apart, with a draft."""
+    setting = asks_for_epsilon(setup)
+    gaps = find_privacy_gaps(setup, with_schema=False) if setting else ()
+    alternative = f"leave {setting if setting.startswith('privacy.') else 'its epsilon'} out"
+    return [f"{setting} asks for a guarantee that does not hold with {gap}, or {alternative}" for gap in gaps]
+
+
+def asks_for_epsilon(setup: ExperimentSetup) -> str:
+    """Return the setting by which the experiment asks for an epsilon, or ""."""
+    keys = [key for key in ("privacy.epsilon", "privacy.epsilon_budget") if setup[key] is not None]
+    training = setup.experiment.training
+    for key, parts in (("training.method", [training.method]), ("training.wrappers", training.wrappers)):
+        keys += [f"{key} {part.name!r}" for part in parts if _has_epsilon(part.params) and OWN_NOISE.match(setup)]
+    return keys[0] if keys else ""
+
+
+def _has_epsilon(parameters: Record) -> bool:
+    return isinstance(parameters.get("epsilon"), float | int)
+
+
+def _find_conditions(settings: Record, columns: Record, has_central_noise: bool = False) -> RunCondition:
+    """Return all conditions that hold for a run with noise."""
+    mechanism, dataset = get(settings, "privacy.release.name") or "none", get(settings, "data.dataset.name")
+    has_epsilon = get(settings, "privacy.epsilon") is not None
+    is_client_level = has_epsilon and get(settings, "privacy.unit") != "sample"
+    parts = [get(settings, "training.method") or {}, *(get(settings, "training.wrappers") or ())]
+    noisy = [part for part in parts if not isinstance(part, str) and _has_epsilon(part) and ":" not in part["name"]]
+    shares_noise = any(part.get("noise") != "each" for part in noisy)
     holds = {
-        "noise": True,
-        "updates": epsilon or release != "none",
-        "server": release == "central" or (epsilon and get(tables, "privacy.unit") != "sample"),
-        "shared": not get(tables, "byzantine.start") and any(_shares_noise(part) for part in parts),
-        "weighted": release != "none" and get(tables, "aggregation.weights") == "samples",
-        "data": dataset != "sites",
-        "scaled": dataset not in ("sites", "table", "adult") and not reading.columns,
-        "no columns": not reading.columns,
+        RunCondition.NOISE_ON_UPDATES: has_epsilon or mechanism != "none",
+        RunCondition.NOISE_AT_SERVER: has_central_noise or mechanism == "central" or is_client_level,
+        RunCondition.ATTACK_ON_SHARED_NOISE: shares_noise and not get(settings, "byzantine.start"),
+        RunCondition.WEIGHTS_BY_SAMPLES: mechanism != "none" and get(settings, "aggregation.weights") == "samples",
+        RunCondition.SIMULATED_DATA: dataset != "sites",
+        RunCondition.SIMULATED_ARRAYS: dataset not in ("sites", "table", "adult") and not columns,
+        RunCondition.NO_SCHEMA: not columns,
     }
-    return {name for name, value in holds.items() if value}
+    return RunCondition.ALWAYS | RunCondition(sum(condition for condition, is_true in holds.items() if is_true))
 
 
-def _shares_noise(part: Tables | str) -> bool:
-    return not isinstance(part, str) and _has_epsilon(part) and ":" not in part["name"] and part.get("noise") != "each"
+def _gaps_in_settings(settings: Record, conditions: RunCondition, allow_unclassified: bool) -> list[str]:
+    def check(row: PolicyRow | None, path: str, value: Any) -> Iterator[str]:
+        if row is None and not allow_unclassified:
+            yield f"{path} = {toml_value(value)}: this version of fedgen has not classified it as safe"
+        elif row is not None and not row.guarantee.holds(value) and conditions & row.when:
+            yield f"{path} = {toml_value(value)}: {row.guarantee.remedy}"
+
+    gaps = [*Checker(TABLE, check, registered_code=True).of_tables(settings)]
+    clip, limit = get(settings, "privacy.release.clip"), get(settings, "aggregation.norm_limit")
+    if RunCondition.NOISE_AT_SERVER in conditions and clip and limit and limit <= clip:
+        gaps.append("aggregation.norm_limit: the data decide who is rejected, without noise; raise it above the clip")
+    return gaps
 
 
-def _has_epsilon(part: Tables) -> bool:
-    return isinstance(part.get("epsilon"), float | int)
-
-
-def _of_reading(tables: Tables, reading: DataRecords, fitted: bool) -> Iterator[str]:
-    """Yield what the data reader has taken from the samples; with `fitted`, also what rows may have reported."""
-    columns, intake = reading
+def _gaps_in_reading(settings: Record, columns: Record, intake: Record, check_encoders: bool) -> Iterator[str]:
+    """Yield what the data reader has learned. A gap in the settings may name a fitted encoder already."""
+    if get(settings, "data.dataset.name") == "sites":
+        return
     if columns and not columns.get("declared"):
-        yield f"data.dataset: {c.INFERRED}"
-    imputed = any("filled" in column and not column.get("gaps") for column in columns.get("columns", ()))
-    if imputed or any(each.get("missing") in ("mean", "median") for each in get(intake, "inner.columns") or ()):
+        yield f"data.dataset: {INFERRED}"
+    is_imputed = any("filled" in column and not column.get("gaps") for column in columns.get("columns", ()))
+    if is_imputed or any(column.get("missing") in ("mean", "median") for column in get(intake, "inner.columns") or ()):
         yield 'data.dataset: missing values are imputed with statistics of the data; set missing = "mark" in the schema'
-    while fitted and intake:  # nested data sets list only the parameters that were set
+    while check_encoders and intake:  # nested data sets list only the parameters that were set
         if intake.get("factor", 1.0) != 1.0 or ("encoder" in intake and intake.get("learned")):
             yield 'data.dataset: an encoder or its scale is fitted to the data; use a fixed one with norm = "none"'
         intake = intake.get("inner", {})
-    data = get(tables, "data.dataset")
-    if get(data, "tokenizer") == "byte_pairs" and get(data, "parameters.pairs") != 0:
-        files = get(data, "parameters.files") or ["banking77/train.csv:text"]
-        if normpath(data["train"]) in (normpath(file.rpartition(":")[0]) for file in files):
+    dataset = get(settings, "data.dataset")
+    if get(dataset, "tokenizer") == "byte_pairs" and get(dataset, "parameters.pairs") != 0:
+        files = get(dataset, "parameters.files") or ["banking77/train.csv:text"]
+        if normpath(dataset["train"]) in (normpath(file.rpartition(":")[0]) for file in files):
             yield "data.dataset: the vocabulary is learned from the training texts; name others in parameters.files"
 
 
-def find_privacy_gaps(experiment: Any, built: object, with_schema: bool = True) -> list[str]:
-    """Return why the noise of an experiment gives no epsilon, as far as its `Federation` is built; [] without noise.
-
-    Custom code is trusted to keep its contract, unless the contract itself lets it read what the noise must hide.
-    """
-    setup, tables = f.ExperimentSetup(experiment, built), experiment.model_dump()
-    if not (f.EPSILON | f.RELEASE | f.OWN_NOISE).match(setup):
-        return []
-    reading, custom = DataRecords({}, {}), list[str]()
-    also = frozenset({"server"} if f.CENTRAL_NOISE.match(setup) else ())
-    with suppress(f.Undecided):
-        dataset = setup.built("dataset")
-        columns = {} if dataset.schema is None else dataset.schema.record() if with_schema else {"declared": True}
-        reading = DataRecords(columns, dataset.intake.record() if dataset.intake else {})
-        custom += _of_samples(setup)
-    with suppress(f.Undecided):
-        amplifies = ":" in setup["byzantine.attack"].name and setup.declared("byzantine.attack").omniscient
-        if amplifies and not (_conditions(tables, reading) | also).isdisjoint(c.OMNISCIENT.when):
-            custom.append(f"{setup.named('byzantine.attack')}: {c.OMNISCIENT.guarantee.remedy}")
-    return [*find_gaps(tables, reading, "this version of fedgen has not classified it as safe", also), *custom]
-
-
-def _of_samples(setup: f.ExperimentSetup) -> Iterator[str]:
+def _gaps_in_samples(setup: ExperimentSetup, dataset: Dataset) -> Iterator[str]:
     """Yield the gaps of a custom encoder, and of classes that are read from labels."""
-    source, dataset, held = setup["data.dataset"], setup.built("dataset"), setup.built("run_info").class_counts
-    if source.name != "sites" and setup.built("fits_custom_encoder"):
+    name, run_info = setup["data.dataset"].name, setup.built("run_info")
+    if name != "sites" and setup.built("fits_custom_encoder"):
         yield "data.dataset.encoder: it is given the training samples; write it as a torch.nn.Module"
     is_imported = dataset.given_y is not None
-    reads_classes = is_imported or registry.registered_as("dataset", source.name) in c.READS_CLASSES
-    if reads_classes and dataset.kind == "classes" and held is not None:
-        held_out = set[int]() if setup.built("run_info").cross_silo else _held_out_classes(dataset, held)
-        rare = _classes_of_one_client(dataset, held, held_out)
-        if dataset.raw_test is not None and dataset.classes == tuple(map(str, range(len(dataset.classes)))):
-            occurring = sorted(held_out.union(held.sum(0).nonzero().flatten().tolist()))
-            rare &= {occurring[0], occurring[-1]}  # the user's module gets its labels, of which only the range shows
-        if rare:
-            yield (
-                f"data.dataset: the model would reveal the class {dataset.classes[min(rare)]!r}, which only the "
-                "samples of one client have; add it to a test set that belongs to no client, or remove these samples"
-            )
+    reads_classes = is_imported or registry.registered_as("dataset", name) in READS_CLASSES
+    has_classes = reads_classes and dataset.kind == "classes" and run_info.class_counts is not None
+    if has_classes and (revealed := _revealed_classes(dataset, run_info.class_counts, run_info.cross_silo)):
+        yield (
+            f"data.dataset: the model would reveal the class {dataset.classes[min(revealed)]!r}, which only the "
+            "samples of one client have; add it to a test set that belongs to no client, or remove these samples"
+        )
 
 
-def _held_out_classes(dataset: Any, class_counts: Any) -> set[int]:
-    """Return the classes that the clients have only among their validation or local test samples."""
-    y = dataset.y[: len(dataset.y) - (dataset.validation if dataset.validation_client is None else 0)]
-    return {*y[y >= 0].unique().tolist()} - {*class_counts.sum(0).nonzero().flatten().tolist()}
-
-
-def _classes_of_one_client(dataset: Any, class_counts: Any, held_out: set[int]) -> set[int]:
+def _revealed_classes(dataset: Dataset, class_counts: Tensor, cross_silo: bool) -> set[int]:
     """Return the classes that no public test sample has, and at most one client by the counts [N, classes]."""
-    holds = class_counts > 0
-    public = set[int]() if dataset.has_test_of_clients else {*dataset.test_y.tolist()}
-    if dataset.test_client is not None and len(holds) == len(dataset.clients):
-        scored = dataset.test_y >= 0
-        holds[dataset.test_client[scored], dataset.test_y[scored]] = True
-    return held_out.union((holds.sum(0) == 1).nonzero().flatten().tolist()) - public
-
-
-def refused_gaps(experiment: Any, built: object) -> list[str]:
-    """Return a refusal for each gap if the experiment asks for an epsilon. Schemas are checked apart, with a draft."""
-    asked = asks_for_epsilon(experiment, built)
-    gaps = find_privacy_gaps(experiment, built, with_schema=False) if asked else ()
-    without = f"leave {asked if asked.startswith('privacy.') else 'its epsilon'} out"
-    return [f"{asked} asks for a guarantee that does not hold with {gap}, or {without}" for gap in gaps]
-
-
-def asks_for_epsilon(experiment: Any, built: object) -> str:
-    """Return the setting by which the experiment asks for an epsilon, or ""."""
-    setup, training = f.ExperimentSetup(experiment, built), experiment.training
-    keys = [key for key in ("privacy.epsilon", "privacy.epsilon_budget") if setup[key] is not None]
-    for key, parts in (("training.method", [training.method]), ("training.wrappers", training.wrappers)):
-        keys += [f"{key} {part.name!r}" for part in parts if _has_epsilon(part.params) and f.OWN_NOISE.match(setup)]
-    return keys[0] if keys else ""
+    trained = set(class_counts.sum(0).nonzero().flatten().tolist())
+    public_validation = dataset.validation if dataset.validation_client is None else 0
+    labels = dataset.y[: len(dataset.y) - public_validation]
+    only_held_out = set[int]() if cross_silo else set(labels[labels >= 0].unique().tolist()) - trained
+    has_class = class_counts > 0
+    if dataset.test_client is not None and len(has_class) == len(dataset.clients):
+        is_labelled = dataset.test_y >= 0
+        has_class[dataset.test_client[is_labelled], dataset.test_y[is_labelled]] = True
+    public = set[int]() if dataset.has_test_of_clients else set(dataset.test_y.tolist())
+    revealed = only_held_out.union((has_class.sum(0) == 1).nonzero().flatten().tolist()) - public
+    if dataset.raw_test is not None and dataset.classes == tuple(map(str, range(len(dataset.classes)))):
+        occurring = trained | only_held_out  # the user's module gets the labels, of which only the range shows
+        revealed &= {min(occurring), max(occurring)}
+    return revealed

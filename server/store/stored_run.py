@@ -162,13 +162,10 @@ class StoredRun:
         """
         record = old_formats.privacy(self.contents(PRIVACY), self.config)
         if record and WITHHELD not in record:
-            from fedgen.settings.privacy_gaps import (  # needs pydantic, which other reports do without
-                DataRecords,
-                find_gaps,
-            )
+            from fedgen.settings.privacy_gaps import find_stored_gaps  # needs pydantic, which other reports do without
 
-            reading = DataRecords(self.contents(COLUMNS), self.contents(PREPARATION).get("intake", {}))
-            record = withhold(record, find_gaps(self.config, reading))
+            columns, intake = self.contents(COLUMNS), self.contents(PREPARATION).get("intake", {})
+            record = withhold(record, find_stored_gaps(self.config, columns, intake))
         return with_epsilon(record)
 
     def lines(self, name: str) -> list[Record]:
