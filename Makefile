@@ -67,7 +67,9 @@ FOLDERS = $(if $(DATA),FEDGEN_DATA_DIR="$$(cd '$(DATA)' && pwd)" && export FEDGE
   $(if $(KUBERAY),FEDGEN_KUBERAY_DIR="$$(cd '$(KUBERAY)' && pwd)" && export FEDGEN_KUBERAY_DIR &&)
 COST_LOG := .venv/costs.jsonl
 # A test that hangs fails with its stack. A crash ends the run: xdist can wait forever after it has replaced a worker.
-PARALLEL := --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 --timeout $(if $(SLOW),3600,900) --durations 30
+PARALLEL := --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 --timeout $(if $(SLOW)$(PASSED),3600,900) --durations 30
+# Only releasetest sets PASSED.
+RELEASE = $(if $(PASSED),--passed-log=$(PASSED) -rfEs $(if $(SLOW),,--release))
 PYTEST := -m pytest -n auto --maxprocesses 4 $(PARALLEL) --cost-log=$(COST_LOG)
 
 test: style ## check the style, then run the quick tests: DATA=DIR and SLOW=1 add more (CONTRIBUTING.md)
@@ -119,7 +121,7 @@ flowertest: $(FLOWER)/.installed ## repeat the tests of Flower apps and of sites
 
 extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
 	$(FOLDERS) FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" \
-	  $(EXTRAS)/bin/python $(PYTEST) -m '($(MARKERS))$(if $(ONLY), and ($(ONLY)))' $(if $(SLOW),,--short)
+	  $(EXTRAS)/bin/python $(PYTEST) -m '($(MARKERS))$(if $(ONLY), and ($(ONLY)))' $(or $(RELEASE),$(if $(SLOW),,--short))
 
 # The CUDA build of torch, 5.6 GB, hides that of .venv. It gets NVIDIA's libraries before it sees any others.
 GPU := .venv/gpu
@@ -139,12 +141,12 @@ HAS_GPU := python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())
 gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU tests, on emulated GPUs if there are none
 	$(FOLDERS) export PATH="$$PWD/$(GPU)/bin:$$PATH" && \
 	  $$($(HAS_GPU) || echo tests/gpu/emulator/with-gpus 2) python -m pytest -n 2 $(PARALLEL) \
-	  -m 'gpu$(if $(ONLY), and ($(ONLY)))'
+	  -m 'gpu$(if $(ONLY), and ($(ONLY)))' $(RELEASE)
 
-# Only the quick cases also run without the extras.
-releasetest: ## run every case, with more and random Hypothesis examples; this takes hours
-	$(MAKE) test SLOW=; status=$$?; \
-	  $(MAKE) -k lint flowertest extratest gputest SLOW=1 MARKERS='not gpu' && exit $$status
+# The log of passed cases is named by the commit, the uncommitted changes and SLOW, so any edit starts the test anew.
+STATE_OF_CODE = $$({ git rev-parse HEAD; git diff HEAD; echo '$(SLOW)'; } | git hash-object --stdin | cut -c 1-12)
+releasetest: ## run what .ci/run leaves out, in about two hours, or with SLOW=1 every case; continues where it stopped
+	$(MAKE) -k extratest gputest MARKERS='not gpu' PASSED=.venv/passed-$(STATE_OF_CODE).txt
 
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
 NEWEST := 3.14

@@ -26,6 +26,7 @@ import torch
 from bug_log import ADVICE, BugLog
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
+from passed_log import PassedLog
 from paths import ROOT
 from seeded_tests import seeded_randomness
 
@@ -44,10 +45,16 @@ from fedgen.settings.experiment import Experiment
 
 settings.register_profile("fedgen", deadline=None, derandomize=True, max_examples=10)
 settings.register_profile("slow", settings.get_profile("fedgen"), derandomize=False, max_examples=100)
+settings.register_profile("release", settings.get_profile("slow"), max_examples=20)
+
+LARGE_PRODUCT = 20
+"""The number of cases from which the release test runs only a covering set of a cross product."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="of the slow tests, run only the cases that CI runs")
+    parser.addoption("--release", action="store_true", help="run what CI leaves out, with covering sets of products")
+    parser.addoption("--passed-log", type=Path, help="append the cases that pass to this file, and skip those in it")
     parser.addoption("--cost-log", type=Path, help="append the cost of each case to this file, for `make tiers`")
 
 
@@ -55,7 +62,10 @@ def pytest_configure(config: pytest.Config) -> None:
     """Hypothesis tries a few fixed examples, and more and random ones when all slow tests run."""
     # It would mix the constants of all imported source files into the examples, which would change with every commit.
     providers._get_local_constants = lambda: providers._local_constants
-    settings.load_profile("fedgen" if "not slow" in config.option.markexpr or config.option.short else "slow")
+    is_short = "not slow" in config.option.markexpr or config.option.short
+    settings.load_profile("release" if config.option.release else "fedgen" if is_short else "slow")
+    if config.option.passed_log:
+        config.pluginmanager.register(PassedLog(config.option.passed_log.resolve()))
     if config.option.cost_log:
         config.pluginmanager.register(tiers.CostLog(config.option.cost_log.resolve()))
 
@@ -83,6 +93,25 @@ def select_short_form(items: list[pytest.Item]) -> list[pytest.Item]:
         selected.difference_update(cases)
         selected.update(allowed[values] for values in covering.covering_set(allowed, required))
     return [item for item in items if item in selected]
+
+
+def select_release_form(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the cases that --release keeps: those that CI leaves out, and those that draw Hypothesis examples."""
+    in_ci = {item for item in select_short_form(items) if not is_never_in_ci(item)}
+    selected = {item for item in items if not item.get_closest_marker("whole_product")}
+    for cases in covering.cross_products(items, covering.arguments_of):
+        if len(cases) >= LARGE_PRODUCT:
+            by_values = {covering.arguments_of(item): item for item in cases}
+            required = [values for values, item in by_values.items() if item in in_ci]
+            selected.difference_update(cases)
+            selected.update(by_values[values] for values in covering.covering_set(by_values, required))
+    return [item for item in items if item in selected and (item not in in_ci or item.get_closest_marker("hypothesis"))]
+
+
+def is_never_in_ci(item: pytest.Item) -> bool:
+    """Whether the marker expressions of .ci/run exclude a case."""
+    markers = {marker.name for marker in item.iter_markers()}
+    return bool(markers & {"container", "install", "slurm"} or ("gpu" in markers and markers & {"slow", "extra"}))
 
 
 def is_required(item: pytest.Item) -> bool:
@@ -120,11 +149,13 @@ def long_groups_first(items: list[pytest.Item]) -> list[pytest.Item]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
-    """Apply the tiers and --short, and group the tests for --dist loadgroup."""
+    """Apply the tiers, --short and --release, and group the tests for --dist loadgroup."""
     tiers.assign_tiers(items, json.loads(tiers.TABLE.read_text()))
     if config.option.short:
         check_short_markers(items)
         items[:] = select_short_form(items)
+    elif config.option.release:
+        items[:] = select_release_form(items)
     for item in items:
         if "cluster" in getattr(item, "fixturenames", ()):
             item.add_marker("ray")

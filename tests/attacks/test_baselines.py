@@ -102,6 +102,7 @@ def test_the_reference_has_a_row_for_every_name():
     assert named | {"none"} == {name for kind in ("rule", "rule_wrapper", "attack") for name in registry.places(kind)}
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize(("attack", "setting"), [*cases(TARGETS, HARMLESS)])
 def test_an_attack_does_its_harm(attack, setting):
     rule, task = TARGETS[attack]
@@ -124,6 +125,7 @@ def test_a_disarmed_attack_does_not_count_as_harmful(monkeypatch):
     assert disarmed.metrics["loss"] < HARM * last_record("server-1-of-10", rule, "none", task).metrics["loss"]
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize(("defence", "setting"), [*cases(THREATS, DEFENCELESS)])
 def test_a_defence_learns_and_stops_its_attack(defence, setting):
     clean = last_record(setting, defence, "none", SHORT).metrics

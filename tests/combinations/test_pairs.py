@@ -268,6 +268,7 @@ def test_a_sample_of_feature_pairs_runs_or_is_refused(names: Names) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
+@pytest.mark.whole_product
 @pytest.mark.parametrize("first", FEATURES)
 def test_every_feature_pair_runs_or_is_refused(first: str) -> None:
     faults = {}

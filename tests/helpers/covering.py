@@ -1,4 +1,4 @@
-"""Chooses the cases of a cross product that CI runs: a fixed set in which every value of every parameter occurs."""
+"""Chooses the cases of a cross product that are run: a fixed set in which every value of every parameter occurs."""
 
 from collections import Counter, defaultdict
 
@@ -26,7 +26,14 @@ def values_of(item):
     return tuple(item.callspec._idlist) if hasattr(item, "callspec") else ()
 
 
-def cross_products(items):
+def arguments_of(item):
+    """Return the same as `values_of`, but with each argument by itself if the test has the marker `cross_product`."""
+    if item.get_closest_marker("cross_product"):
+        return tuple(map(repr, item.callspec.params.values()))
+    return values_of(item)
+
+
+def cross_products(items, values_of=values_of):
     """Yield the cases of each test in which at least two parameters vary independently."""
     by_function = defaultdict(list)
     for item in items:

@@ -1,11 +1,14 @@
-"""The list that moves costly cases to later tiers (tests/helpers/tiers.py)."""
+"""The list that moves costly cases to later tiers (tests/helpers/tiers.py), covering sets, and continued runs."""
 
 import json
+import subprocess
+import sys
 from itertools import product
 
 import pytest
 import tiers
 from covering import covering_set
+from paths import HELPERS
 
 
 @pytest.mark.parametrize("case", ["listed", "other", pytest.param("kept", marks=pytest.mark.quick)])
@@ -29,3 +32,39 @@ def test_a_covering_set_has_every_value_in_the_fewest_cases(sizes):
     assert cases[1] in chosen
     assert len(chosen) == max(sizes)
     assert tuple(len(set(values)) for values in zip(*chosen, strict=True)) == sizes
+
+
+TESTS = """
+import os, pytest
+
+@pytest.fixture
+def failing_teardown():
+    yield
+    assert "FIXED" in os.environ
+
+@pytest.mark.xdist_group("one")
+class TestAll:
+    @pytest.mark.parametrize("text", ["a@b"])
+    def test_passes(self, text): pass
+    def test_fails(self): assert "FIXED" in os.environ
+    def test_fails_later(self, failing_teardown): pass
+"""
+
+
+@pytest.mark.extra
+def test_a_run_with_a_log_of_passed_cases_continues_with_the_others(tmp_path):
+    (tmp_path / "test_all.py").write_text(TESTS)
+    (tmp_path / "conftest.py").write_text(
+        "from passed_log import PassedLog\n"
+        "def pytest_configure(config): config.pluginmanager.register(PassedLog(config.rootpath / 'passed'))"
+    )
+
+    def summary(**variables):
+        environment = {"PYTHONPATH": str(HELPERS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables}
+        command = [sys.executable, "-m", "pytest", "-q", "-p", "xdist.plugin", "-n", "1", "--dist", "loadgroup"]
+        ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+        return ended.returncode, ended.stdout.splitlines()[-1].partition(" in ")[0]
+
+    assert summary() == (1, "1 failed, 2 passed, 1 error")
+    assert summary(FIXED="1") == (0, "2 passed")
+    assert summary() == (0, "no tests ran")

@@ -69,6 +69,7 @@ def interrupt(folder, rounds):
     return run_state
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize(("name", "backend"), list(parameters()))
 def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, reference, tmp_path):
     expected, experiment, folder = reference(name), CASES[name].experiment(), tmp_path / "run"
