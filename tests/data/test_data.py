@@ -43,7 +43,7 @@ def labels_and_clients(draw: st.DrawFn) -> tuple[np.ndarray[Any, Any], int]:
     return np.array(labels, np.int64), clients
 
 
-@pytest.mark.extra
+@pytest.mark.quick
 @pytest.mark.parametrize("name", PARTITIONS)
 @given(labels_and_clients(), st.integers(0, 99))
 @settings(max_examples=40)
@@ -96,6 +96,7 @@ def test_dirichlet_skew_grows_as_alpha_falls() -> None:
     assert all(after - before > 0.02 for before, after in pairwise(shares))
 
 
+@pytest.mark.quick
 @given(st.integers(1, 12), st.integers(1, 8), st.sampled_from([0.01, 0.3, 10.0]), st.integers(0, 20))
 @settings(max_examples=100)
 def test_dirichlet_gives_every_client_its_minimum_where_there_is_enough(
@@ -444,6 +445,7 @@ def test_class_counts_match_the_labels_of_each_client(federation: Federation) ->
         assert counts[client].tolist() == [labels.count(label) for label in range(10)]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("cohort", [1, 5, 12])
 def test_a_cohort_is_distinct_sorted_by_size_and_repeats(cohort: int, tiny: Callable[..., Experiment]) -> None:
     experiment = tiny(data={"partition": "dirichlet"}, federation={"cohort": cohort}, training={"block": 2})
@@ -529,6 +531,7 @@ def test_a_model_that_does_not_fit_the_data_is_refused(tiny: Callable[..., Exper
         Federation(tiny(model={"name": "cnn"}))
 
 
+@pytest.mark.quick
 @given(st.integers(1, 4), st.integers(5, 30), st.integers(0, 9))
 @settings(max_examples=100)
 def test_classes_per_client_are_few_and_evenly_held(per_client: int, clients: int, seed: int) -> None:

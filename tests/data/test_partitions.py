@@ -34,6 +34,7 @@ def draws(seed: int) -> np.random.Generator:
     return np.random.default_rng(seed)
 
 
+@pytest.mark.quick
 @given(st.integers(1, 4), st.integers(1, 12), SEEDS)
 @settings(max_examples=100)
 def test_shards_are_pieces_of_the_sorted_samples(per_client: int, clients: int, seed: int) -> None:
@@ -46,6 +47,7 @@ def test_shards_are_pieces_of_the_sorted_samples(per_client: int, clients: int, 
         assert max(len(set(labels[shard])) for shard in shards) <= 2 * per_client
 
 
+@pytest.mark.quick
 @given(st.floats(0.1, 3), st.integers(2, 20), SEEDS)
 @settings(max_examples=100)
 def test_sizes_follow_a_power_law(alpha: float, clients: int, seed: int) -> None:
@@ -88,6 +90,7 @@ def test_clients_are_more_alike_with_more_concentration() -> None:
     assert largest[-1] < 0.25
 
 
+@pytest.mark.quick
 @given(st.data())
 @settings(max_examples=100)
 def test_index_lists_are_the_shards_without_the_held_out_samples(tmp_path_factory: Any, data: st.DataObject) -> None:

@@ -53,6 +53,7 @@ def weights(result):
     return load_file(result.folder / "model.safetensors")
 
 
+@pytest.mark.quick
 def test_a_plain_loop_trains_as_fedgen_does(tiny, run_in):
     tables = {"model": {"name": "mlp", "hidden": [8], "norm": "batch"}, "data": {"augment": ["flip"]}}
     training = {"steps": 3, "optimizer": {"momentum": 0.9}, "schedule": "cosine"}

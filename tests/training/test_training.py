@@ -54,6 +54,7 @@ def listed_batches(
 LENGTH = st.one_of(st.tuples(st.integers(1, 3), st.none()), st.tuples(st.none(), st.integers(1, 9)))
 
 
+@pytest.mark.quick
 @given(COUNTS, st.integers(1, 10), LENGTH, st.integers(0, 99), st.integers(1, 3))
 @settings(max_examples=100)
 def test_batches_are_those_of_the_plain_list(
@@ -72,6 +73,7 @@ def test_batches_are_those_of_the_plain_list(
         assert int(batches.steps[row]) == len(expected)
 
 
+@pytest.mark.quick
 @given(COUNTS, st.integers(1, 10), st.integers(1, 3))
 @settings(max_examples=100)
 def test_every_epoch_visits_each_sample_once(counts: list[int], batch_size: int, epochs: int) -> None:

@@ -13,6 +13,7 @@ import pytest
 from compared_runs import run_of
 from labelled_runs import run_of as attacked_run
 from messages import missing
+from scipy.stats import t as student
 from scipy.stats import ttest_rel
 from studies import play_here
 from studies import run_of as chosen_run
@@ -78,6 +79,19 @@ def test_labels_stand_for_their_settings_and_the_best_of_each_condition_is_bold(
         means = [row.estimates["accuracy"].mean for row in table.rows if alpha in row.labels]
         bold = re.findall(r"\\textbf\{([\d.]+)", line)
         assert {*bold} == {f"{100 * max(means):.2f}"}
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("seeds", [2, 3, 10])
+@pytest.mark.parametrize("p_value", [0.049, 0.051])
+def test_the_dagger_appears_at_the_significance_level(p_value, seeds):
+    noise = np.linspace(-0.01, 0.01, seeds)
+    gap = student.isf(p_value / 2, seeds - 1) * noise.std(ddof=1) / np.sqrt(seeds)
+    values = {"sgd": np.linspace(0.5, 0.3, seeds), "scaffold": np.linspace(0.5, 0.3, seeds) + gap + noise}
+    assert ttest_rel(*values.values()).pvalue == pytest.approx(p_value)
+    runs = [run_of(1.0, name, seed, [value]) for name, each in values.items() for seed, value in enumerate(each)]
+    (line,) = [line for line in as_paper_table(table_of(with_settings(runs))).splitlines() if line.startswith("FedAvg")]
+    assert ("dagger" in line) == (p_value > 0.05)
 
 
 def test_a_dagger_marks_values_that_the_paired_test_of_scipy_cannot_distinguish_from_the_best() -> None:

@@ -143,6 +143,7 @@ def digits(tiny: Tiny, folder: Path) -> Result:
     return run(tiny(training={"method": "ditto"}, data={"clients": 3}, federation={"cohort": 3}), folder / "d")
 
 
+@pytest.mark.quick
 def test_arrays_get_the_predictions_of_plain_torch(digits: Result, tmp_path: Path) -> None:
     x = np.random.default_rng(0).random((5, 1, 8, 8), np.float32)
     expected = linear(digits.folder, torch.from_numpy(x)).softmax(1)

@@ -9,6 +9,7 @@ from functools import partial
 from unittest.mock import patch
 
 import forked
+import numpy as np
 import pytest
 import torch
 from isolated_cluster import write_files
@@ -17,8 +18,14 @@ from fedgen.basics.notes import WarningNote
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.verification.comparison import Verification, WorkerDiffers, code_to_verify, try_here
-from fedgen.server.pools.verification.trial import TrialRequest
+from fedgen.server.pools.verification.comparison import (
+    Verification,
+    WorkerDiffers,
+    code_to_verify,
+    find_differences,
+    try_here,
+)
+from fedgen.server.pools.verification.trial import TrialRequest, TrialResult
 
 MODULE = """
 import copy, logging, socket, numpy, torch
@@ -132,6 +139,31 @@ def test_only_another_computation_is_refused(build, mine, name):
     with pytest.raises(WorkerDiffers, match=r"(?s)patches.*runtime\.send.*runtime\.verify") as error:
         compare(build(name), mine, SCALE=1.1)
     assert not any(map(str.isdigit, str(error.value)))
+
+
+@pytest.mark.parametrize(
+    ("machine", "spread", "difference", "differs"),
+    [
+        ("same", 0, 0.0009, False),
+        ("same", 0, 0.0011, True),
+        ("other", 0, 0.045, False),
+        ("other", 0, 0.055, True),
+        ("same", 0.1, 0.19, False),
+        ("same", 0.1, 0.21, True),
+    ],
+)
+def test_a_difference_counts_from_the_tolerance_and_twice_the_spread(machine, spread, difference, differs):
+    def trial(mean, machine):
+        return TrialResult([{"loss": np.array([100 * (mean + shift)])} for shift in (-spread, spread)], machine)
+
+    assert find_differences(trial(1, "same"), trial(1 - difference, machine)) == (["loss"] if differs else [])
+
+
+@pytest.mark.extra
+def test_a_loss_that_differs_by_half_a_percent_is_refused_but_one_that_differs_by_rounding_is_not(build, mine):
+    assert compare(build("loss"), mine, SCALE=1.0005) == ""
+    with pytest.raises(WorkerDiffers, match="its loss differs"):
+        compare(build("loss"), mine, SCALE=1.005)
 
 
 def test_an_error_only_on_the_worker_is_named_with_its_line(build, mine):

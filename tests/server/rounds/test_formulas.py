@@ -1,5 +1,6 @@
 """Single quantities of a round, against the values of their definitions."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -8,6 +9,7 @@ import torch
 
 from fedgen.federation import Federation
 from fedgen.server.rounds.client_summary import _describe_spread
+from fedgen.server.rounds.link_queues import LinkQueues
 from fedgen.server.rounds.presence import PeerPresence
 from fedgen.server.rounds.tick_durations import draw_message_delays
 
@@ -31,6 +33,26 @@ def test_a_late_message_is_delayed_by_a_training_of_its_receiver(time, usual, of
     links = SimpleNamespace(receivers=peers, senders=np.roll(peers, 1))
     delays = draw_message_delays(federation, 0, links, is_pull=np.full(len(peers), False))
     assert delays.tolist() == [of_stragglers if is_slow else usual for is_slow in federation.participants.stragglers]
+
+
+def test_transfers_of_unequal_peers_wait_for_the_uplink_of_the_sender_and_the_downlink_of_the_receiver(tiny):
+    experiment = tiny(data={"clients": 3}, federation={"mode": "gossip"}, virtual_time={"step_s": 1.0})
+    speeds = {"up_s": [1.0, 2.0, 3.0], "down_s": [0.5, 7.0, 0.1], "latency_s": [0.01, 0.02, 0.04]}
+    links = {name: np.array(values) for name, values in speeds.items()}
+    devices = replace(Federation(experiment).devices, step_s=np.ones(3), **links)
+    queues = LinkQueues.from_tensors({}, peers=3)
+
+    # Peer 0 uploads 10 and 20 bytes in 30 s. Peer 2 uploads 1 byte in 3 s, and peer 1 downloads 11 bytes in 77 s.
+    arrival_s, busy_s = queues.enqueue(devices, np.array([1, 2, 1]), np.array([0, 0, 2]), np.array([10, 20, 1]))
+    assert arrival_s == pytest.approx([0.01 + 30 + 77, 0.01 + 30 + 2, 0.04 + 3 + 77])
+    assert busy_s == pytest.approx([77, 30, 77])
+
+    # After 12 s, peer 2 is idle, and the others have 18 s of uploads and 65 s of downloads left.
+    queues.advance(12)
+    queues = LinkQueues.from_tensors(queues.to_tensors(), peers=3)
+    arrival_s, busy_s = queues.enqueue(devices, np.array([2, 1, 0]), np.array([0, 2, 1]), np.array([10, 2, 4]))
+    assert arrival_s == pytest.approx([0.01 + (18 + 10) + 1, 0.04 + 6 + (65 + 14), 0.02 + 8 + 2])
+    assert busy_s == pytest.approx([28, 79, 8])
 
 
 def test_a_returning_an_untrained_and_an_absent_peer_are_no_members():

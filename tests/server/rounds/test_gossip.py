@@ -196,6 +196,7 @@ def load_peer_states(result: Result) -> Tensors:
     return loaded[0].state
 
 
+@pytest.mark.quick
 def test_without_training_a_round_is_the_mixing_matrix(run_in: Callable[..., Result]) -> None:
     experiment = gossip_experiment(training={"optimizer": {"name": "sgd", "lr": 1e-30}})
     federation = Federation(experiment)
@@ -339,6 +340,7 @@ def test_all_peers_failing_fails_the_run(
 # Losses and churn.
 
 
+@pytest.mark.quick
 def test_lost_messages_do_not_arrive(run_in: Callable[..., Result]) -> None:
     result = run_in(gossip_experiment(federation={"rounds": 12}, faults={"loss": 0.5}))
     messages = [record["messages"] for record in read_lines(result.folder / "metrics.jsonl")]

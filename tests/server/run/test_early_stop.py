@@ -148,6 +148,7 @@ def end_of(values: Sequence[float | None], patience: int, margin: float) -> int 
     return None
 
 
+@pytest.mark.quick
 @given(
     st.lists(st.none() | st.sampled_from([0.0, 0.25, 0.5, 1.0, 2.0, float("nan"), float("inf")])),
     st.integers(1, 5),

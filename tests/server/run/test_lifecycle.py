@@ -95,6 +95,7 @@ def test_model_file_loads_into_a_plain_module(tmp_path: Path) -> None:
     module.load_state_dict(load_file(result.folder / "model.safetensors"))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("played", [1, 2, 3, 5])
 def test_lengthened_run_equals_a_whole_one(tmp_path: Path, played: int) -> None:
     whole = run(tiny(), tmp_path / "whole")
@@ -128,6 +129,7 @@ def test_resume_without_any_checkpoint_starts_over(tmp_path: Path) -> None:
     assert len(read_lines(tmp_path / "run" / "metrics.jsonl")) == 6
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("damage", ["cut", "flipped", "empty", "other round"])
 def test_damaged_checkpoint_falls_back(tmp_path: Path, damage: str) -> None:
     whole = run(tiny(), tmp_path / "run")
@@ -156,6 +158,7 @@ def test_all_checkpoints_damaged_is_an_error(tmp_path: Path) -> None:
         resume(tmp_path / "run")
 
 
+@pytest.mark.quick
 def test_resume_refuses_another_experiment(tmp_path: Path) -> None:
     run(tiny(), tmp_path / "run")
     with pytest.raises(SettingError, match="no longer describe the experiment"):
@@ -182,6 +185,7 @@ def test_a_run_folder_has_one_owner(tmp_path: Path) -> None:
         resume(tmp_path / "run")
 
 
+@pytest.mark.quick
 def test_too_few_admitted_updates_skip_the_round(tmp_path: Path) -> None:
     result = run(tiny(aggregation={"norm_limit": 1e-9}), tmp_path / "run")
     assert (result.state, result.exit_code, result.rounds) == ("degraded", 3, 5)  # it ends early

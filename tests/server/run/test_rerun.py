@@ -40,6 +40,7 @@ def contents(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.quick
 def test_the_same_call_starts_continues_and_returns_a_run(experiment, tmp_path, capsys):
     folder = tmp_path / "run"
     whole = fedgen.run(experiment(network(0)), tmp_path / "whole")

@@ -206,6 +206,7 @@ def own_net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user_module: Callab
     return user_module("own_net", NET)
 
 
+@pytest.mark.quick
 def test_changed_custom_code_is_refused_without_accept_code(
     own_net: Path, tiny: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -143,6 +143,7 @@ class Mended(Source):
         return Dataset("mended", x, y, x[:4], y[:4], classes=("a", "b"))
 
 
+@pytest.mark.quick
 def test_a_run_resumes_with_its_original_data_reader_version(tiny: Callable[..., Experiment], tmp_path: Path) -> None:
     """A run without a record of its reading is older than the newer one."""
     data = {"dataset": {"name": f"{__name__}:Mended", "reading": 1}, "clients": 2, "partition": "iid"}

@@ -146,6 +146,7 @@ def test_a_study_compares_the_graph_of_a_file_but_not_its_comments(edit, tiny, t
         study("0 1\n1 2\n2 0\n")
 
 
+@pytest.mark.quick
 def test_only_the_run_whose_start_weights_have_changed_is_repeated(edit, tiny, tmp_path):
     models = [run(tiny(experiment={"seed": seed})).folder / "model.safetensors" for seed in (0, 1)]
     grid = {"model.weights": models}

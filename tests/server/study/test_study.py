@@ -316,7 +316,7 @@ def test_added_values_run_only_what_is_new(study: Study) -> None:
         sweep(Experiment(**{**SMALL, "training": {"steps": 2}}), out=study.folder, seeds=1)
 
 
-@pytest.mark.extra
+@pytest.mark.quick
 def test_runs_are_kept_when_other_settings_begin_to_vary(tmp_path: Path) -> None:
     """The exit code is of the runs that are asked for."""
     out = tmp_path / "study"
