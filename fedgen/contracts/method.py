@@ -190,6 +190,11 @@ class Method(OldMethod, ABC):
         return ()
 
     @property
+    def chooses_lr(self) -> bool:
+        """Whether it finds the learning rate while it runs, so that the run stores `training.optimizer.lr = "auto"`."""
+        return False
+
+    @property
     def setup_rounds(self) -> int:
         """The number of exchanges before round 0. They are numbered -setup_rounds .. -1."""
         return 0
@@ -392,6 +397,7 @@ class RunInfo:
         lossy_updates: Whether updates are compressed without error feedback, so that a sum of them drifts.
         legacy_pooling: Whether class statistics are pooled robustly as in version 0.3 (`aggregation.legacy_pooling`).
         given_y: [0, ...], the dtype and shape that the targets have in the user's data set, if it is imported.
+        auto_lr: Whether `training.optimizer.lr` is "auto", so that the learner has the rate of `Traits.default_lr`.
     """
 
     clients: int
@@ -417,6 +423,7 @@ class RunInfo:
     lossy_updates: bool = False
     legacy_pooling: bool = False
     given_y: Tensor | None = None
+    auto_lr: bool = False
 
     @property
     def shows_rows(self) -> bool:

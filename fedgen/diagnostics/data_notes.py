@@ -47,7 +47,7 @@ def large_features_note(federation: Federation) -> str:
 
 def large_targets_note(federation: Federation) -> str:
     dataset = federation.dataset
-    if federation.method_traits.one_shot or dataset.kind != "numbers":
+    if federation.method_traits.one_shot or federation.method.chooses_lr or dataset.kind != "numbers":
         return ""
     size = float(dataset.y.double().square().mean().sqrt())
     if not MAX_SCALE < size < inf:

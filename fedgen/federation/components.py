@@ -133,6 +133,8 @@ class Components:
             self._add_compressor(unresolved)
             self.method: Method = build_method(unresolved, self.run_info, self.learner, counts)
             self.experiment = resolve_method_parameters(self.experiment, self.method, self.method_traits.resolves)
+            if self.method.chooses_lr:
+                self.experiment = self.experiment.replace(training={"optimizer": unresolved.training.optimizer})
             self.function_setup = function_setup(unresolved, method_class, self.method, self.learner, counts)
             self._add_rule(unresolved)
             self._add_privacy_mechanism(unresolved, counts)

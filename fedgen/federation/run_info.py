@@ -54,6 +54,7 @@ def build_run_info(
         legacy_pooling=experiment.aggregation.legacy_pooling,
         gossip=experiment.federation.mode == "gossip",
         noisy_updates=privacy.release.name != "none" or has_client_level_epsilon,
+        auto_lr=experiment.training.optimizer.params.get("lr") == "auto",
     )
 
 

@@ -17,6 +17,7 @@ from fedgen.parameters import Layout, Tensors
 )
 @forward_to_inner(
     "check_new_run",
+    "chooses_lr",
     "notes",
     "personalised_models",
     "prepare_samples",

@@ -346,7 +346,8 @@ TABLE: Mapping[str, PolicyRow] = {
     **_part(
         "method",
         "spsa",
-        "shared code eps slope directions samples group clip audit_every bounded pool hash_every commutative limit",
+        "shared code eps slope directions samples group clip audit_every bounded pool hash_every commutative limit "
+        "measure_lr",
         PolicyRow(epsilon=NO_NOISE, secure=SINGLE, local=NO_NOISE),
         eps_schedule=PolicyRow(kind="schedule"),
     ),

@@ -16,7 +16,8 @@ These files have the steps of algorithm 1 in E. Zelikman et al., Just One Byte (
 The other files go beyond the paper:
 
 - `parameters` has the settings, `recipe` those that all clients share, and `state` the tensors that a run stores.
-- `default_eps` chooses eps, and `rounding_noise` checks it. `default_rate` chooses the learning rate.
+- `default_eps` chooses eps, and `rounding_noise` checks it.
+- `default_rate` chooses the learning rate from the `radius` that clients report in `rate_exchange`.
 - `grid` makes every sum exact, so that replicas stay equal bit for bit, and `log` records the steps for a replay.
 - `star_loop`, `replica_pool` and `replica_tasks` keep a replica on each worker, so that no weights are sent.
 - `trust` excludes clients that fail audits. With `shared`, a robust rule combines the derivatives instead.

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from fedgen.parameters import Array
 from fedgen.rows import columns_of
+from fedgen.spsa.default_rate import AVERAGED_DERIVATIVES
 from fedgen.spsa.directions import DIRECTIONS_PER_PASS, add_bytes, add_signs
 from fedgen.spsa.grid import GRID_BITS, Grid
 from fedgen.spsa.recipe import NORMAL_VALUES, Recipe
@@ -27,6 +28,29 @@ HALF_WIDTH = 1 << GRID_BITS
 
 CHUNK_SIZE = 1 << 22
 """The number of values that are changed at a time, which bounds the temporary memory."""
+
+
+def normalise(recipe: Recipe, derivatives: Array, moments: Array) -> tuple[Array, Array]:
+    """Scale the derivatives[n, s] of n senders, so that each steps at the measured rule's rate for its own history.
+
+    A receiver cannot adapt the rate, as its steps would then depend on the order of the messages.
+
+    Args:
+        recipe: The settings, with a measured rate.
+        derivatives: What the senders have measured.
+        moments: [n, 2], the number of each sender's earlier derivatives, and the moving average of their squares.
+
+    Returns:
+        The scaled derivatives, and the new moments.
+    """
+    rate = recipe.rate
+    assert rate is not None
+    counts = moments[:, 0] + recipe.samples
+    shares = np.minimum(1.0, recipe.samples / np.minimum(counts, AVERAGED_DERIVATIVES))
+    mean_squares = moments[:, 1] + shares * (np.square(derivatives).mean(1) - moments[:, 1])
+    with np.errstate(divide="ignore"):
+        rates = np.minimum(rate.lr, rate.max_step * np.sqrt(rate.directions / mean_squares))
+    return derivatives * (rates / recipe.find_base_lr(rate))[:, None], np.stack([counts, mean_squares], axis=1)
 
 
 def compute_units(recipe: Recipe, grid: Grid, step: int, clients: Array, numbers: Array) -> Array:

@@ -1,38 +1,90 @@
-"""Chooses SPSA's default learning rate.
+"""SPSA's default learning rate: the rule that derives it from a measurement, and the formula for runs without one.
 
 Steps along K random directions are stable while the rate stays below about 2 K / trace(H), for the Hessian H of the
-loss. The choice reads no data, and takes that trace to grow with the square root of the number of trained weights d.
-This is an empirical rule, which docs/benchmarks/spsa.md measures.
+loss. The *radius* r is the size of a random perturbation that raises the initial loss L by half (`radius.py`), so
+L / r^2 is that trace, measured over the distance that training covers. With T planned rounds, the rule is
+
+    rate = min(K r^2 / (4 L), r sqrt(K / T) / G)
+
+G is the running root mean square of the derivatives. A step is nearly all noise, so the second term lets T steps add up
+to one radius. It normalises like FZOO (arXiv 2506.09034).
+
+The formula reads no data, and takes the trace to grow with the square root of the number of trained weights d. The
+constants of both are empirical; docs/benchmarks/spsa.md compares them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import sqrt
+from dataclasses import dataclass
+from math import inf, sqrt
 from typing import Any
 
 from torch import nn
 
 LARGEST_RATE = 0.1
-"""The default of SGD, which SPSA approaches with many directions."""
+"""The formula's limit: the default of SGD, which SPSA approaches with many directions."""
 
 RATE_PER_DIRECTION = 0.025
-"""The rate is this multiple of K / sqrt(d)."""
+"""The formula's rate is this multiple of K / sqrt(d)."""
 
 TRANSFORMER_RATE = 2.5e-5
 """The largest rate per direction for a Hugging Face model, whose loss is sharp however few of its weights train."""
 
+AVERAGED_DERIVATIVES = 32
+"""The approximate number of recent derivatives that make up G."""
+
+
+@dataclass(frozen=True)
+class MeasuredRate:
+    """The result of the measurement. After one that found no radius, it has only the formula's `lr`.
+
+    Attributes:
+        lr: The largest learning rate, which is the first term of the rule.
+        max_step: r / sqrt(T), the limit on the root mean square by which recent steps move a weight.
+        radius, loss: r and L.
+        directions: K.
+    """
+
+    lr: float
+    max_step: float = 0.0
+    radius: float = 0.0
+    loss: float = 0.0
+    directions: float = 0.0
+
+    @classmethod
+    def from_radius(cls, radius: float, loss: float, directions: int, rounds: int, module: nn.Module) -> MeasuredRate:
+        """Apply the rule, and round all values to two digits.
+
+        >>> MeasuredRate.from_radius(radius=0.5, loss=2.0, directions=8, rounds=100, module=nn.Linear(64, 10))
+        MeasuredRate(lr=0.25, max_step=0.05, radius=0.5, loss=2.0, directions=8)
+        """
+        lr = min(directions * radius * radius / (4 * loss), _find_rate_limit(module, directions))
+        return cls(_round(lr), _round(radius / sqrt(rounds)), _round(radius), _round(loss), directions)
+
 
 def choose_rate(parameters: Mapping[str, Any], module: nn.Module, clients: int) -> float:
-    """Return the rate for the method's parameters and the clients of a round, rounded to two digits.
+    """Return the formula's rate for the method's parameters and the clients of a round, rounded to two digits.
 
     >>> choose_rate({"shared": False, "group": 1, "samples": 2}, nn.Linear(999, 10), clients=4)
     0.002
     """
-    groups = 1 if parameters["shared"] else max(1, clients // parameters["group"])
-    directions = groups * parameters["samples"]
+    directions = count_directions(parameters, clients)
     weights = sum(weight.numel() for weight in module.parameters() if weight.requires_grad)
-    rate = min(LARGEST_RATE, RATE_PER_DIRECTION * directions / sqrt(max(1, weights)))
-    if any(type(layer).__module__.startswith("transformers.") for layer in module.modules()):
-        rate = min(rate, TRANSFORMER_RATE * directions)
-    return float(f"{rate:.2g}")
+    rate = RATE_PER_DIRECTION * directions / sqrt(max(1, weights))
+    return _round(min(rate, LARGEST_RATE, _find_rate_limit(module, directions)))
+
+
+def count_directions(parameters: Mapping[str, Any], clients: int) -> int:
+    """Return K, the number of different directions that so many clients measure in a round."""
+    groups = 1 if parameters["shared"] else max(1, clients // parameters["group"])
+    return int(groups * parameters["samples"])
+
+
+def _find_rate_limit(module: nn.Module, directions: int) -> float:
+    is_transformer = any(type(layer).__module__.startswith("transformers.") for layer in module.modules())
+    return TRANSFORMER_RATE * directions if is_transformer else inf
+
+
+def _round(number: float) -> float:
+    return float(f"{number:.2g}")

@@ -22,7 +22,7 @@ from fedgen.clients.attacking import find_honest_mean
 from fedgen.contracts import Broadcast
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.parameters import Tensors
+from fedgen.parameters import Array, Tensors
 from fedgen.server.rounds.collect_results import NO_CLIENTS
 from fedgen.server.rounds.derived import note_rejected
 from fedgen.server.rounds.exchange import exchange
@@ -45,10 +45,12 @@ from fedgen.spsa.flooding_network import FloodingNetwork, check_connectivity, ma
 from fedgen.spsa.flooding_report import report_traffic, warn_near_limit
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.method import Spsa, unwrap_spsa
+from fedgen.spsa.rate_exchange import REPORT_BYTES, is_measurement_due, measure_rate
 from fedgen.spsa.replica import SpsaMessages
 from fedgen.spsa.shared import decode
 from fedgen.spsa.shared_flooding import build_round_message, check_quorum, decide_round, find_moves_with_rule
 from fedgen.spsa.star_loop import note_rounding_noise
+from fedgen.spsa.state import build_rate_tensors
 from fedgen.tracking.record import Metrics, RoundRecord, Traffic
 
 PeerEvaluation = tuple[Metrics, Tensors]
@@ -83,8 +85,7 @@ class Flooding(Gossip):
         round = session.run_state.round
         if round < 0:  # a wrapper's exchange before round 0 is the same as in any gossip
             return super().run_round(session, evaluate)
-        if round == 0 and federation.method.setup_rounds:
-            _snap_start_model_to_grid(session)
+        reporters = _prepare_first_round(session) if round == 0 else None
         stopwatch = Stopwatch()
         clock = PeerClock(session)
         network = FloodingNetwork(federation, round, clock, method.log_format.count_payload_bytes(clients=1))
@@ -99,7 +100,10 @@ class Flooding(Gossip):
 
         # 2. The new messages join those in flight. The log gets what they will add up to once all have arrived.
         previous_flood = _load_flood(session)
-        flood, valid_messages = _add_messages(session, previous_flood, method.read_inbox(outcome.inbox))
+        flood = previous_flood
+        if reporters is not None:
+            flood = network.count_setup_traffic(flood, reporters, REPORT_BYTES)
+        flood, valid_messages = _add_messages(session, flood, method.read_inbox(outcome.inbox))
         logged_messages, rule_metrics = _choose_logged_messages(session, valid_messages)
         state = method.with_record(session.run_state.state, round, logged_messages)
 
@@ -164,14 +168,24 @@ def _get_spsa(components: Components) -> Spsa:
     return method
 
 
-def _snap_start_model_to_grid(session: Session) -> None:
-    """Choose the grid again and round to it, as a setup exchange may have replaced the model of all peers."""
+def _prepare_first_round(session: Session) -> Array | None:
+    """Measure the learning rate if that is due, and return the peers[n] that have reported.
+
+    The grid is then chosen again, as it depends on the rate, and a setup exchange may have replaced all models.
+    """
     federation = session.federation
     run_state = session.run_state
-    common_model = run_state.state["model"][0].clone()
-    state = _get_spsa(federation).round_to_grid({**run_state.state, "model": common_model})
+    if not (is_measurement_due(session) or federation.method.setup_rounds):
+        return None
+    state = {**run_state.state, "model": run_state.state["model"][0].clone()}
+    reporters = None
+    if is_measurement_due(session):
+        rate, reporters = measure_rate(session, state["model"])
+        state |= build_rate_tensors(rate)
+    state = _get_spsa(federation).round_to_grid(state)
     state["model"] = state["model"].repeat(federation.run_info.clients, 1)
     run_state.state = shard_state(federation, state) if session.pool.remote else state
+    return reporters
 
 
 def _measure(session: Session, blocks: list[Tensor]) -> tuple[Broadcast, Outcome]:
@@ -201,7 +215,7 @@ def _add_messages(session: Session, flood: Flood, messages: SpsaMessages) -> tup
     """
     federation = session.federation
     round = session.run_state.round
-    recipe = _get_spsa(federation).recipe
+    recipe = _get_spsa(federation).read_recipe(session.run_state.state)
     senders = messages.clients
     if recipe.shared:  # a message holds derivatives, which the rule needs
         contents = decode(recipe, messages.numbers)
@@ -255,7 +269,7 @@ def _choose_logged_messages(session: Session, valid_messages: SpsaMessages) -> t
 
 def _apply_messages(session: Session, state: Tensors, before: Flood, after: Flood) -> Tensors:
     """Move every peer's weights from the messages that it counted in one flood to those in a later one."""
-    recipe = _get_spsa(session.federation).recipe
+    recipe = _get_spsa(session.federation).read_recipe(state)
     grid = _read_grid(state)
     # Within a round, messages are only appended to the flood, and no peer has applied the new ones.
     new_message_count = len(after.steps) - len(before.steps)

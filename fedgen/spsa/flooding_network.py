@@ -101,6 +101,13 @@ class FloodingNetwork:
             )
         return flood
 
+    def count_setup_traffic(self, flood: Flood, senders: Array, payload_bytes: int) -> Flood:
+        """Add to the flood's traffic that of delivering one message of each of senders[n] to all peers."""
+        no_contents = np.zeros((len(senders), flood.contents.shape[1]), np.int64)
+        in_flight = flood.with_messages(self.round, senders, np.zeros_like(senders), no_contents)
+        delivered = replace(self, payload_bytes=payload_bytes).drain(in_flight)
+        return replace(flood, sent=delivered.sent, arrived=delivered.arrived)
+
     def _advance(self, flood: Flood, hop: Hop) -> Flood:
         """Return the flood after a hop, and advance the simulated time by its slowest transfer."""
         next_flood = flood.advance(hop)

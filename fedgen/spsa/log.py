@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from math import ceil
 from zlib import crc32
 
@@ -17,6 +17,7 @@ import numpy as np
 from fedgen.errors import FedgenError
 from fedgen.parameters import Array
 from fedgen.spsa.codes import CODES, Code
+from fedgen.spsa.default_rate import MeasuredRate
 from fedgen.spsa.replica import SpsaMessages
 
 LOG_KIND = "numbers of clients"
@@ -49,16 +50,19 @@ class LogFormat:
         samples: How many numbers a client sends per step, one for each of its directions.
         code: The name of their code in `CODES`.
         hash_every: The steps from one hash of the weights to the next; 0 for no hashes.
+        rate: The learning rate, if the run has measured it. It does not affect the format of the records.
     """
 
     clients: int
     samples: int
     code: str
     hash_every: int
+    rate: MeasuredRate | None = field(default=None, compare=False, repr=False)
 
     @property
     def header(self) -> bytes:
-        return json.dumps({"log": LOG_KIND, "version": VERSION, **asdict(self)}).encode() + b"\n"
+        values = {name: value for name, value in asdict(self).items() if value is not None}
+        return json.dumps({"log": LOG_KIND, "version": VERSION, **values}).encode() + b"\n"
 
     @classmethod
     def parse(cls, header: bytes) -> LogFormat:
@@ -69,6 +73,8 @@ class LogFormat:
             values = json.loads(header)
             if (values.pop("log"), values.pop("version")) != (LOG_KIND, VERSION):
                 raise ValueError(f"it is of another kind or version, and this fedgen reads version {VERSION}")
+            if "rate" in values:
+                values["rate"] = MeasuredRate(**{name: float(value) for name, value in values["rate"].items()})
             return cls(**values)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise DamagedLog(f"the first line of the log cannot be read ({error})") from error

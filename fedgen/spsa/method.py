@@ -31,9 +31,11 @@ from fedgen.exhibits import ReportItem, Text
 from fedgen.machine.device import on_host
 from fedgen.models.custom_task import TaskModel
 from fedgen.old_names import with_old_members
-from fedgen.parameters import Layout, Tensors
+from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import register
 from fedgen.rows import LocalRows
+from fedgen.spsa.codes import CODES
+from fedgen.spsa.commutative import normalise
 from fedgen.spsa.default_rate import choose_rate
 from fedgen.spsa.exhibits import (
     SECTION,
@@ -45,13 +47,17 @@ from fedgen.spsa.exhibits import (
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.log import LogRecord
 from fedgen.spsa.parameters import SpsaParameters
-from fedgen.spsa.probe import GroupedProbe, ModuleProbe, Probe, StackedProbe
+from fedgen.spsa.probe import GroupedProbe, ModuleProbe, Probe, StackedProbe, WeightsCheck
+from fedgen.spsa.recipe import Recipe
 from fedgen.spsa.replica import Replica, SpsaMessages
 from fedgen.spsa.shared import build_derivatives_layout, convert_to_numbers, decode, encode_aggregate, read_derivatives
 from fedgen.spsa.state import REPLICATED_KEYS, StateFormat, read_trust
 from fedgen.training.batches import Batches, draw_batches
 from fedgen.training.fit import one_client
 from fedgen.training.upcoming import expect_clients
+
+MOMENTS_KEY = "moments"
+"""The client state of commutative steps with a measured rate (see `normalise`)."""
 
 
 @register("method", "spsa")
@@ -64,7 +70,7 @@ class Spsa(SpsaParameters):
         w <- w - lr * mean_k derivative_k z_k
 
     Every client generates every direction z_k itself. lr and weight decay are those of training.optimizer; a round is
-    one step, on training.batch_size samples of each client.
+    one step, on training.batch_size samples of each client. By default, lr is measured (fedgen/spsa/default_rate.py).
 
     With `shared`, all clients measure the same `samples` directions. aggregation.rule combines their derivatives, and
     the aggregate replaces the mean above (as in CyBeR-0, arXiv 2502.00193).
@@ -121,8 +127,12 @@ class Spsa(SpsaParameters):
 
     def round_to_grid(self, state: Tensors) -> Tensors:
         """Choose the grid for the start model [d] of a state, and round the model to it in place."""
-        replica = Replica.from_initial(self.recipe, state["model"][self.layout.parameters])
+        replica = Replica.from_initial(self.read_recipe(state), state["model"][self.layout.parameters])
         return self._state_format.from_replica(state, replica, encoded_record=b"")
+
+    def read_recipe(self, state: Tensors) -> Recipe:
+        """Return the recipe by which steps from this state are taken, which has any measured learning rate."""
+        return self._state_format.read_recipe(state)
 
     # The clients measure
 
@@ -159,10 +169,13 @@ class Spsa(SpsaParameters):
             return self._measure(broadcast.tensors, block.start, block)
         updates = []
         for index, peer_model in enumerate(block.start):
-            updates.append(self._measure(broadcast.tensors, peer_model, one_client(block, index)))
+            peer_state = {name: value[index, None] for name, value in block.client_state.items()}
+            peer_block = replace(one_client(block, index), client_state=peer_state)
+            updates.append(self._measure(broadcast.tensors, peer_model, peer_block))
         rows = torch.cat([update.rows for update in updates])
         losses = torch.cat([update.metrics["train_loss"] for update in updates])
-        return Update(rows, block.counts.double(), metrics={"train_loss": losses})
+        kept = {name: torch.cat([update.client_state[name] for update in updates]) for name in updates[0].client_state}
+        return Update(rows, block.counts.double(), client_state=kept, metrics={"train_loss": losses})
 
     def _measure(self, replicated_state: Tensors, start: Tensor, block: Block) -> Update:
         """Measure the derivatives of a block at the weights start[d], or at each client's own start[n, d]."""
@@ -180,10 +193,26 @@ class Spsa(SpsaParameters):
         if isinstance(self.probe, ModuleProbe):
             # Let samples on disk be loaded ahead.
             expect_clients(block, lambda upcoming: [self.draw_batches(upcoming)], self._list_custom_requests)
-        numbers, losses = self.probe.measure(replica, block, self.draw_batches(block), check_weights)
+        if self.commutes and replica.recipe.rate:
+            numbers, losses, client_state = self._measure_normalised(replica, block, check_weights)
+        else:
+            numbers, losses = self.probe.measure(replica, block, self.draw_batches(block), check_weights)
+            client_state = {}
         replies = decode(self.recipe, numbers) if self._sends_floats else numbers
         rows = torch.from_numpy(replies).to(block.start.device)
-        return Update(rows, block.counts.double(), metrics={"train_loss": torch.from_numpy(losses)})
+        return Update(rows, block.counts.double(), client_state, metrics={"train_loss": torch.from_numpy(losses)})
+
+    def _measure_normalised(
+        self, replica: Replica, block: Block, check_weights: WeightsCheck
+    ) -> tuple[Array, Array, Tensors]:
+        """Return the numbers[n, s] of derivatives that their senders have scaled, the losses[n], and client state."""
+        recipe = replica.recipe
+        unquantised = replace(replica, recipe=replace(recipe, code=CODES["float32"]))
+        derivatives, losses = self.probe.measure(unquantised, block, self.draw_batches(block), check_weights)
+        moments = block.stored(MOMENTS_KEY, like=torch.zeros(len(block.clients), 2, dtype=torch.float64))
+        scaled, new_moments = normalise(recipe, np.nan_to_num(derivatives).astype(np.float64), on_host(moments).numpy())
+        client_state = {MOMENTS_KEY: torch.from_numpy(new_moments).to(block.start.device)}
+        return recipe.code.encode(scaled, replica.level), losses, client_state
 
     def draw_batches(self, block: Block) -> Batches:
         """Draw the one batch on which each client of a block measures all its directions."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import frexp, ldexp
 from typing import Annotated, ClassVar, Literal
@@ -14,7 +15,7 @@ from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Method, RunInfo
 from fedgen.errors import SettingError
 from fedgen.settings.choice import Choice, PartKind, build_nested
-from fedgen.settings.history import DefaultChanged
+from fedgen.settings.history import DefaultChanged, Since
 from fedgen.settings.idle import in_star
 from fedgen.spsa.codes import CODES
 from fedgen.spsa.default_eps import choose_eps
@@ -114,6 +115,11 @@ class SpsaParameters(Method):
     limit: Annotated[
         float, Field(gt=0, allow_inf_nan=False, description="commutative: magnitude that weights must stay below")
     ] = 16.0
+    measure_lr: Annotated[
+        bool,
+        Field(description="with lr = auto, measure the learning rate before the first step; false: use a formula"),
+        Since("0.6", before=False),
+    ] = True
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         NoEffect(
@@ -142,6 +148,18 @@ class SpsaParameters(Method):
                 f"training.method.eps_schedule reaches 0 in round {round_without_eps}, where the finite difference is "
                 f"undefined; let it span all federation.rounds = {self.run_info.rounds}"
             )
+
+    @property
+    def chooses_lr(self) -> bool:
+        return self.measure_lr and self.run_info.auto_lr and not self.run_info.cross_silo
+
+    def notes(self) -> Sequence[str]:
+        if not (self.measure_lr and self.run_info.auto_lr and self.run_info.cross_silo):
+            return ()
+        return (
+            "SPSA does not measure its learning rate at sites; it keeps the formula's "
+            f"{self.learner.trainer.optimizer.lr:g}, which ignores the data: try other values of training.optimizer.lr",
+        )
 
     @property
     def commutes(self) -> bool:
@@ -176,6 +194,7 @@ class SpsaParameters(Method):
             commutative=self.commutes,
             limit=self.limit,
             shared=self.shared,
+            schedule=lambda step: _round_portably(trainer.schedule.factor(step)),
         )
 
     @property

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import sqrt
 from statistics import NormalDist
 from typing import Literal
 
@@ -12,6 +13,7 @@ import torch
 
 from fedgen.parameters import Array
 from fedgen.spsa.codes import Code
+from fedgen.spsa.default_rate import MeasuredRate
 from fedgen.streams import Streams
 
 Distribution = Literal["signs", "normal"]
@@ -50,6 +52,8 @@ class Recipe:
         commutative: Whether the result of a step is independent of the order in which its messages are applied.
         limit: For commutative steps, the magnitude that the weights must stay below.
         shared: Whether all clients measure the same directions, so that a rule can aggregate their derivatives.
+        schedule: The factor of the learning rate by step, which `lr` includes.
+        rate: The measured rate, if its limit on the size of a step applies.
     """
 
     seed: int
@@ -69,6 +73,21 @@ class Recipe:
     commutative: bool = False
     limit: float = 0.0
     shared: bool = False
+    schedule: Callable[[int], float] = lambda step: 1.0
+    rate: MeasuredRate | None = None
+
+    def with_rate(self, rate: MeasuredRate) -> Recipe:
+        """Return the recipe with a measured learning rate."""
+        lr = self.find_base_lr(rate)
+        return replace(self, lr=lambda step: lr * self.schedule(step), rate=rate if rate.radius else None)
+
+    def find_base_lr(self, rate: MeasuredRate) -> float:
+        """Return the rate at which receivers apply the numbers, before the schedule and any limit on the step."""
+        if not (self.commutative and rate.radius):
+            return rate.lr
+        # Senders scale their derivatives (`commutative.normalise`), so any rate would give the same steps. With this
+        # one, what they send is about as large as the code expects, as derivatives are of the order of loss / radius.
+        return min(rate.lr * rate.loss / rate.radius, rate.max_step * sqrt(rate.directions)) / self.typical
 
     def find_stream_step(self, step: int) -> int:
         """Return the step whose stream supplies this step's directions; a pool is drawn only once."""

@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
-from math import floor
+from math import floor, fsum, sqrt
 
 import numpy as np
 import torch
@@ -20,6 +20,7 @@ from torch import Tensor
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array
 from fedgen.spsa.commutative import add_units, compute_units
+from fedgen.spsa.default_rate import AVERAGED_DERIVATIVES
 from fedgen.spsa.directions import DIRECTIONS_PER_PASS, add_bytes, add_signs
 from fedgen.spsa.grid import GRID_BITS, Grid
 from fedgen.spsa.recipe import NORMAL_VALUES, Recipe
@@ -55,6 +56,7 @@ class Replica:
         level: The level of the code, which sets the scale of the numbers (see `codes`).
         trust: The results of the audits.
         sums: int64[pool], the grid units moved along each direction of a pool.
+        mean_square: With a measured rate, the moving average of the squared change of a weight at a rate of 1.
     """
 
     recipe: Recipe
@@ -63,11 +65,15 @@ class Replica:
     level: int
     trust: Trust
     sums: Array
+    mean_square: float = 0.0
 
     @classmethod
     def from_initial(cls, recipe: Recipe, weights: Tensor) -> Replica:
         """Start from the initial weights, which are rounded to the grid in place."""
-        grid = Grid.around(_find_largest_magnitude(weights))
+        largest_weight = _find_largest_magnitude(weights)
+        if recipe.rate and not recipe.bounded:  # the steps will add up to about one radius
+            largest_weight = max(largest_weight, recipe.rate.radius)
+        grid = Grid.around(largest_weight)
         while recipe.commutative and grid.limit < recipe.limit:
             grid = Grid(2 * grid.unit)
         _snap_in_place(weights, grid)
@@ -163,7 +169,7 @@ class Replica:
             self.trust = self.trust.with_audit(received.clients, derivatives)
         client_weights = recipe.counts[received.clients] * self.trust.weigh(received.clients)
         combined = recipe.combine(derivatives, directions, client_weights)
-        lr = recipe.lr(step)
+        lr = self._adapt_lr(step, list(combined.values()))
         if recipe.weight_decay:
             self._decay(step, lr * recipe.weight_decay)
         exact_units = {direction: -lr * derivative / self.grid.unit for direction, derivative in combined.items()}
@@ -176,6 +182,19 @@ class Replica:
         elif not recipe.bounded and step % GROWTH_INTERVAL == 0:
             self._grow_grid_if_needed()
         self.level = recipe.code.choose_next_level(received.numbers, self.level)
+
+    def _adapt_lr(self, step: int, derivatives: list[float]) -> float:
+        """Return the learning rate of a step with these weighted derivatives, and add them to the moving average."""
+        recipe = self.recipe
+        if recipe.rate is None:
+            return recipe.lr(step)
+        # All these operations are correctly rounded, so that all machines agree.
+        is_first = self.mean_square == 0
+        share = 1.0 if is_first else max(1 / (step + 1), len(derivatives) / (len(derivatives) + AVERAGED_DERIVATIVES))
+        self.mean_square += share * (fsum(value * value for value in derivatives) - self.mean_square)
+        if self.mean_square == 0:
+            return recipe.lr(step)
+        return min(recipe.lr(step), recipe.schedule(step) * recipe.rate.max_step / sqrt(self.mean_square))
 
     def _apply_commutatively(self, step: int, received: SpsaMessages) -> None:
         """Apply every message by itself, so that any order gives the same weights."""

@@ -130,6 +130,19 @@ class ReplicatedModel(Remote):
         )
         return {**state, "model": model}
 
+    def with_changes(self, changes: Tensors) -> Tensors:
+        """Return the state with other tensors besides the model, before any step. Workers rebuild their replicas."""
+        assert not self.steps_since_snapshot
+        version = randbits(63)
+        model = self.create(
+            like=self,
+            pool=self.pool,
+            version=version,
+            other_tensors=self.other_tensors | changes,
+            snapshot=StateSnapshot(version, self.snapshot.state, changes),
+        )
+        return {"model": model, **model.other_tensors}
+
     def apply_step(self, inbox: Inbox, round: int) -> Tensors:
         """Apply the inbox to every worker's replica, and return the new state."""
         assert inbox.updates is not None

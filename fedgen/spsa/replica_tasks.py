@@ -15,7 +15,7 @@ Other methods have no probe, and their replicas have memory of their own.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
@@ -48,10 +48,11 @@ class LoggedStep:
 
 @dataclass(frozen=True)
 class StateSnapshot:
-    """The state of a version; None for the initial state, which every worker can make."""
+    """The state of a version; None for the initial state, which every worker can make. `changes` replace tensors."""
 
     version: int
     state: Tensors | None
+    changes: Tensors = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -166,7 +167,7 @@ def _restore_replica(federation: Federation, snapshot: StateSnapshot) -> WorkerS
     else:
         state = _copy_to_device(federation, snapshot.state, probe_memory)
     overwrite_count = None if probe_memory is None else _count_overwrites(federation)
-    return WorkerState(version=snapshot.version, state=state, overwrite_count_at_load=overwrite_count)
+    return WorkerState(snapshot.version, state | snapshot.changes, overwrite_count_at_load=overwrite_count)
 
 
 def borrow_initial_state(federation: Federation) -> Tensors:

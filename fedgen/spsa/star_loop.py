@@ -7,6 +7,8 @@ tensor whose values it fetches when it needs them. A serial run on the CPU sends
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from fedgen.contracts import Inbox
 from fedgen.federation import Federation
 from fedgen.machine.device import HOST
@@ -16,8 +18,11 @@ from fedgen.server.rounds.loop import Control
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
 from fedgen.spsa.method import Spsa
+from fedgen.spsa.rate_exchange import REPORT_BYTES, is_measurement_due, measure_rate
 from fedgen.spsa.replica_pool import ReplicaPool, ReplicatedModel, build_lazy_state
 from fedgen.spsa.rounding_noise import describe_rounding_noise, needs_noise_trial
+from fedgen.spsa.state import build_rate_tensors
+from fedgen.tracking.record import RoundRecord
 
 
 class ReplicatedStarLoop(StarLoop):
@@ -52,12 +57,24 @@ class ReplicatedStarLoop(StarLoop):
         note_rounding_noise(session, control)
         super().run(session, control)
 
-    def before_round(self, session: Session) -> None:
-        """Hand the model over to the workers, if this is the first round after a start or a resume."""
+    def run_round(self, session: Session, evaluate: bool) -> RoundRecord:
+        """Hand the model over to the workers after a start or a resume, and measure the rate before the first step."""
         run_state = session.run_state
         if _uses_replicas(session) and not isinstance(run_state.state["model"], ReplicatedModel):
             run_state.state = _move_to_replicas(session, session.pool)
-        super().before_round(session)
+        if not is_measurement_due(session):
+            return super().run_round(session, evaluate)
+        model = run_state.state["model"]
+        rate, senders = measure_rate(session, model)
+        changes = build_rate_tensors(rate)
+        if isinstance(model, ReplicatedModel):
+            run_state.state = model.with_changes(changes)
+        else:
+            run_state.state = run_state.state | changes
+        record = super().run_round(session, evaluate)
+        up = record.bytes.up + REPORT_BYTES * len(senders)
+        down = record.bytes.down + REPORT_BYTES * session.federation.run_info.clients
+        return replace(record, bytes=replace(record.bytes, up=up, down=down))
 
     def update_state(self, session: Session, inbox: Inbox) -> Tensors:
         """Send the round's messages to the replicas, instead of calling `server_update` in this process."""

@@ -7,12 +7,14 @@ Besides the flat model [d] under "model", the state has:
 - "agreement" and "audits": each client's results in the audits (see `Trust`).
 - "sums": only with a pool of directions, the grid units moved along each of them.
 - "record": the last step's record in the update log, encoded as bytes and padded with zeros to a fixed size.
+- "rate" and "mean_square": only once a learning rate is measured, the fields of `MeasuredRate`, and the moving average
+  by which steps are normalised.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, replace
 
 import numpy as np
 import torch
@@ -21,6 +23,7 @@ from torch import Tensor
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors
+from fedgen.spsa.default_rate import MeasuredRate
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.log import LogFormat, LogRecord, read_records
 from fedgen.spsa.recipe import Recipe
@@ -29,8 +32,10 @@ from fedgen.spsa.trust import Trust
 
 RECORD_KEY = "record"
 SUMS_KEY = "sums"
+RATE_KEY = "rate"
+MEAN_SQUARE_KEY = "mean_square"
 
-REPLICATED_KEYS = ("unit", "level", "agreement", "audits", RECORD_KEY, SUMS_KEY)
+REPLICATED_KEYS = ("unit", "level", "agreement", "audits", RECORD_KEY, SUMS_KEY, RATE_KEY, MEAN_SQUARE_KEY)
 """The state that clients have besides the weights. All of it follows from the log."""
 
 
@@ -57,19 +62,26 @@ class StateFormat:
             state[SUMS_KEY] = torch.zeros(self.recipe.pool, dtype=torch.int64)
         return state
 
+    def read_recipe(self, state: Tensors) -> Recipe:
+        """Return the recipe, with the state's measured rate if it has one."""
+        rate = read_rate(state)
+        return self.recipe if rate is None else self.recipe.with_rate(rate)
+
     def to_replica(self, state: Tensors, model: Tensor) -> Replica:
         """Build the replica of a state. Its weights are a view of model[d], so its steps change that in place."""
         weights = model[..., self.layout.parameters]
         unit = float(state["unit"])
+        recipe = self.read_recipe(state)
         if unit == 0:
-            return Replica.from_initial(self.recipe, weights)
+            return Replica.from_initial(recipe, weights)
         return Replica(
-            recipe=self.recipe,
+            recipe=recipe,
             weights=weights,
             grid=Grid(unit),
             level=int(state["level"]),
             trust=read_trust(state),
             sums=on_host(state[SUMS_KEY]).numpy() if self.recipe.pool else np.zeros(0, np.int64),
+            mean_square=float(state.get(MEAN_SQUARE_KEY, 0.0)),
         )
 
     def from_replica(self, state: Tensors, replica: Replica, encoded_record: bytes) -> Tensors:
@@ -84,6 +96,8 @@ class StateFormat:
         }
         if self.recipe.pool:
             next_state[SUMS_KEY] = torch.from_numpy(replica.sums)
+        if RATE_KEY in state:
+            next_state[MEAN_SQUARE_KEY] = torch.tensor(replica.mean_square, dtype=torch.float64)
         return next_state
 
     def apply_step(self, state: Tensors, round: int, received: SpsaMessages) -> Tensors:
@@ -116,12 +130,16 @@ class StateFormat:
 
     def build_log_entry(self, state: Tensors) -> tuple[bytes, bytes]:
         """Return the header of the log, and the bytes that the last step appends to it."""
+        header = replace(self.log_format, rate=read_rate(state)).header
         if self.read_record(state) is None:
-            return self.log_format.header, b""
-        return self.log_format.header, self.read_encoded_record(state)
+            return header, b""
+        return header, self.read_encoded_record(state)
 
     def replay_log(self, state: Tensors, log: bytes, final_step: int | None) -> Iterator[tuple[int, Tensors]]:
         """Apply the records that follow the state, up to the final step, and yield each step with its state."""
+        rate = LogFormat.parse(log[: log.find(b"\n") + 1]).rate
+        if rate is not None and RATE_KEY not in state:
+            state |= build_rate_tensors(rate)
         model = state["model"]
         initial_weights = None  # a replay from the start keeps them, to check the sums of a pool at its end
         if self.recipe.pool and float(state["unit"]) == 0:
@@ -149,6 +167,19 @@ class StateFormat:
 
         if initial_weights is not None:
             _check_pool_sums(replica, initial_weights)
+
+
+def build_rate_tensors(rate: MeasuredRate) -> Tensors:
+    """Return what a measured rate changes in the state before the first step. The grid has to be chosen again."""
+    return {
+        RATE_KEY: torch.tensor(astuple(rate), dtype=torch.float64),
+        MEAN_SQUARE_KEY: torch.zeros((), dtype=torch.float64),
+        "unit": torch.zeros((), dtype=torch.float64),
+    }
+
+
+def read_rate(state: Tensors) -> MeasuredRate | None:
+    return MeasuredRate(*state[RATE_KEY].tolist()) if RATE_KEY in state else None
 
 
 def read_trust(state: Tensors) -> Trust:

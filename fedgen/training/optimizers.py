@@ -21,7 +21,7 @@ from fedgen.training.torch_optimizers import TorchOptimizer
 Rate = Annotated[float, Field(gt=0, description="learning rate")]
 RateOrAuto = Annotated[
     float,
-    Field(gt=0, description="learning rate; auto, the default for spsa: lowered for its weights and directions"),
+    Field(gt=0, description="learning rate; auto, the default for spsa: measured before the first step"),
     WrapValidator(lambda value, validate: value if value == "auto" else validate(value)),
     PlainSerializer(lambda value: value),
     WithJsonSchema({"anyOf": [{"type": "number", "exclusiveMinimum": 0}, {"const": "auto"}]}),

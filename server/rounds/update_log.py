@@ -45,7 +45,8 @@ def _digests(federation: Federation, current: Tensors, log_bytes: bytes) -> tupl
     """Return the hashes of the state that the log replays to, and of the current state."""
     log = federation.method.log()
     state = federation.method.initial_state(0)
-    if log is not None and log_bytes:
-        for _, after in log.replayed(state, log_bytes, None):
+    if log is not None:
+        header, _ = log.added(current)  # which is written only with the first entry
+        for _, after in log.replayed(state, log_bytes or header, None):
             state = after
     return digest(state), digest(current)

@@ -222,7 +222,7 @@ class Recorded:
         return experiment
 
     def describe_schedule_change(self, federation: Federation, round: int) -> str:
-        """Explain how more rounds change a learning-rate schedule that spans all of them; "" if they do not."""
+        """Explain how more rounds affect a learning rate that depends on their number; "" if it does not."""
         planned = self._tables()["federation"]["rounds"]
         rounds = federation.experiment.federation.rounds
         if planned == rounds:
@@ -242,6 +242,11 @@ class Recorded:
                     f"{key} {choice.name!r} spans {rounds} rounds now, and {planned} before: round {round} trains "
                     f"at {now:.2g} of the learning rate, not at {before:.2g}"
                 )
+        if federation.method.chooses_lr and round > 0:
+            return (
+                'training.optimizer.lr = "auto" keeps the rate that was chosen for fewer rounds, so the result '
+                f"differs from that of a new run of {rounds} rounds"
+            )
         return ""
 
     def upgrade(

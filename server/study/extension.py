@@ -155,6 +155,10 @@ def _dependencies_on_length(experiment: Experiment, earlier_rounds: int) -> Iter
             choice = Choice.model_validate(schedule)
             if _is_stretched(choice, earlier_rounds, experiment.federation.rounds):
                 yield f"{key} {choice.name!r} spans the whole run"
+    training = experiment.training
+    measures_lr = training.optimizer.params.get("lr") == "auto" and training.method.params.get("measure_lr")
+    if measures_lr and not experiment.cross_silo:
+        yield "SPSA's measured learning rate depends on the number of rounds"
     if experiment.aggregation.unlearning_samples:
         yield "aggregation.unlearning_samples acts in the last round"
     if experiment.federation.mode == "gossip" and experiment.relays_messages:

@@ -1,0 +1,99 @@
+"""A client's measurement of its loss and *radius*: the size of a random perturbation that raises the loss by half.
+
+It takes 24 forward passes per batch, on the client's training samples. `default_rate.py` has the rule that uses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from math import inf, sqrt
+
+import torch
+from torch import Tensor
+
+from fedgen.contracts import Block
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.errors import FedgenError
+from fedgen.federation import Federation
+from fedgen.machine.device import HOST, gpu_errors
+from fedgen.spsa.codes import CODES
+from fedgen.spsa.method import Spsa, unwrap_spsa
+from fedgen.spsa.replica import Replica
+
+SMALLEST_SIZE = 1e-6
+LARGEST_SIZE = 1e3
+"""The range in which the radius is sought."""
+
+
+@dataclass(frozen=True)
+class RadiusRequest:
+    """Asks a client to measure at the weights start[d], on so many batches with one direction each."""
+
+    start: Tensor
+    batch_count: int
+
+
+def report_radius(federation: Federation, request: RadiusRequest, client: int) -> tuple[float, float] | None:
+    """A worker's task. Return the client's loss and radius, zeros if it has none, and None if the client fails."""
+    method = unwrap_spsa(federation.method)
+    assert method is not None
+    try:
+        with gpu_errors(), federation.guard_frozen():
+            block = federation.poisoned(federation.block(torch.tensor([client]), request.start, {}, round=0))
+            return find_radius(partial(_measure_loss, method, block, request.batch_count))
+    except FedgenError:
+        raise
+    except Exception:  # the first round reports a client that fails
+        raise_if_bug()
+        return None
+
+
+def find_radius(compute_loss: Callable[[float], float]) -> tuple[float, float]:
+    """Return the loss and the radius, given the loss by the perturbation's size; zeros if it is negative or flat.
+
+    >>> loss, radius = find_radius(lambda size: 2 + 4 * size**2)
+    >>> loss, round(radius, 1)
+    (2.0, 0.5)
+    >>> find_radius(lambda size: 2.0), find_radius(lambda size: size**2 - 1)
+    ((0.0, 0.0), (0.0, 0.0))
+    """
+    loss = compute_loss(0.0)
+    if not 0 < loss < inf:
+        return 0.0, 0.0
+
+    def bisect(low: float, high: float, rise: float, steps: int) -> float:
+        for _ in range(steps):
+            middle = sqrt(low * high)
+            low, high = (middle, high) if compute_loss(middle) < (1 + rise) * loss else (low, middle)
+        return sqrt(low * high)
+
+    # Behind a normalisation, the loss levels off. So find where it rises by an eighth, and go at most twice as far,
+    # which is where a quadratic loss rises by half.
+    half_radius = bisect(SMALLEST_SIZE, LARGEST_SIZE, rise=1 / 8, steps=8)
+    if not 2 * SMALLEST_SIZE < half_radius < LARGEST_SIZE / 2:
+        return 0.0, 0.0
+    return loss, bisect(half_radius, 2 * half_radius, rise=1 / 2, steps=3)
+
+
+def _measure_loss(method: Spsa, block: Block, batch_count: int, size: float) -> float:
+    """Return the mean loss of a block's one client at w + size z and w - size z. The weights w stay as they are."""
+    recipe = replace(method.recipe, code=CODES["float32"], eps=lambda step: size, distribution="signs")
+    recipe = replace(recipe, samples=1, shared=False, group=1, audit_every=0, pool=0)  # a direction of its own
+    start = block.start[0]
+    total_loss = 0.0
+    for step in range(batch_count):
+        row = method.probe.load(start)
+        replica = Replica.from_initial(recipe, row[method.layout.parameters])
+        # A perturbation beyond the grid is not undone exactly, which matters if the probe has no copy to perturb.
+        needs_backup = size > replica.grid.limit and row.data_ptr() == start.data_ptr()
+        backup = row.to(HOST, copy=True) if needs_backup else None
+        step_block = replace(block, round=step)  # which selects the batch and the direction
+        try:
+            _, losses = method.probe.measure(replica, step_block, method.draw_batches(step_block), lambda client: None)
+        finally:
+            if backup is not None:
+                row.copy_(backup)
+        total_loss += float(losses[0])
+    return total_loss / batch_count

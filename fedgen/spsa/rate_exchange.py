@@ -1,0 +1,103 @@
+"""The exchange at the start of round 0 that finds SPSA's learning rate: clients report, and the medians decide.
+
+A *report* is a client's loss and radius (`radius.py`) as two float32 values. It is valid if both are positive and
+finite. Without a server, the reports are flooded, and every peer takes the same medians.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from math import ceil
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.aggregation.admission import as_sent
+from fedgen.basics.notes import Topic
+from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context
+from fedgen.federation import Federation
+from fedgen.parameters import Array, Layout
+from fedgen.rows import LocalRows
+from fedgen.server.rounds.session import Session
+from fedgen.spsa.default_rate import MeasuredRate, count_directions
+from fedgen.spsa.method import Spsa, unwrap_spsa
+from fedgen.spsa.radius import RadiusRequest, report_radius
+
+BATCHES = 8
+"""The batches that the clients measure together. So many clients report, unless they are fewer or f requires more."""
+
+REPORT_LAYOUT = Layout({"numbers": (2,)})
+
+REPORT_BYTES = 8
+"""The size of a report, and of the two medians that a server sends back."""
+
+
+def is_measurement_due(session: Session) -> bool:
+    """Return whether the next round is the first of a run that measures its learning rate."""
+    method = unwrap_spsa(session.federation.method)
+    return session.run_state.round == 0 and method is not None and method.chooses_lr
+
+
+def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
+    """Let clients measure at the weights start[d]. Log the resulting rate, and return it with the senders[n]."""
+    federation = session.federation
+    method = unwrap_spsa(federation.method)
+    assert method is not None
+    reporters = _choose_reporters(federation)
+    request = RadiusRequest(start, batch_count=ceil(BATCHES / max(1, len(reporters))))
+    results = session.pool.map(report_radius, reporters, request)
+    reports = {client: result for client, result in zip(reporters, results, strict=True) if isinstance(result, tuple)}
+    senders = torch.tensor(list(reports), dtype=torch.int64)
+    received = _transmit(federation, senders, torch.tensor(list(reports.values())).reshape(-1, 2))
+    valid = received[(np.isfinite(received) & (received > 0)).all(1)]
+
+    # If most clients have found no radius, the valid reports may all be those of attackers.
+    if len(valid) and 2 * len(valid) >= len(received):
+        loss, radius = np.median(valid, axis=0).tolist()
+        rate = _apply_rule(federation, method, radius, loss)
+        reason = (
+            f"SPSA's learning rate is at most {rate.lr:g}, and a step moves a weight by at most about "
+            f"{rate.max_step:g}: {len(valid)} of {len(reporters)} clients measured a median loss of {rate.loss:g}, "
+            f"which rises by half within a radius of {rate.radius:g}"
+        )
+    else:
+        rate = MeasuredRate(lr=federation.learner.trainer.optimizer.lr)
+        reason = Topic.METHOD.warning(
+            f"SPSA could not measure its learning rate, as only {len(valid)} of {len(reporters)} clients reported a "
+            f"positive loss that rises when the weights are perturbed; it keeps the formula's {rate.lr:g}, which "
+            "ignores the data: try other values of training.optimizer.lr"
+        )
+    session.journal.event("note", 0, reason=reason, rate=asdict(rate), clients=reporters)
+    return rate, senders.numpy()
+
+
+def _choose_reporters(federation: Federation) -> list[int]:
+    """Draw enough of the present clients for an honest majority, in ascending order."""
+    f = max(federation.experiment.aggregation.f, int(federation.byzantine.sum()))
+    present = torch.from_numpy(np.flatnonzero(~federation.participants.find_away(0)))
+    order = federation.streams.words("spsa.reporters", 0, present, 1)[:, 0].argsort(kind="stable")
+    return sorted(present[order[: max(BATCHES, 2 * f + 1)]].tolist())
+
+
+def _transmit(federation: Federation, senders: Tensor, reports: Tensor) -> Array:
+    """Return float64[k, 2], what arrives of the reports[n, 2] of senders[n] after attacks and network faults."""
+    participants = federation.participants
+    arrives = ~(participants.lost(senders, 0) | participants.late(senders, 0))
+    is_byzantine = federation.byzantine_among(senders, 0)
+    if is_byzantine.any():
+        context = federation.context(torch.zeros(2), REPORT_LAYOUT, senders, round=0)
+        attack_context = build_attack_context(federation, context, torch.ones(len(senders), dtype=torch.float64))
+        rows, weights, _ = apply_attack(federation, LocalRows(reports, federation.slice_width), attack_context)
+        reports = as_sent(rows.collect(), REPORT_LAYOUT.dtype)
+        reports, _, malformed = apply_byte_forgery(federation, REPORT_LAYOUT, 0, senders, reports, weights)
+        arrives[list(malformed)] = False
+        if federation.experiment.byzantine.per_neighbour:  # peers count neither of two conflicting messages
+            arrives &= ~is_byzantine
+    return reports[arrives].double().numpy()
+
+
+def _apply_rule(federation: Federation, method: Spsa, radius: float, loss: float) -> MeasuredRate:
+    directions = count_directions(vars(method), federation.experiment.cohort_size)
+    module = federation.learner.model.skeleton
+    return MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, module)
