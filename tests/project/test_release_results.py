@@ -16,11 +16,9 @@ from release_cases import CASES
 
 from fedgen.native.library import library
 
-RELEASE = "f78842ce85bc1a63d44aa48cfbaae63f492ecbdb"
+RELEASE = "746f9cfd5888849cee488b066da2de025180a5fb"
 
-DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {
-    ("gossip with faults", "metrics"): "peers that are away do not count",
-}
+DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
 """(experiment, "hashes" or "metrics") -> why it differs from the release. Empty it when `RELEASE` changes."""
 
 
