@@ -81,13 +81,18 @@ def restart_public(block: Block, peers: frozenset[int]) -> Block:
 
 def public_or(public: Tensor, models: Tensor) -> Tensor:
     """Return the public copies [n, d], and models[n, d] for peers that have none yet."""
-    return torch.where(public.any(1, keepdim=True), public, models)
+    return torch.where(_largest_magnitudes(public) != 0, public, models)
+
+
+def _largest_magnitudes(rows: Tensor) -> Tensor:
+    """Return [n, 1], with NaN for a row that has one. This is several times faster than `any` or `isfinite`."""
+    return torch.maximum(rows.amax(1, keepdim=True), -rows.amin(1, keepdim=True))
 
 
 def advance_public(public: Tensor, received: DecodedRows) -> DecodedRows:
     """Add the received differences to the public copies [n, d]. An unusable message leaves the stored copy as it is."""
     rows = public + received.rows
-    usable = rows.isfinite().all(1, keepdim=True)
+    usable = _largest_magnitudes(rows) < torch.inf
     usable[list(received.malformed)] = False
     return replace(received, rows=rows, state={**received.state, PUBLIC_COPY: torch.where(usable, rows, public)})
 

@@ -89,7 +89,10 @@ class Streams:
     def uniform(self, purpose: str, round: int, clients: Tensor, size: int, first: int = 0) -> Tensor:
         """Return float32[n, size] strictly inside (0, 1): 23 bits plus a half, so that logarithms are finite."""
         bits = self.words(purpose, round, clients, size, first) >> np.uint32(9)
-        return torch.from_numpy((bits.astype(np.float32) + np.float32(0.5)) * np.float32(2.0**-23))
+        numbers = bits.view(np.int32).astype(np.float32)  # faster than from unsigned integers
+        numbers += np.float32(0.5)
+        numbers *= np.float32(2.0**-23)
+        return torch.from_numpy(numbers)
 
     def normal(self, purpose: str, round: int, clients: Tensor, size: int, first: int = 0) -> Tensor:
         """Return standard normal float32[n, size] (Box-Muller in float64), starting at position `first`."""

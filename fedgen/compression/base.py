@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Annotated, Any, ClassVar
 
 import numpy as np
@@ -114,16 +115,51 @@ def pack(integers: Array, bits: int) -> bytes:
     >>> unpack(pack(np.array([5, 0, 7]), 3), 3, 3).tolist(), len(pack(np.array([5, 0, 7]), 3))
     ([5, 0, 7], 2)
     """
+    if bits <= 8:
+        return _pack_bytes(integers, bits)
     words = integers.astype(_word(bits))[:, None].view(np.uint8)
     return np.packbits(np.unpackbits(words, axis=1, count=bits, bitorder="little"), bitorder="little").tobytes()
 
 
 def unpack(data: bytes, count: int, bits: int) -> Array:
     """Decode the result of `pack` to int64[count]."""
+    if bits <= 8:
+        return _unpack_bytes(data, count, bits).astype(np.int64)
     digits = np.zeros((count, 8 * _word(bits).itemsize), np.uint8)
     flat = np.unpackbits(np.frombuffer(data, np.uint8), count=count * bits, bitorder="little")
     digits[:, :bits] = flat.reshape(count, bits)
     return np.packbits(digits, bitorder="little").view(_word(bits)).astype(np.int64)
+
+
+def _pack_bytes(integers: Array, bits: int) -> bytes:
+    """Read eight numbers as the bytes of a 64-bit word, and close the gaps between their bits."""
+    words = np.zeros(-(-len(integers) // 8), "<u8")
+    words.view(np.uint8)[: len(integers)] = integers
+    for mask, used, gap in _gaps(bits):
+        words = (words & mask) | ((words >> gap) & (mask << used))
+    return words.view(np.uint8).reshape(-1, 8)[:, :bits].tobytes()[: packed_bytes(len(integers), bits)]
+
+
+def _unpack_bytes(data: bytes, count: int, bits: int) -> Array:
+    """Invert `_pack_bytes`, to uint8[count]. The masks drop what a word has of the next eight numbers."""
+    words: Array = np.ndarray(-(-count // 8), "<u8", data + bytes(8), strides=(bits,)).copy()
+    for mask, used, gap in reversed(_gaps(bits)):
+        words = (words & mask) | ((words & (mask << used)) << gap)
+    return words.view(np.uint8)[:count]
+
+
+@cache
+def _gaps(bits: int) -> Array:
+    """Describe how neighbouring groups of 1, 2 and 4 numbers in a word are joined, as uint64[3, 3].
+
+    A row has the mask of the lower group of each pair, the bits that a group uses, and the unused bits above it.
+    """
+    steps = []
+    for numbers in (1, 2, 4):
+        used = numbers * bits
+        mask = sum((2**used - 1) << start for start in range(0, 64, 16 * numbers))
+        steps.append((mask, used, 8 * numbers - used))
+    return np.array(steps, np.uint64)
 
 
 def _word(bits: int) -> np.dtype[Any]:

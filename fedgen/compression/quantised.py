@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from pydantic import Field
 from torch import Tensor
+from torch.nn.functional import pad
 
 from fedgen.basics.classification import Classification
 from fedgen.basics.wire import Malformed
@@ -41,33 +42,34 @@ class Qsgd(Compressor):
     classification = Classification("simulation", free=("levels", "bucket", "error_feedback"))
 
     def encode(self, update: Tensor, coding: Coding) -> bytes:
-        values = update.double()
-        size = len(values)
+        size = len(update)
+        buckets = self._to_buckets(update).abs_()
+        values = buckets.view(-1)[:size]  # which the steps below turn into levels, in place
         if values.device == HOST:
             norms = torch.from_numpy(np.sqrt(np.add.reduceat(values.numpy() ** 2, np.arange(0, size, self.bucket))))
         else:
-            bucket = min(size, self.bucket)
-            norms = torch.nn.functional.pad(values, (0, -size % bucket)).view(-1, bucket).norm(dim=1)
-        scales = self._spread(torch.where(norms > 0, norms, 1), size)
-        levels = (self.levels * values.abs() / scales + coding.uniform(size).to(values.device)).floor()
-        codes = (values.sign() * levels + self.levels).to(torch.uint8 if self.levels < 128 else torch.int32)
+            norms = buckets.norm(dim=1)
+        buckets.mul_(self.levels).div_(torch.where(norms > 0, norms, 1)[:, None])
+        levels = values.add_(coding.uniform(size).to(values.device)).floor_().float().copysign_(update)
+        codes = levels.add_(self.levels).to(torch.uint8 if self.levels < 128 else torch.int32)
         return floats(norms) + pack(on_host(codes).numpy(), (2 * self.levels).bit_length())
 
     def decode(self, message: bytes, coding: Coding) -> Tensor:
         size, bits = coding.layout.size, (2 * self.levels).bit_length()
         norms, codes = split(message, [4 * -(-size // self.bucket), packed_bytes(size, bits)])
-        numbers = unpack(codes, size, bits)
+        numbers = unpack(codes, size, bits).astype(np.uint8 if bits <= 8 else np.int32)
         if numbers.max() > 2 * self.levels:
             raise Malformed(f"message has a level above {self.levels}")
-        narrow = torch.from_numpy(numbers.astype(np.uint8 if bits <= 8 else np.int32))
-        levels = narrow.to(coding.device).double() - self.levels
+        levels = self._to_buckets(torch.from_numpy(numbers).to(coding.device)).sub_(self.levels)
         ratio = min(self.bucket, size) ** 0.5 / self.levels
         divisor = self.levels * (1 + min(ratio**2, ratio) if coding.feedback else 1)
-        return (self._spread(torch.from_numpy(as_floats(norms)).to(coding.device), size) * (levels / divisor)).float()
+        scales = torch.from_numpy(as_floats(norms)).to(coding.device).double()
+        return levels.div_(divisor).mul_(scales[:, None]).view(-1)[:size].float()
 
-    def _spread(self, norms: Tensor, size: int) -> Tensor:
-        """Repeat the value of each bucket for its coordinates."""
-        return norms.repeat_interleave(min(self.bucket, size))[:size]
+    def _to_buckets(self, values: Tensor) -> Tensor:
+        """Copy values[d] to float64[buckets, values of a bucket], with zeros after the last."""
+        width = min(self.bucket, len(values))
+        return pad(values, (0, -len(values) % width)).to(torch.float64, copy=True).view(-1, width)
 
 
 @register("compression", "sign")

@@ -92,13 +92,16 @@ class ExactDiffusion(LocalSgd):
         is_informative = (last_rounds >= (self.warmup or 0)) & (last_rates > 0)
         is_informative &= ~np.isin(block.clients.numpy(), list(returning))
         distances = to_device_of(last_rates, drift).to(drift.dtype) * state[STEPS].clamp_min(1)
-        moved_back = (state[TRAINED] - merged) / distances[:, None]
+        moved_back = (state[TRAINED] - merged).div_(distances[:, None])
         decay = 1.0 if self.decay is None else self.decay
         gain = self.gain or 1.0
         if self.half_life and self.half_life != "auto":
             gain *= 0.5 ** (block.round / self.half_life)
-        updated = decay * drift + gain * moved_back
-        drift = torch.where(to_device_of(is_informative, drift)[:, None], updated, drift)
+        updated = moved_back.mul_(gain).add_(decay * drift)
+        if is_informative.all():
+            drift = updated
+        else:
+            drift = torch.where(to_device_of(is_informative, drift)[:, None], updated, drift)
 
         # At a small rate, the correction is mostly disagreement divided by that rate. A higher one must not amplify it.
         rate = self.learner.trainer.optimizer_of(block.round).lr

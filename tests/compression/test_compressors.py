@@ -48,6 +48,15 @@ def test_integers_survive_packing(bits: int, data: st.DataObject) -> None:
     assert unpack(message, len(values), bits).tolist() == values
 
 
+@pytest.mark.parametrize("bits", range(1, 11))
+def test_packed_integers_follow_each_other_from_the_lowest_bit(bits: int) -> None:
+    for count in (0, 1, 7, 8, 9, 50):
+        for values in (np.random.default_rng(count).integers(2**bits, size=count), np.full(count, 2**bits - 1)):
+            number = sum(value << place * bits for place, value in enumerate(values.tolist()))
+            assert pack(values, bits) == number.to_bytes(ceil(count * bits / 8), "little")
+            assert unpack(pack(values, bits), count, bits).tolist() == values.tolist()
+
+
 @given(st.integers(1, 300), st.floats(0.001, 1), st.booleans())
 @settings(max_examples=100)
 def test_top_k_keeps_the_largest_coordinates_and_counts_their_indices(size: int, fraction: float, ties: bool) -> None:
