@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call
 from torch.utils.data import default_collate
 
 from fedgen.basics.lazy import lazy_property
@@ -26,7 +25,6 @@ from fedgen.data.poisoned_samples import SamplePoisoning, has_poisoned, unmarked
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, to_without_waiting, without_autocast
 from fedgen.machine.generator import own_global_generators, seed_global_generators, seed_rng, torch_seed
-from fedgen.models.functional import singular_vectors
 from fedgen.models.model import Model, PerSample
 from fedgen.models.objectives import Call, TrainingObjective
 from fedgen.models.stand_ins import copy_module
@@ -239,11 +237,8 @@ class TaskModel(Model):
         raise FedgenError(f"{what} needs the outputs of each sample, which training.compute_loss keeps to itself")
 
     def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
-        measuring = _Applied(self.module, partial(self._measure, self.module, self.module, x, y))
         for row in rows:
-            tensors = self.layout.view(row)
-            with self._with_own_buffers({**tensors, **singular_vectors(self.module, tensors)}) as tensors:
-                yield functional_call(measuring, {f"module.{name}": value for name, value in tensors.items()})
+            yield self._call_with(self._tensors_to_score(row), partial(self._measure, self.module, self.module, x, y))
 
     def _measure_new_module(self, row: Tensor, x: Tensor, y: Tensor) -> Tensors:
         return self._measure_data_sets(partial(self._module_to_score, row), x, y)
@@ -324,14 +319,3 @@ def predictions_of(
             '0 to 1, but now they are not; set model.output_kind = "logits"'
         )
     return outputs, targets.to(outputs.device)
-
-
-class _Applied(nn.Module):
-    """Lets `functional_call` replace the tensors of a module while a function uses it in any way."""
-
-    def __init__(self, module: nn.Module, function: Callable[[], Tensors]) -> None:
-        super().__init__()
-        self.module, self.function = module, function
-
-    def forward(self) -> Tensors:
-        return self.function()

@@ -65,6 +65,17 @@ def _outputs(module: nn.Module, tensors: Tensors, x: Tensor) -> Tensor:
     return x
 
 
+class Applied(nn.Module):
+    """Lets `functional_call` replace the tensors of a module while a function uses it in any way."""
+
+    def __init__(self, module: nn.Module, function: Callable[[], Tensors]) -> None:
+        super().__init__()
+        self.module, self.function = module, function
+
+    def forward(self) -> Tensors:
+        return self.function()
+
+
 @dataclass(frozen=True)
 class TensorPlaces:
     """A module's parameters by name, and for each buffer its owner's buffer table and its name there."""

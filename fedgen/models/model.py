@@ -24,7 +24,7 @@ from fedgen.models.changing import BATCH_COUNTER, RowForm, StatePolicy, unsaved_
 from fedgen.models.features import trace_head_call
 from fedgen.models.frozen import FrozenLayers
 from fedgen.models.frozen_guard import MAKE_TRAINABLE, guard_frozen, names_with_any
-from fedgen.models.functional import TensorPlaces, outputs_of_many, singular_vectors, spectral_vectors, takes
+from fedgen.models.functional import Applied, TensorPlaces, outputs_of_many, singular_vectors, spectral_vectors, takes
 from fedgen.models.generation import at_scored_tokens, generate, scored_lengths
 from fedgen.models.in_parts import measured_in_parts, samples_at_once
 from fedgen.models.last_layer import FindLastLayer, made_last
@@ -557,7 +557,10 @@ class Model:
         return self._measure_module(self._module_to_score(row), x, y)
 
     def _measure_module(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensors:
-        return self._measure(module, lambda x, *more: module(self.own(x), *more), x, y)
+        return self._measure(module, self._forward_of(module), x, y)
+
+    def _forward_of(self, module: nn.Module) -> Call:
+        return lambda x, *more: module(self.own(x), *more)
 
     def evaluate(self, rows: Tensor, x: Tensor, y: Tensor) -> Tensors:
         """Return the metrics and loss {name: float64[..., s, ...]} of rows[..., d] for each sample x[s, ...], y[s]."""
@@ -592,13 +595,30 @@ class Model:
                 seed_rng(self.seed)
                 yield self._of_outputs(outputs, y)
             return
+        forward = self._forward_of(self.module)
         for row in rows:
-            tensors = self.layout.view(row)
-            forward = partial(self.forward, {**tensors, **singular_vectors(self.module, tensors)})
-            yield self._measure(self.module, forward, x, y)
+            tensors = self._tensors_to_score(row)
+            if self.settled:
+                measure = partial(self._measure, self.module, forward, x, y)
+            else:  # the passes that choose the size of the parts must not change the tensors that are scored
+                at_once = samples_at_once(partial(self.forward, tensors), x)
+                measure = partial(self._measure_in_parts, self.module, forward, x, y, at_once)
+            yield self._call_with(tensors, measure)
+
+    def _tensors_to_score(self, row: Tensor) -> Tensors:
+        tensors = self.layout.view(row)
+        return tensors | singular_vectors(self.module, tensors)
+
+    def _call_with(self, tensors: Tensors, function: Callable[[], Tensors]) -> Tensors:
+        """Call a function while the module has these tensors, which are copied only once for all its passes."""
+        with self._with_own_buffers(tensors) as own:
+            named = {f"module.{name}": value for name, value in own.items()}
+            return cast(Tensors, functional_call(Applied(self.module, function), named))
 
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
-        at_once = samples_at_once(forward, x, bool(self.remembers))
+        return self._measure_in_parts(module, forward, x, y, samples_at_once(forward, x, bool(self.remembers)))
+
+    def _measure_in_parts(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor, at_once: int) -> Tensors:
         seed_rng(self.seed)  # for a module that draws in evaluation too
         if self.answers is None:
             return measured_in_parts(forward, self._of_outputs, x, y, at_once)

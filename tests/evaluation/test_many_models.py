@@ -8,6 +8,7 @@ from torch import nn
 
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.evaluation.measure import finish_metric, finish_metrics
+from fedgen.models.changing import StatePolicy
 from fedgen.models.functional import takes
 from fedgen.models.model import Model
 
@@ -77,3 +78,26 @@ def test_images_are_evaluated_a_few_at_once_where_that_changes_nothing(name: str
     model.module.register_forward_pre_hook(lambda module, inputs: batches.append(len(inputs[0])))
     torch.testing.assert_close(model.evaluate(model.row_of(model.module), x, y)["loss"], plain, rtol=1e-5, atol=1e-6)
     assert max(batches) == most
+
+
+class RecordsWeights(nn.Linear):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        WEIGHTS.append(self.weight)
+        return super().forward(x.flatten(1))
+
+
+WEIGHTS: list[torch.Tensor] = []
+
+
+@pytest.mark.parametrize("settled", [False, True])
+def test_all_parts_of_a_set_are_evaluated_with_one_copy_of_the_weights(settled: bool) -> None:
+    model = Model(
+        lambda: RecordsWeights(4096, 2), cross_entropy, {}, policy=StatePolicy(is_checked=True), settled=settled
+    )
+    x, y, row = torch.rand(160, 1, 64, 64), torch.arange(160) % 2, torch.randn(model.layout.size) / 64
+    WEIGHTS.clear()
+    losses = model.evaluate(row, x, y)["loss"]
+    assert len(WEIGHTS) == 2 + 5  # two passes choose the size of the parts
+    assert all(weight is WEIGHTS[-1] for weight in WEIGHTS[2:])
+    assert WEIGHTS[-1].data_ptr() != row.data_ptr()
+    torch.testing.assert_close(losses.float(), cross_entropy(model.module_at(row)(x), y))
