@@ -4,16 +4,21 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, one_hot
+from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, max_pool2d, one_hot
 
+from fedgen.judging.cache import ResultCache
 from fedgen.machine.generator import isolated_rng, seed_rng
 from fedgen.models.networks import Cnn, Mlp
 from fedgen.parameters import Array
 from fedgen.training.optimizers import Adam
+
+FITS = ResultCache(16)
+"""The last trained classifiers, as the test set, the validation set and the report are scored with the same one."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -93,7 +98,7 @@ class LogisticRegression(Classifier):
         train = train_x.flatten(1)
         scaling = UniformScaling.of(train)
         seen, y = train_y.unique(return_inverse=True)
-        weight, bias = self.fitted(scaling(train), y, len(seen))
+        weight, bias = FITS.get(self, (train, y), lambda: self.fitted(scaling(train), y, len(seen)))
         predicted: Tensor = seen[torch.addmm(bias, scaling(test_x.flatten(1)), weight.mT).argmax(1)]
         return predicted
 
@@ -199,16 +204,34 @@ class Fitted:
 
     def outputs(self, x: Tensor) -> Tensor:
         """Return the logits float32[s, classes] of x[s, ...]."""
-        return self._of(self.module, x)
+        return self.features_and_outputs(x)[1]
 
     def features(self, x: Tensor) -> Tensor:
         """Return the inputs float64[s, hidden] of the last layer."""
-        return self._of(self.module[:-1], x).double()
+        return self.features_and_outputs(x)[0]
 
-    def _of(self, module: nn.Module, x: Tensor) -> Tensor:
+    def features_and_outputs(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        body, head = self.module[:-1], self.module[-1]
         with torch.no_grad():
             blocks = (self.scaling(shrink(block, self.largest_side)) for block in x.split(1000))
-            return torch.cat([module(to_channels_last(block)) for block in blocks])
+            features = [body(to_channels_last(block)) for block in blocks]
+            return torch.cat(features).double(), torch.cat([head(block) for block in features])
+
+
+class MaxPooling(nn.Module):
+    """2 x 2 max pooling with torch's results and gradients, but faster if the maps are not channels-last.
+
+    The convolutions of images with one channel give such maps, and would round differently in the other format.
+    """
+
+    def forward(self, x: Tensor) -> Tensor:
+        if not x.is_contiguous():
+            return max_pool2d(x, 2)
+        if not x.requires_grad:  # no indices are needed
+            rows = torch.maximum(x[:, :, :-1:2], x[:, :, 1::2])
+            return torch.maximum(rows[..., :-1:2], rows[..., 1::2])
+        _, indices = max_pool2d(to_channels_last(x.detach()), 2, return_indices=True)
+        return x.flatten(2).gather(2, indices.contiguous().flatten(2)).view(indices.shape)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -222,7 +245,8 @@ class NetworkClassifier(Classifier):
     largest_side: int = LARGEST_SIDE
 
     def predict(self, train_x: Tensor, train_y: Tensor, test_x: Tensor, classes: int, seed: int) -> Tensor:
-        return self.fitted(train_x, train_y, classes, seed).outputs(test_x).argmax(1)
+        train = partial(self.fitted, train_x, train_y, classes, seed)
+        return FITS.get((self, classes, seed), (train_x, train_y), train).outputs(test_x).argmax(1)
 
     def fitted(self, x: Tensor, y: Tensor, classes: int, seed: int) -> Fitted:
         """Train on x[s, ...] and y[s], s >= 1, from an initialisation that the seed determines."""
@@ -240,6 +264,7 @@ class NetworkClassifier(Classifier):
             seed_rng(seed)
             module = network.module(shape, classes)
         assert isinstance(module, nn.Sequential)
+        module = nn.Sequential(*(MaxPooling() if type(each) is nn.MaxPool2d else each for each in module))
         if classes > 1:  # else every gradient is zero
             self._train(module, to_channels_last(scaling(x)), y, seed)
         return Fitted(scaling, module, self.largest_side)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from hashlib import sha256
 from typing import TYPE_CHECKING, Any, TypeVar
 from warnings import warn
 
@@ -17,7 +16,9 @@ from fedgen.custom.naming import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError, suggest
 from fedgen.judging.baselines import sample_gaussians
+from fedgen.judging.cache import ResultCache
 from fedgen.judging.classifiers import (
+    FITS,
     LARGEST_SIDE,
     Classifier,
     Fitted,
@@ -37,7 +38,6 @@ from fedgen.judging.distances import (
     within,
 )
 from fedgen.judging.embedding import ImageEmbedding, code_of
-from fedgen.machine.cores import on_all_cores
 from fedgen.old_names import old_functions
 from fedgen.settings.choice import Choice
 
@@ -174,19 +174,8 @@ def meaningful_metrics(metrics: Mapping[str, T], classes: int) -> dict[str, T]:
     return {name: value for name, value in metrics.items() if classes > 1 or not name.startswith(of_labels)}
 
 
-_KNOWN: dict[bytes, Any] = {}
-"""The last few results that depend only on real samples, by their hashes: rounds and runs share their data."""
-
-
-def _cache_result(settings: object, tensors: Sequence[Tensor], compute: Callable[[], T]) -> T:
-    key = sha256(repr(([tuple(each.shape) for each in tensors], settings)).encode())
-    for each in tensors:
-        key.update(each.contiguous().numpy().data)
-    known: T = _KNOWN.pop(key.digest(), None) or compute()
-    _KNOWN[key.digest()] = known
-    while len(_KNOWN) > 4:
-        del _KNOWN[next(iter(_KNOWN))]
-    return known
+_KNOWN = ResultCache(4)
+"""The last few results that depend only on real samples: rounds and runs share their data."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -240,7 +229,7 @@ class SampleEvaluator:
         x, y = _plain(real_x, real_y)
         network = replace(self.network, largest_side=self.largest_side)
         settings = (classes, network, self.k, self.compared, self.seed)
-        return _cache_result(
+        return _KNOWN.get(
             (settings, self.encoder, code_of(self.encoder)),
             (x, y),
             lambda: RealReference.of(x, y, *settings, self.embedding(x)),
@@ -266,7 +255,7 @@ class SampleEvaluator:
                 for name, scores in self.scores(*samples, *test, classes).items()
             }
 
-        return _cache_result(
+        return _KNOWN.get(
             (classes, self.classifiers, self.samples, self.seed, self.largest_side), (*real, *test), compute
         )
 
@@ -280,7 +269,7 @@ class SampleEvaluator:
                 meaningful_metrics(reference.metrics(*_finite(fake_x, fake_y)), reference.classes), {}
             ),
         ]
-        trained, others = on_all_cores(lambda part: part(), parts, long=True)
+        trained, others = FITS.on_all_cores(lambda part: part(), parts)
         return SampleEvaluation({**trained.metrics, **others.metrics}, trained.per_class)
 
     def tstr(self, fake_x: Tensor, fake_y: Tensor, test_x: Tensor, test_y: Tensor, classes: int) -> SampleEvaluation:
@@ -305,7 +294,7 @@ class SampleEvaluator:
                 classifier = replace(classifier, largest_side=self.largest_side)
             return classifier.accuracy(*train, *test, classes, self.seed)
 
-        return dict(zip(self.classifiers, on_all_cores(score_classifier, self.classifiers, long=True), strict=True))
+        return dict(zip(self.classifiers, FITS.on_all_cores(score_classifier, self.classifiers), strict=True))
 
 
 def _plain(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
@@ -369,8 +358,10 @@ class RealReference:
         "label_agreement" is how often the classifier predicts fake_y, and "label_distance" the total variation between
         its predictions and the real labels.
         """
-        labels = self.classifier.outputs(fake_x).argmax(1)
-        features = self.embed(subsample(fake_x, self.compared)) / self.size
+        own_features, logits = self.classifier.features_and_outputs(fake_x)
+        labels = logits.argmax(1)
+        is_reusable = self.embed == self.classifier.features and len(fake_x) <= self.compared
+        features = (own_features if is_reusable else self.embed(subsample(fake_x, self.compared))) / self.size
         features = features[features.isfinite().all(1)]
         return {
             "frechet": frechet_distance(self.gaussian, FeatureGaussian.of(features)),

@@ -18,6 +18,7 @@ from fedgen.federation import Federation
 from fedgen.generative.bounds import output_range
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator
 from fedgen.judging import judge
+from fedgen.judging.cache import ResultCache
 from fedgen.judging.classifiers import NetworkClassifier
 from fedgen.server.run import generator_module
 from fedgen.server.samples.alone import load
@@ -27,7 +28,7 @@ from fedgen.settings.completion import complete
 @pytest.fixture(autouse=True)
 def quick_judge(monkeypatch):
     monkeypatch.setattr(NetworkClassifier, "_train", lambda *arguments: None)
-    monkeypatch.setattr(judge, "_KNOWN", {})
+    monkeypatch.setattr(judge, "_KNOWN", ResultCache(4))
 
 
 def gan(generator=SignalGenerator, discriminator=SignalCritic, shape=(2, 8), method=(), samples=None, **tables):

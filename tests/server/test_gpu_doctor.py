@@ -14,6 +14,7 @@ import torch
 from tracer import Tracer
 
 import fedgen.judging.judge
+from fedgen.judging.cache import ResultCache
 from fedgen.judging.classifiers import NetworkClassifier
 from fedgen.machine.device import gpus
 from fedgen.server.cli import main
@@ -46,7 +47,7 @@ def test_a_sound_gpu_passes_and_one_that_does_not_learn_would_not(
     tables = {**CASES[method], "data": {"clients": 6 if method == "gossip" else 2}}
     monkeypatch.setattr(gpu_doctor, "CASES", {method: tables})
     monkeypatch.setattr(NetworkClassifier, "_train", lambda *args: None)  # of the metrics of a generator: 1,000 steps
-    monkeypatch.setattr(fedgen.judging.judge, "_KNOWN", {})
+    monkeypatch.setattr(fedgen.judging.judge, "_KNOWN", ResultCache(4))
     with Tracer(graphs=True):
         code = main(["doctor", "--gpu", "--json"])
     ((row,),) = (report["rows"] for report in json.loads(capsys.readouterr().out)["gpus"])

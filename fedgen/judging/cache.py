@@ -1,0 +1,49 @@
+"""Keeps the last results of costly computations on samples, which the rounds and held-out sets of a run share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from hashlib import sha256
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from fedgen.machine.cores import on_all_cores
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+
+class ResultCache:
+    """The `size` most recently used results, by a hash of their settings and their tensors on the host."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._results: dict[bytes, Any] = {}
+
+    def get(self, settings: object, tensors: Sequence[Tensor], compute: Callable[[], Result]) -> Result:
+        digest = sha256(repr(([(tuple(each.shape), each.dtype) for each in tensors], settings)).encode())
+        for each in tensors:
+            digest.update(each.detach().contiguous().numpy().data)
+        key = digest.digest()
+        result: Result = self._results[key] if key in self._results else compute()
+        self._keep(key, result)
+        return result
+
+    def on_all_cores(self, work: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
+        """Map long work over the items, and keep the results that other processes add to their copies of the cache."""
+
+        def work_and_report(item: Item) -> tuple[Result, dict[bytes, Any]]:
+            known = set(self._results)
+            return work(item), {key: result for key, result in self._results.items() if key not in known}
+
+        for outcome, added in on_all_cores(work_and_report, items, long=True):
+            for key, result in added.items():
+                self._keep(key, result)
+            yield outcome
+
+    def _keep(self, key: bytes, result: object) -> None:
+        self._results.pop(key, None)
+        self._results[key] = result
+        if len(self._results) > self._size:
+            del self._results[next(iter(self._results))]
