@@ -49,7 +49,7 @@ class SquaredDistanceFromMean:
         row_groups = parameters.split(ROWS_PER_SUM)
         sums = [rows.sum(0, dtype=torch.float64) for rows in row_groups]
         centre = torch.stack(sums).sum(0) / len(chunk)
-        squared_distances = [(rows - centre).square_().sum() for rows in row_groups]
+        squared_distances = [rows.to(centre, copy=True).sub_(centre).square_().sum() for rows in row_groups]
         return torch.stack(squared_distances).sum().view(1, 1)
 
 

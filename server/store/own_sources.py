@@ -7,6 +7,7 @@ import re
 import sys
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from hashlib import sha256
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import decode_source, find_spec, resolve_name
@@ -218,18 +219,20 @@ def parse_source(source: str | bytes) -> ast.Module:
         return ast.Module(body=[], type_ignores=[])
 
 
-def imports_in(source: str | bytes, package: str) -> Iterator[str]:
+@lru_cache(maxsize=256)
+def imports_in(source: str | bytes, package: str) -> tuple[str, ...]:
     """Names that a module imports anywhere in its code; some are members of modules, not modules."""
+    names: list[str] = []
     for node in ast.walk(parse_source(source)):
         if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
+            names += (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             try:
                 origin = resolve_name("." * node.level + (node.module or ""), package)
             except ImportError:
                 continue
-            yield origin
-            yield from (f"{origin}.{alias.name}" for alias in node.names)
+            names += [origin, *(f"{origin}.{alias.name}" for alias in node.names)]
+    return tuple(names)
 
 
 def file_of(name: str) -> Path | None:
