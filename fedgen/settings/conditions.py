@@ -202,6 +202,10 @@ def uses_spsa(tables: Tables) -> bool:
     return get(tables, "training.method.eps_schedule") is not None or get(tables, "training.method.name") == "spsa"
 
 
+def has_auto_lr(tables: Tables) -> bool:
+    return bool(get(tables, "training.optimizer.lr") == "auto")
+
+
 def has_privacy(tables: Tables) -> bool:
     """Return whether anything adds the noise of differential privacy."""
     owners = [get(tables, "privacy"), get(tables, "training.method"), *get(tables, "training.wrappers", ())]

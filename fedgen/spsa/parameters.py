@@ -14,6 +14,7 @@ from fedgen.basics.idle import NoEffect
 from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Method, RunInfo
 from fedgen.errors import SettingError
+from fedgen.settings import conditions
 from fedgen.settings.choice import Choice, PartKind, build_nested
 from fedgen.settings.history import DefaultChanged, Since
 from fedgen.settings.idle import in_star
@@ -118,7 +119,7 @@ class SpsaParameters(Method):
     measure_lr: Annotated[
         bool,
         Field(description="with lr = auto, measure the learning rate before the first step; false: use a formula"),
-        Since("0.6", before=False),
+        Since("0.6", before=False, where=conditions.has_auto_lr),
     ] = True
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (

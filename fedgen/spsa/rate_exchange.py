@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedgen.aggregation.admission import as_sent
-from fedgen.basics.notes import Topic
+from fedgen.basics.notes import Note, Topic
 from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context
 from fedgen.federation import Federation
 from fedgen.parameters import Array, Layout
@@ -56,10 +56,11 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
     if len(valid) and 2 * len(valid) >= len(received):
         loss, radius = np.median(valid, axis=0).tolist()
         rate = _apply_rule(federation, method, radius, loss)
-        reason = (
+        reason = Note(
             f"SPSA's learning rate is at most {rate.lr:g}, and a step moves a weight by at most about "
             f"{rate.max_step:g}: {len(valid)} of {len(reporters)} clients measured a median loss of {rate.loss:g}, "
-            f"which rises by half within a radius of {rate.radius:g}"
+            f"which rises by half within a radius of {rate.radius:g}",
+            Topic.METHOD,
         )
     else:
         rate = MeasuredRate(lr=federation.learner.trainer.optimizer.lr)

@@ -134,8 +134,8 @@ class Observers:
         self._report_traceback(reason)
         if isinstance(reason, WarningNote):
             self.warn(reason)
-        elif event.event == "note" and event.round is not None:  # a loop has logged it within a round
-            self.note(str(reason))
+        elif event.event == "note" and event.round is not None and isinstance(reason, str):  # a loop has logged it
+            self.note(reason)
         self._notify(lambda observer: observer.event(event))
 
     def note(self, message: str) -> None:

@@ -101,7 +101,7 @@ class MessageSender(Observer):
         """Send a note. Most introductory ones are dropped, as they would appear once for each run."""
         if topic_of(message) in (Topic.WAITING, *TOPICS_OF_ALL_RUNS):
             self.connection.send(TerminalMessage(self.name, message, is_note=True))
-        elif self._is_past_introduction and not isinstance(message, WarningNote):
+        elif self._is_past_introduction and not isinstance(message, WarningNote) and topic_of(message) != Topic.METHOD:
             self.connection.send(RunEvent(self.name, message))
 
     def on_warning(self, warning: WarningNote) -> None:
