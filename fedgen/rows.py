@@ -216,17 +216,17 @@ class ComputedRows:
         return torch.cat(list(self.each(Tensor.contiguous)), dim=1)
 
 
-def norms_for_limit(rows: Rows, limit: float) -> Tensor:
-    """Return norms float64[n] that are exact unless all are far below `limit`.
+def norms_far_below(rows: Rows, limit: float) -> Tensor | None:
+    """Return estimates of the norms float64[n] if all are far below `limit`; None if exact norms are needed.
 
-    For rows that lie ready on the host, an estimate in float32 shows that in a third of the time.
+    Only rows that lie ready on the host have an estimate, in float32, which takes a third of the time.
     """
     is_local = type(rows) is LocalRows and not rows.functions and rows.data.device == HOST
     if is_local or (isinstance(rows, ComputedRows) and not rows.functions):
         estimates = _lengths(list(rows.each(_estimate_squares)))
         if limit > SMALLEST_ESTIMATED_LIMIT and bool((estimates < limit / 2).all()):
             return estimates
-    return rows.norms()
+    return None
 
 
 def _estimate_squares(chunk: Tensor) -> Tensor:
@@ -281,7 +281,8 @@ class Only:
     part: Columns
 
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
-        return chunk[:, inside(self.part, columns)]
+        kept = chunk[:, inside(self.part, columns)]
+        return kept if kept.numel() else kept.clone()  # an empty view would keep the whole chunk in memory
 
 
 @with_old_names

@@ -16,7 +16,7 @@ from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule, Update
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host, rows_at, to_device_of
 from fedgen.parameters import Array, Layout, Tensors
-from fedgen.rows import Select, inside, norms_for_limit
+from fedgen.rows import Select, inside, norms_far_below
 from fedgen.topology.graph import Matrix, by_row, weighted_sums, with_data
 
 WEIGHT_LIMIT = 1e9
@@ -87,7 +87,8 @@ def admit(norms: Tensor, weights: Tensor, norm_limit: float) -> Admission:
 
 def admission_of(updates: Rows, weights: Tensor, reference: Tensor, layout: Layout, limits: Limits) -> Admission:
     """Check updates[n, d], the differences from reference[d] or [n, d]. Statistics are checked as absolute values."""
-    admission = admit(norms_for_limit(without_statistics(updates, layout), limits.norm), weights, limits.norm)
+    norms = norms_far_below(updates, limits.norm)  # with the statistics, they are upper bounds
+    admission = admit(without_statistics(updates, layout).norms() if norms is None else norms, weights, limits.norm)
     if not layout.statistics:
         return admission
     changes = statistics_of(updates, layout).double()

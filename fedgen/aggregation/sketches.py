@@ -38,13 +38,17 @@ class CountSketch:
     def __call__(self, chunk: Tensor, columns: Columns) -> Tensor:
         first = torch.zeros(1, dtype=torch.int64)
         uniform = self.streams.uniform("history.sketch", 0, first, chunk.shape[1], columns.start)
-        return fold(chunk.float() * torch.where(uniform < 0.5, -1.0, 1.0).to(chunk.device), self.width)
+        signs = uniform.sub_(0.5).sign_()  # none is exactly a half
+        return fold(chunk.float() * signs.to(chunk.device), self.width)
 
 
 def fold(values: Tensor, width: int = WIDTH) -> Tensor:
     """Add the columns of values[n, c] whose numbers are equal modulo `width`."""
     size = values.shape[1]
-    return values if size <= width else pad(values, (0, -size % width)).unflatten(1, (-1, width)).sum(1)
+    if size <= width:
+        return values
+    padded = pad(values, (0, -size % width)) if size % width else values
+    return torch.unflatten(padded, 1, (-1, width)).sum(1)
 
 
 def sketches_and_gram(updates: Rows, sketch: CountSketch) -> tuple[Tensor, Tensor]:

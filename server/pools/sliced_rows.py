@@ -15,7 +15,7 @@ from fedgen.contracts import ChunkFunction, Columns
 from fedgen.custom.chunk_seeding import with_chunk_seeding
 from fedgen.federation.components import Components
 from fedgen.machine.device import rows_at
-from fedgen.rows import apply, chunk_gram, chunk_squares, columns_of
+from fedgen.rows import Only, apply, chunk_gram, chunk_squares, columns_of
 from fedgen.server.pools.placement import round_robin
 from fedgen.server.pools.pool import Pool, TaskItems, results_or_raise
 
@@ -47,6 +47,11 @@ class SliceComputation:
     last: Callable[[Tensor], Tensor]
     functions: tuple[ChunkFunction, ...]
     width: int
+
+    def discards_up_to(self, column: int) -> bool:
+        """Return whether the result has no column before this one, as when only the statistics are read."""
+        selection = self.functions[-1] if self.functions else None
+        return isinstance(selection, Only) and column <= selection.part.start
 
 
 @dataclass(frozen=True)
@@ -113,10 +118,14 @@ def compute_slices(components: Components, reduction: SliceComputation, stripe: 
     """Map and reduce each slice of a stripe, for example to its Gram matrix."""
     first = stripe.columns.start
     reduction = upload(reduction, stripe.chunks[0].value.device)
-    results = []
+    results: list[Tensor] = []
     for part in columns_of(stripe.columns.stop - first, reduction.width):
+        columns = slice(first + part.start, first + part.stop)
+        if results and reduction.discards_up_to(columns.stop):
+            results.append(results[0])  # like the first slice, it keeps no column
+            continue
         chunk = torch.cat([held.value[:, part] for held in stripe.chunks])
-        results.append(reduction.last(apply(reduction.functions, chunk, slice(first + part.start, first + part.stop))))
+        results.append(reduction.last(apply(reduction.functions, chunk, columns)))
     return results
 
 

@@ -5,7 +5,7 @@ import torch
 
 from fedgen import run
 from fedgen.attacks.omniscient import Along
-from fedgen.rows import LocalRows, norms_for_limit
+from fedgen.rows import LocalRows, norms_far_below
 from fedgen.server.rounds import attacked_rows
 
 
@@ -34,4 +34,4 @@ def test_the_attack_is_computed_once_and_the_hash_is_that_of_lazy_rows(tiny, tmp
 @pytest.mark.parametrize(("value", "limit"), [(0.1, 1.0), (1e30, torch.inf), (1e-30, 1e-35), (torch.inf, 1.0)])
 def test_norms_are_exact_wherever_admission_could_depend_on_it(value, limit):
     rows = LocalRows(torch.full((2, 100), value))
-    assert torch.equal(norms_for_limit(rows, limit), rows.norms())
+    assert norms_far_below(rows, limit) is None
