@@ -30,7 +30,7 @@ from fedgen.federation.synthetic import SyntheticPool
 from fedgen.files.measurements import GIVEN
 from fedgen.machine.device import HOST, OutOfMemory, Stack, gpu_errors, gpu_model
 from fedgen.machine.faults import INSTALL
-from fedgen.machine.linux import peak_bytes, processor_name, resident_bytes
+from fedgen.machine.linux import allocated_bytes, peak_bytes, processor_name, resident_bytes
 from fedgen.machine.memory import MAX_BLOCK_BYTES, free_heap
 from fedgen.machine.process import deterministic_if_possible, prepare_process
 from fedgen.settings.experiment import Experiment
@@ -179,12 +179,18 @@ GROWTH_BYTES = 2 * MAX_BLOCK_BYTES
 
 
 class Heap:
-    """The heap of this process. `usual_bytes` is its size after a block, or None if none ran since the last trim."""
+    """The heap of this process.
+
+    Attributes:
+        usual_bytes: The size of the process after a block, or None if none ran since the last trim.
+        unused_bytes: The part of its size that was not allocated after the first such block.
+    """
 
     usual_bytes: int | None = None
+    unused_bytes = 0
 
     def trim(self) -> None:
-        """Return free memory to the system between blocks, if the process has grown much.
+        """Return free memory to the system between blocks, if the process has grown much more than its data.
 
         The results of a block fragment the heap, and glibc before 2.38 seldom fits aligned arrays into the holes. With
         many blocks per round, the heap would grow to many times what is in use.
@@ -193,10 +199,12 @@ class Heap:
             return
         size = resident_bytes()
         if self.usual_bytes is None:
-            self.usual_bytes = size
+            self.usual_bytes, self.unused_bytes = size, size - allocated_bytes()
         elif size > self.usual_bytes + GROWTH_BYTES:
-            free_heap()
-            self.usual_bytes = None
+            self.usual_bytes = size
+            if size - allocated_bytes() > self.unused_bytes + GROWTH_BYTES:
+                free_heap()
+                self.usual_bytes = None
 
 
 HEAP = Heap()

@@ -135,6 +135,25 @@ def trim_heap() -> None:
         _c_library().malloc_trim(0)
 
 
+class _HeapUsage(ctypes.Structure):
+    """The `struct mallinfo2` of glibc, in bytes. `uordblks` are in use in the heap, and `hblkhd` mapped singly."""
+
+    _fields_ = tuple(
+        (name, ctypes.c_size_t)
+        for name in "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost".split()  # noqa: SIM905
+    )
+
+
+def allocated_bytes() -> int:
+    """Return the memory that glibc has handed out and not got back; 0 before glibc 2.33 and with other C libraries."""
+    if not (_has_glibc() and hasattr(_c_library(), "mallinfo2")):
+        return 0
+    measure = _c_library().mallinfo2
+    measure.restype = _HeapUsage
+    usage = measure()
+    return int(usage.uordblks + usage.hblkhd)
+
+
 def discard_pages(address: int, size: int) -> None:
     """Drop the pages that lie entirely inside a range, which may lose its values. Other systems keep them."""
     first = -(-address // mmap.PAGESIZE) * mmap.PAGESIZE

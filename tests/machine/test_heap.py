@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from pathlib import Path
 
 import forked
 import pytest
+
+from fedgen.clients import worker
 
 HOLES = """
 import numpy as np
@@ -33,6 +36,18 @@ def test_freed_memory_between_results_is_returned_to_the_system(tmp_path: Path) 
     """In a process of its own, as one that has free memory does not grow."""
     done = forked.python(HOLES, tmp_path)
     assert (done.stdout, done.stderr) == ("True True 100\n", "")
+
+
+def test_memory_is_not_returned_while_the_process_grows_by_its_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next block would only fault the pages in again."""
+    trims = []
+    monkeypatch.setattr(worker, "free_heap", lambda: trims.append(gigabytes))
+    heap = worker.Heap()
+    for gigabytes, allocated in [(1, 1), (2, 2), (3, 3), (4, 3)]:
+        for name, size in {"peak": gigabytes, "resident": gigabytes, "allocated": allocated}.items():
+            monkeypatch.setattr(worker, f"{name}_bytes", partial(int, size << 30))
+        heap.trim()
+    assert trims == [4]
 
 
 ROWS = """
