@@ -36,6 +36,8 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
+from fedgen.machine.device import HOST
+from fedgen.machine.memory import MIN_BLOCK_BYTES
 from fedgen.parameters import Tensors
 from fedgen.privacy.release import private_parts
 from fedgen.rows import columns_of
@@ -255,9 +257,24 @@ def admit_block(components: Components, inputs: ExchangeInputs, sent: SentUpdate
     if isinstance(reduction, Sum):
         honest_sum = reduction.add_honest(rows, report.clients, report.weights, is_byzantine)
         return TrainedBlock(report, total=reduction.add(rows, report.weights), honest=honest_sum)
+    if not inputs.stripe_width:  # the updates stay in this process
+        client_state = {name: _share_memory(value, rows.data) for name, value in report.client_state.items()}
+        report = replace(report, client_state=client_state)
     stripe_width = inputs.stripe_width or max(1, rows.size)
     stripes = columns_of(rows.size, stripe_width)
     return TrainedBlock(report, chunks=tuple(RemoteRef(rows.data[:, stripe]) for stripe in stripes))
+
+
+def _share_memory(state: Tensor, updates: Tensor) -> Tensor:
+    """Return a view of updates[n, d] if state[n, p] repeats their first columns, as worker momentum does.
+
+    Both are only read until the round is committed, so that saves a model per client.
+    """
+    is_large = state.nbytes >= MIN_BLOCK_BYTES and state.ndim == 2 and state.device == updates.device == HOST
+    if not (is_large and state.dtype == updates.dtype == torch.float32):
+        return state
+    view = updates[:, : state.shape[1]]
+    return view if torch.equal(view.view(torch.int32), state.view(torch.int32)) else state
 
 
 def _build_report(sent: SentUpdates, admission: Admission) -> BlockReport:
