@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
+from traceback import clear_frames
 from typing import Any
 
 import torch
@@ -152,6 +153,12 @@ def gpu_bytes() -> int:
     return int(cuda.mem_get_info(GPU.index)[0] + cuda.memory_reserved())
 
 
+def spare_gpu_bytes() -> int:
+    """Return the GPU memory that this process may take, and has never needed so far."""
+    allowed = int(cuda.get_per_process_memory_fraction(GPU.index) * cuda.mem_get_info(GPU.index)[1])
+    return min(gpu_bytes(), allowed) - int(cuda.max_memory_reserved())
+
+
 def gpu_marker() -> Callable[[], bool]:
     """Return a test of whether the GPU has finished the work queued so far; always true without a GPU."""
     if not cuda.is_initialized():
@@ -289,6 +296,13 @@ class OutOfMemory(FedgenError):
 
     def __str__(self) -> str:
         return f"{self.shortage}; lower training.batch_size, choose a smaller model, or set training.device = 'cpu'"
+
+    def release_tensors(self) -> None:
+        """Free the tensors of the failed attempt, which the frames of the traceback hold in a reference cycle."""
+        cause: BaseException | None = self
+        while cause is not None:
+            clear_frames(cause.__traceback__)
+            cause = cause.__cause__ or cause.__context__
 
 
 class ModelTooLarge(OutOfMemory):

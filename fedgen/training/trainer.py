@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from traceback import clear_frames
 from typing import cast
 
 import torch
@@ -122,10 +121,7 @@ class Trainer:
         """Use less GPU memory from now on, and return a note. Re-raise the error if nothing is left to give up."""
         note = self.stack.halve(error)
         self.release_graphs()
-        cause: BaseException | None = error
-        while cause is not None:  # its frames hold the tensors of the failed attempt, in a reference cycle
-            clear_frames(cause.__traceback__)
-            cause = cause.__cause__ or cause.__context__
+        error.release_tensors()
         return note
 
     def optimizer_of(self, round: int) -> Optimizer:

@@ -226,15 +226,23 @@ class Usage:
 
 
 class SerialPool:
-    """Runs tasks in this process; a task that kills the process ends the run."""
+    """Runs tasks in this process; a task that kills the process ends the run.
+
+    If the GPU runs out of memory, `free_gpu` is tried first. It returns whether it has freed any.
+    """
 
     nodes: Sequence[str] = ()
     remote = False
 
     def __init__(
-        self, federation: Federation, interrupt: Interrupt, on_event: OnEvent = lambda event, reason, **details: None
+        self,
+        federation: Federation,
+        interrupt: Interrupt,
+        on_event: OnEvent = lambda event, reason, **details: None,
+        free_gpu: Callable[[], bool] = lambda: False,
     ) -> None:
         self._federation, self._interrupt, self._on_event = federation, interrupt, on_event
+        self._free_gpu = free_gpu
 
     def map(
         self,
@@ -254,6 +262,9 @@ class SerialPool:
             try:
                 return compute_task(task, self._federation, shared, item)
             except OutOfMemory as error:
+                error.release_tensors()
+                if self._free_gpu():
+                    continue
                 reason = self._federation.learner.trainer.make_room(error)
             self._on_event("memory", reason)
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedgen.clients.evaluate import EvaluationTarget, call_state_evaluator
 from fedgen.contracts.method import CLIENT
+from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import TaskItems
 from fedgen.server.rounds.honest_clients import honest_participants
@@ -72,5 +73,6 @@ def _evaluation_target(
     needed_names = session.federation.evaluator_client_state
     if not needed_names:
         return EvaluationTarget(set_number, client_state={})
-    client_state = client_state_after_commit(session, clients, pending_states, needed_names)
+    stored = client_state_after_commit(session, clients, pending_states, needed_names)
+    client_state = {name: on_host(rows) for name, rows in stored.items()}  # wherever it is kept
     return EvaluationTarget(set_number, client_state=client_state | {CLIENT: clients})  # says whose each row is

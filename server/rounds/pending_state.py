@@ -16,7 +16,7 @@ from torch import Tensor
 
 from fedgen.clients.cohort import BlockReport
 from fedgen.clients.sharded import Sharded, as_sharded, select_rows, write_rows
-from fedgen.machine.device import on_host
+from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
@@ -71,7 +71,10 @@ def commit_clients(run_state: RunState, reports: list[BlockReport], admitted: Te
 def client_state_after_commit(
     session: Session, clients: Tensor, pending_states: Sequence[PendingState], names: Collection[str] | None = None
 ) -> Tensors:
-    """Return the state {name: [k, ...]} that clients[k] will have after the commit; zeros if they have none."""
+    """Return the state {name: [k, ...]} that clients[k] will have after the commit; zeros if they have none.
+
+    Each tensor is where the store keeps it: on the nodes, on the GPU or on the host.
+    """
     stored = session.run_state.clients.handles(clients, names)  # rows on the nodes are not fetched
     state = {name: _copy_rows(value) for name, value in stored.items()}
     for pending in pending_states:
@@ -83,7 +86,8 @@ def client_state_after_commit(
                 state[name] = _zero_rows(len(clients), like=value)
             elif isinstance(value, Sharded):  # only a sharded tensor can take these rows without fetching them
                 state[name] = as_sharded(state[name])
-            write_rows(state[name], target_rows, on_host(select_rows(value, source_rows)))
+            rows = select_rows(value, source_rows)
+            write_rows(state[name], target_rows, on_host(rows) if state[name].device == HOST else rows)
     return state
 
 

@@ -31,7 +31,7 @@ from fedgen.server.run.scoring import Scorer, is_scored, read_initial_metrics
 from fedgen.server.run.unchanged_tensors import describe_unchanged
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.client_store import Unreadable
+from fedgen.server.store.client_store import ClientStore, Unreadable
 from fedgen.server.store.guarantee import with_epsilon
 from fedgen.server.store.journal import Journal, read_rounds
 from fedgen.server.store.stored_run import StoredRun
@@ -79,7 +79,8 @@ def finish_without_gpu(
     """Complete the folder after `finish` could not read the state from a lost GPU: without a model or a hash."""
     journal.flush()
     message = _with_remedy(recovery, "failed", f"{reason}; the rounds since the last checkpoint were lost with the GPU")
-    result = replace(_result(recovery, replace(run_state, state={}), "failed", message), sha256="")
+    readable = replace(run_state, state={}, clients=ClientStore())
+    result = replace(_result(recovery, readable, "failed", message), sha256="")
     write_json(recovery.folder / file_names.RESULT, result.to_json())
     if recovery.federation.experiment.tracking.report:
         result = replace(result, report=try_report(recovery.folder, observers))

@@ -14,7 +14,7 @@ from fedgen.machine.device import OutOfMemory, gpus
 from fedgen.machine.ray_task import inherited_address
 from fedgen.models.saved import SavedModel
 from fedgen.server.memory_plan.cluster_plan import needs_from, nodes_of_cluster
-from fedgen.server.memory_plan.round_memory import Parts, Use, WorkerMemory, assumed_broadcast
+from fedgen.server.memory_plan.round_memory import Parts, Use, WorkerMemory, assumed_broadcast, kept_rows
 from fedgen.server.pools.limits import exhausted_memory, limit_reached
 from fedgen.server.pools.pool import Node, default_workers
 from fedgen.server.rounds.loop import Loop
@@ -58,6 +58,9 @@ def plan_lines(federation: Federation, deployment: Deployment) -> list[str]:
         whose = f"the busiest of {format_count(workers, 'worker')}" if on_ray else "the run"
         lines += _table(f"Memory plan for the GPU of {whose} ({remark})", _by_name(memory.device()), "peak")
         lines.append(f"  plus up to {human_bytes(WORKSPACE_BYTES)} for the workspaces of cuBLAS")
+        state_bytes = int(kept_rows(federation) * 4 * federation.learner.model.layout.size * len(federation.counts))
+        if state_bytes and not on_ray:
+            lines.append(f"  plus {human_bytes(state_bytes)} for the state of all clients, if twice that is left")
     if on_ray:
         fullest = max(nodes, key=lambda node: node.workers)
         needs = needs_from(memory, nodes)

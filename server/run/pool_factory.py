@@ -33,6 +33,7 @@ class PoolFactory:
         has_all_workers: Whether these nodes have started all workers that the run asks for.
         free_bytes: The memory that the workers have for client state, or None if the coordinator keeps that state.
         note_lost_files: Warns of the new files that the user's code has written where a node will lose them.
+        free_gpu: Moves client state from this process's GPU to the host, and returns whether there was any.
     """
 
     federation: Federation
@@ -47,6 +48,7 @@ class PoolFactory:
     has_all_workers: bool = True
     free_bytes: int | None = None
     note_lost_files: Callable[[], None] = lambda: None
+    free_gpu: Callable[[], bool] = lambda: False
 
     def start(self, backend: Backend, log_event: LogEvent) -> Pool:
         """Connect to the sites of a cross-silo run, or else start the pool of this backend."""
@@ -59,7 +61,7 @@ class PoolFactory:
             self._add_readers(backend)
         if backend.name == "processes":
             return self._start_processes(backend, log_event)
-        return SerialPool(self.federation, self.interrupt, log_event)
+        return SerialPool(self.federation, self.interrupt, log_event, self.free_gpu)
 
     def _start_processes(self, backend: Backend, log_event: LogEvent) -> Pool:
         from fedgen.server.pools.process_pool import ProcessPool

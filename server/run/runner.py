@@ -32,6 +32,7 @@ from fedgen.files.atomic import Unwritable
 from fedgen.machine.device import GpuLost, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.process import deterministic_if_possible
+from fedgen.server.memory_plan.client_placement import ClientPlacement
 from fedgen.server.memory_plan.cluster_plan import check_needs
 from fedgen.server.pools.limits import limit_reached
 from fedgen.server.pools.pool import Interrupt, Pool, StopRequested, TaskFailed, WorkLost
@@ -135,6 +136,7 @@ class Runner:
             usage=self._usage,
             call_at_end=self._exit_stack.callback,
         )
+        self._client_placement = ClientPlacement(federation)
         self._scoring_pool: Pool | None = None
         self._ray_worker_count = 0
         self._time_in_rounds_s = 0.0
@@ -280,6 +282,7 @@ class Runner:
             self._log_final_notes(run_state, journal)  # they follow the last checkpoint, so the resume has cut them off
             self._deliver_model_again(run_state, journal, backend)
             return
+        self._pool_factory.free_gpu = partial(self._client_placement.leave_gpu, run_state)
         with self._usage.outside_rounds("starting workers"):
             pool = self.loop.wrap_pool(Counted(self._start_pool(journal, backend), self.observers.backlog))
         if backend.name == "ray":
@@ -439,7 +442,7 @@ class Runner:
         self._log_notes(session.journal, take_gpu_notes())
         record = self._add_worker_times(record)
         with self.interrupt.postpone():
-            session.run_state.clients.settle(self._pool_factory.free_bytes)  # moves large client state to files
+            self._client_placement.after_round(session, self._pool_factory.free_bytes)
             self._log_report_items(session, record)
             self._update_early_stopping(session, record)
             self._log_round(session, record)

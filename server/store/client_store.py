@@ -1,10 +1,9 @@
-"""The state that clients keep between rounds: on the workers, in the coordinator's memory, or in files."""
+"""The state that clients keep between rounds: on the workers, in the coordinator's memory, on its GPU, or in files."""
 
 from __future__ import annotations
 
 import zlib
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -19,67 +18,8 @@ from fedgen.errors import FedgenError
 from fedgen.files.atomic import sync, writing
 from fedgen.machine.device import on_host, place_rows
 from fedgen.parameters import Array, Tensors
+from fedgen.server.store.client_pages import GpuTable, Pages
 from fedgen.server.store.tensor_file import Pieces
-
-
-@dataclass
-class Pages:
-    """Client state in memory. Clients first committed together share a page, so a block is taken without a copy.
-
-    `place` maps a client to (page, row). `lent` pages have been returned by `take`, and must not change any more.
-    """
-
-    pages: list[Tensor] = field(default_factory=list)
-    lent: set[int] = field(default_factory=set)
-    place: dict[int, tuple[int, int]] = field(default_factory=dict)
-
-    def take(self, clients: list[int]) -> Tensor:
-        by_page = self._by_page(clients)
-        if len(by_page) == 1:
-            ((page, (positions, rows)),) = by_page.items()
-            if len(positions) == len(clients):
-                if not self._is_page(page, rows):
-                    return self.pages[page].index_select(0, torch.tensor(rows))
-                self.lent.add(page)
-                return self.pages[page]
-        taken = self.pages[0].new_zeros(len(clients), *self.pages[0].shape[1:])
-        for page, (positions, rows) in by_page.items():
-            taken[positions] = self.pages[page][rows]
-        return taken
-
-    def commit(self, clients: list[int], values: Tensor) -> None:
-        for page, (positions, rows) in self._by_page(clients).items():
-            part = values if len(positions) == len(clients) else values[positions]
-            if self._is_page(page, rows) and _owns_memory(part):
-                self.pages[page] = part
-            else:
-                if page in self.lent:
-                    self.pages[page] = self.pages[page].clone()
-                place_rows(self.pages[page], torch.tensor(rows), part)
-            self.lent.discard(page)
-        new = [position for position, client in enumerate(clients) if client not in self.place]
-        if new or not self.pages:
-            self.place |= {clients[position]: (len(self.pages), row) for row, position in enumerate(new)}
-            self.pages.append(values[new])
-
-    def _is_page(self, page: int, rows: list[int]) -> bool:
-        return rows == list(range(len(self.pages[page])))
-
-    def _by_page(self, clients: list[int]) -> dict[int, tuple[list[int], list[int]]]:
-        """page -> (positions in `clients`, rows of the page), of clients with state."""
-        by_page: dict[int, tuple[list[int], list[int]]] = defaultdict(lambda: ([], []))
-        for position, client in enumerate(clients):
-            if client in self.place:
-                page, row = self.place[client]
-                by_page[page][0].append(position)
-                by_page[page][1].append(row)
-        return by_page
-
-
-def _owns_memory(values: Tensor) -> bool:
-    """Whether the tensor owns its memory: not a view, and not in memory shared with a worker."""
-    memory = values.untyped_storage()
-    return values.is_contiguous() and memory.resizable() and memory.nbytes() == values.nbytes
 
 
 @dataclass
@@ -224,28 +164,29 @@ def _bytes_of(rows: Tensor) -> Array:
 
 
 IN_MEMORY_BYTES = 2**28
-"""Client state up to this size stays in memory; once it is larger, all of it is kept in files."""
+"""Client state up to this size stays in memory; once it is larger, checkpoints keep all of it in files."""
 
 
 class ClientStore:
     """Client state {name: {client: tensor}}, changed only by `commit`, after the last admission of a round.
 
     A client's newest row is looked up on the nodes, then in memory, then in the files of the folder `home`, if any.
+    Memory is that of the host, or after `move_to_gpu` that of the GPU.
     """
 
     def __init__(self, home: Path | None = None) -> None:
         self._home = home
         self._files: dict[str, RowFile] = {}
-        self._pages: dict[str, Pages] = {}
+        self._pages: dict[str, Pages | GpuTable] = {}
         self._held: dict[str, StoredRows] = {}
         self._empty: Tensors = {}  # [0, ...]: the shape and dtype of each name's rows
 
     def take(self, clients: Tensor, names: Collection[str] | None = None) -> Tensors:
-        """Return {name: [n, ...]} of these clients, with zeros for those without state. Raises Unreadable."""
-        return fetch_remote(self.handles(clients, names))
+        """Return {name: [n, ...]} of these clients on the host, with zeros for new clients. Raises Unreadable."""
+        return {name: on_host(fetch_remote(rows)) for name, rows in self.handles(clients, names).items()}
 
     def handles(self, clients: Tensor, names: Collection[str] | None = None) -> Tensors:
-        """Return the state like `take`, but leave rows that are on the nodes there."""
+        """Return the state like `take`, but leave rows that are on the nodes or on the GPU there."""
         return {name: self._handle(name, clients.tolist()) for name in self._empty if names is None or name in names}
 
     def nodes(self, clients: Tensor) -> list[str]:
@@ -270,7 +211,7 @@ class ClientStore:
             return self._take(name, clients)
         table = remote.table(clients)
         stored = [self._files[name].clients] if name in self._files else []
-        stored += [self._pages[name].place.keys()] if name in self._pages else []
+        stored += [self._pages[name].clients] if name in self._pages else []
         older = {client for client in clients if client not in remote.rows and any(client in part for part in stored)}
         here = [position for position, client in enumerate(clients) if client in older]
         if here:
@@ -282,15 +223,19 @@ class ClientStore:
         if name not in self._files:
             empty = self._empty[name]
             return empty.new_zeros(len(clients), *empty.shape[1:]) if pages is None else pages.take(clients)
-        rows = self._files[name].take(clients)
-        if pages is not None:
-            newer = [position for position, client in enumerate(clients) if client in pages.place]
-            rows[newer] = pages.take([clients[position] for position in newer])
+        if pages is None:
+            return self._files[name].take(clients)
+        rows = pages.take(clients)
+        if older := [position for position, client in enumerate(clients) if client not in pages.clients]:
+            place_rows(rows, torch.tensor(older), self._files[name].take([clients[position] for position in older]))
         return rows
+
+    def _fetch(self, name: str, clients: list[int]) -> Tensor:
+        return on_host(fetch_remote(self._handle(name, clients)))
 
     def commit(self, clients: Tensor, state: Tensors) -> None:
         """Set the state {name: [n, ...]} of admitted clients; the store may keep host tensors without a copy."""
-        used_memory = {page.data_ptr() for pages in self._pages.values() for page in pages.pages}
+        used_memory = {page.data_ptr() for page in self._host_pages()}
         for name, table in state.items():
             empty = self._empty.setdefault(name, torch.empty(0, *table.shape[1:], dtype=table.dtype))
             if isinstance(table, Sharded):
@@ -298,18 +243,58 @@ class ClientStore:
                 continue
             if name in self._held:
                 self._held[name].drop(clients.tolist())
+            pages = self._pages.setdefault(name, Pages())
+            if isinstance(pages, GpuTable):
+                pages.commit(clients.tolist(), table)
+                continue
             values = on_host(table)
             alone = values.data_ptr() not in used_memory
             used_memory.add(values.data_ptr())
-            self._pages.setdefault(name, Pages()).commit(clients.tolist(), values if alone else values.clone())
+            pages.commit(clients.tolist(), values if alone else values.clone())
 
-    def settle(self, room_bytes: int | None = None) -> None:
-        """Move the state to files if it is too large for memory, or if there are files already.
+    def _host_pages(self) -> list[Tensor]:
+        return [page for pages in self._pages.values() if isinstance(pages, Pages) for page in pages.pages]
 
-        State on the nodes is not written up to `room_bytes` (None: it is in local memory). Unwritable loses no state.
+    @property
+    def gpu_row_bytes(self) -> int:
+        """The part of `row_bytes` that `move_to_gpu` moves."""
+        return sum(map(_size, self._model_like().values()))
+
+    def _model_like(self) -> Tensors:
+        """The state that is worth keeping on a GPU. The rest is mostly counters and flags."""
+        return {name: empty for name, empty in self._empty.items() if empty.dtype == torch.float32}
+
+    def move_to_gpu(self, device: torch.device, client_count: int) -> None:
+        """Keep the float32 state on the GPU, in tables for the clients 0 .. client_count - 1. None may be on nodes."""
+        for name, empty in self._model_like().items():
+            if not isinstance(self._pages.get(name), GpuTable):
+                self._move(name, GpuTable(empty.new_zeros(client_count, *empty.shape[1:], device=device)))
+
+    def move_to_host(self) -> bool:
+        """Undo `move_to_gpu`, and return whether that has freed any memory."""
+        names = [name for name, pages in self._pages.items() if isinstance(pages, GpuTable)]
+        for name in names:
+            self._move(name, Pages())
+        return bool(names)
+
+    def _move(self, name: str, target: Pages | GpuTable) -> None:
+        if (source := self._pages.get(name)) is not None:
+            target.commit([], self._empty[name])  # gives pages their shape
+            for clients in in_pieces(sorted(source.clients), self._empty[name]):
+                target.commit(clients, source.take(clients))
+            target.unwritten = source.unwritten
+        self._pages[name] = target
+
+    def settle(self, room_bytes: int | None = None, host_room_bytes: Callable[[], int] = lambda: 0) -> None:
+        """Move state beyond IN_MEMORY_BYTES, or of a store that has files already, to files unless it has room.
+
+        `room_bytes` is the room on the nodes (None: they are this machine), and `host_room_bytes()` that in this
+        process's memory. Unwritable loses no state.
         """
-        in_memory = sum(page.nbytes for pages in self._pages.values() for page in pages.pages)
+        in_memory = sum(page.nbytes for page in self._host_pages())
         on_nodes = sum(len(held.rows) * _size(held.empty) for held in self._held.values())
+        if not self._held and ((in_memory <= IN_MEMORY_BYTES and not self._files) or in_memory <= host_room_bytes()):
+            return
         if room_bytes is not None and on_nodes <= room_bytes:
             if in_memory > IN_MEMORY_BYTES or self._files:
                 self._write(from_nodes=False)
@@ -318,8 +303,8 @@ class ClientStore:
             if self._files:
                 self._held.clear()
 
-    def _write(self, from_nodes: bool) -> None:
-        """Move the rows in memory to files; from_nodes: also copy those on the nodes that the files lack."""
+    def _write(self, from_nodes: bool, frees_host: bool = True) -> None:
+        """Write the rows in memory that the files lack; from_nodes: also those on the nodes."""
         if self._home is None or not (self._pages or (from_nodes and self._held)):
             return
         with writing(self._home):
@@ -328,12 +313,12 @@ class ClientStore:
             if name not in self._files:
                 self._files[name] = RowFile.new(self._path(name), empty)
             if (pages := self._pages.get(name)) is not None:
-                newest = [
-                    client for client in pages.place if client not in self._held.get(name, StoredRows(empty)).rows
-                ]
-                for clients in in_pieces(newest, empty):
-                    self._files[name].write(clients, pages.take(clients))
-                del self._pages[name]
+                newest = pages.unwritten - self._held.get(name, StoredRows(empty)).rows.keys()
+                for clients in in_pieces(sorted(newest), empty):
+                    self._files[name].write(clients, on_host(pages.take(clients)))
+                pages.unwritten.clear()
+                if frees_host and isinstance(pages, Pages):
+                    del self._pages[name]
             if from_nodes and (rows := self._held.get(name)) is not None:
                 for clients in in_pieces(sorted(rows.unwritten), empty):
                     self._files[name].write(clients, rows.table(clients).fetch())
@@ -348,9 +333,13 @@ class ClientStore:
         return bool(self._files)
 
     @property
+    def _needs_files(self) -> bool:
+        return bool(self._files) or self.size_bytes > IN_MEMORY_BYTES
+
+    @property
     def has_pages(self) -> bool:
         """Whether any state is in memory, of which a checkpoint packs a copy."""
-        return bool(self._pages)
+        return bool(self._pages) and not self._needs_files
 
     def _path(self, name: str) -> Path:
         assert self._home is not None
@@ -374,23 +363,23 @@ class ClientStore:
         """Yield all state as (name, clients[k], rows[k, ...]) of about PIECE_BYTES. Raises Unreadable."""
         for name, empty in self._empty.items():
             for clients in in_pieces(self._clients(name), empty):
-                yield name, torch.tensor(clients), fetch_remote(self._handle(name, clients))
+                yield name, torch.tensor(clients), self._fetch(name, clients)
 
     def _clients(self, name: str) -> list[int]:
         kept = [self._files[name].clients] if name in self._files else []
-        kept += [self._pages[name].place.keys()] if name in self._pages else []
+        kept += [self._pages[name].clients] if name in self._pages else []
         kept += [self._held[name].rows.keys()] if name in self._held else []
         return sorted(set().union(*kept))
 
     def _in_pieces(self, name: str, clients: list[int]) -> Iterator[Tensor]:
-        return (fetch_remote(self._handle(name, piece)) for piece in in_pieces(clients, self._empty[name]))
+        return (self._fetch(name, piece) for piece in in_pieces(clients, self._empty[name]))
 
     def tensors(self) -> dict[str, Tensor | Pieces]:
         """Return "<name>" [k, ...] and sorted "<name>#clients" [k] for a checkpoint, or the PARTS of state in files."""
-        if self._files or self.size_bytes > IN_MEMORY_BYTES:
-            self._write(from_nodes=True)
+        if self._needs_files:
+            self._write(from_nodes=True, frees_host=self.is_remote)
         if not self._files:
-            local = {name: self._take(name, self._clients(name)) for name in self._empty if name not in self._held}
+            local = {name: self._fetch(name, self._clients(name)) for name in self._empty if name not in self._held}
             return self.pieces() | local
         return {f"{name}{part}": value for name, file in self._files.items() for part, value in file.tensors().items()}
 

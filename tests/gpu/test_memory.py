@@ -7,6 +7,7 @@ import torch
 from messages import missing
 from on_gpus import completed, events, python
 from torch import nn
+from tracer import planned_gpu_bytes
 
 import fedgen
 from fedgen.machine.memory import without_garbage_collection
@@ -82,12 +83,12 @@ def test_the_plan_is_within_a_quarter_of_the_allocated_peak(name, large, run_in,
     experiment = large(**PLANNED[name])
     (tmp_path / "e.toml").write_text(dump(experiment))
     assert main(["run", str(tmp_path / "e.toml"), "--check"]) == 0
-    planned_mb = re.search(r"plan for the GPU.*?peak +([\d.]+) MB", capsys.readouterr().out, re.DOTALL)[1]
+    planned = planned_gpu_bytes(capsys.readouterr().out)
     before = request.getfixturevalue("empty_gpu")
     run_in(experiment)
     allocated = torch.cuda.max_memory_allocated() - before
-    print(f"planned {planned_mb} MB, allocated {allocated / 1e6:.0f} MB")  # for docs/benchmarks/gpu.md, with -rP
-    assert 0.75 * allocated - WORKSPACE_BYTES <= 1e6 * float(planned_mb) <= 1.25 * allocated
+    print(f"planned {planned / 1e6:.0f} MB, allocated {allocated / 1e6:.0f} MB")  # for docs/benchmarks/gpu.md, with -rP
+    assert 0.75 * allocated - WORKSPACE_BYTES <= planned <= 1.25 * allocated
 
 
 def test_a_finished_run_frees_its_cuda_graphs_without_a_garbage_collection(large, run_in, empty_gpu):

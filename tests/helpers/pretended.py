@@ -251,6 +251,9 @@ class Cuda:
     def mem_get_info(self, index: int) -> tuple[int, int]:
         return self.capacity - self.allocated, self.capacity
 
+    def get_per_process_memory_fraction(self, index: int) -> float:
+        return 1.0
+
     def reset_peak_memory_stats(self) -> None:
         self.peak = self.allocated
 

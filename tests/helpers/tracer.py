@@ -9,6 +9,7 @@ with Tracer() as tracer:
 
 from __future__ import annotations
 
+import re
 import sys
 import weakref
 from collections import Counter, defaultdict
@@ -124,6 +125,13 @@ class Tracer(PretendedGpu):
         self.cuda.peak = max(self.cuda.peak, self.cuda.allocated)
         for counts in self._open:
             counts.peaks[role] = max(counts.peaks[role], self.allocated[role])
+
+
+def planned_gpu_bytes(output: str) -> float:
+    """The peak that `--check` prints for a GPU with room for the client state."""
+    peak = re.search(r"plan for the GPU.*?peak +([\d.]+) MB", output, re.DOTALL)
+    assert peak is not None, output
+    return 1e6 * sum(map(float, [peak[1], *re.findall(r"([\d.]+) MB for the state of all clients", output)]))
 
 
 def _line_of_fedgen() -> str:

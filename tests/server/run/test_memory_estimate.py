@@ -1,6 +1,5 @@
 """The memory plan against the peak of the mock GPU, the host's refusal, and the advice when memory runs out."""
 
-import re
 from unittest.mock import patch
 
 import pytest
@@ -9,7 +8,7 @@ from data_path_cases import GOSSIP, experiment, method, rule
 from forked_group import forking
 from simulated_cluster import OneGpuCluster, simulate
 from torch.utils._python_dispatch import _get_current_dispatch_mode
-from tracer import Tracer
+from tracer import Tracer, planned_gpu_bytes
 
 from fedgen import Observer, RunFailed, SettingError, run
 from fedgen.federation import Federation
@@ -61,8 +60,8 @@ def test_check_is_within_a_quarter_of_the_measured_peak(case, runtime, tmp_path,
     (tmp_path / "e.toml").write_text(dump(chosen))
     with Tracer():
         assert main(["run", str(tmp_path / "e.toml"), "--check"]) == 0
-    planned_mb = re.search(r"plan for the GPU.*?peak +([\d.]+) MB", capsys.readouterr().out, re.DOTALL)[1]
-    assert 1e6 * float(planned_mb) == pytest.approx(measured_peak(chosen, tmp_path / "run", monkeypatch), rel=0.25)
+    planned = planned_gpu_bytes(capsys.readouterr().out)
+    assert planned == pytest.approx(measured_peak(chosen, tmp_path / "run", monkeypatch), rel=0.25)
 
 
 @pytest.mark.extra

@@ -13,14 +13,16 @@ import torch
 from killed import Acting, killed_run
 from safetensors.torch import load_file
 
-from fedgen import Experiment, Result, resume, run
+from fedgen import Experiment, Observer, Result, resume, run
 from fedgen.errors import FedgenError
+from fedgen.server.memory_plan import client_placement
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint, client_store
 from fedgen.server.store.checkpoint import CheckpointInfo, RunState
 
 ROUNDS = 7
-IN_FILES = "from fedgen.server.store import client_store; client_store.IN_MEMORY_BYTES = 0; "
+LARGE = "from fedgen.server.store import client_store; client_store.IN_MEMORY_BYTES = 0; "
+NO_ROOM = "from fedgen.server.memory_plan import client_placement; client_placement.free_bytes = lambda: 0; "
 MODES: dict[str, dict[str, Any]] = {
     "star": {"federation": {"cohort": 4}, "training": {"steps": 1, "method": "scaffold"}},
     "gossip": {
@@ -49,8 +51,13 @@ def hashes(result: Result) -> tuple[str, str | None]:
 
 
 @pytest.fixture
-def in_files(monkeypatch: pytest.MonkeyPatch) -> None:
+def large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_store, "IN_MEMORY_BYTES", 0)
+
+
+@pytest.fixture
+def in_files(large: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_placement, "free_bytes", lambda: 0)
 
 
 @pytest.fixture(scope="module", params=MODES)
@@ -70,6 +77,22 @@ def test_client_state_in_files_gives_the_same_hashes_as_in_memory(
     assert list(result.folder.rglob("*.clients"))
 
 
+def test_state_is_written_as_soon_as_the_memory_gets_short(
+    whole: tuple[str, Result], large: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mode, expected = whole
+    has_files = []
+
+    class Shortening(Observer):
+        def round(self, record: Any) -> None:
+            has_files.append(any((tmp_path / "run").rglob("*.clients")))
+            monkeypatch.setattr(client_placement, "free_bytes", lambda: 0 if record.round == 1 else 1 << 30)
+
+    seldom_saved = Experiment(**tables(mode)).replace(runtime={"checkpoint_every": 5})
+    assert hashes(run(seldom_saved, tmp_path / "run", observers=[Shortening()])) == hashes(expected)
+    assert has_files[:3] == [False, False, True]
+
+
 def test_a_run_moves_to_files_and_its_folder_to_another_place(
     whole: tuple[str, Result], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,11 +106,41 @@ def test_a_run_moves_to_files_and_its_folder_to_another_place(
     assert hashes(resume(tmp_path / "copy", rounds=ROUNDS)) == hashes(expected)
 
 
+@pytest.mark.extra
+@pytest.mark.parametrize(("room", "written_rounds"), [(1 << 30, {1, 3, 5, 6}), (0, set(range(ROUNDS)))])
+def test_state_with_room_is_written_only_by_checkpoints_and_every_moment_can_be_resumed(
+    room: int, written_rounds: set[int], large: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A copy of the folder is what a kill would leave: after each round, and after each write to a file of state."""
+    monkeypatch.setattr(client_placement, "free_bytes", lambda: room)
+    write, finished, written, copies = client_store.RowFile.write, [], set(), []
+
+    def copy_folder() -> None:
+        copies.append(shutil.copytree(tmp_path / "run", tmp_path / f"copy {len(copies)}"))
+
+    def write_and_copy(*arguments: Any) -> None:
+        write(*arguments)
+        written.add(len(finished))
+        copy_folder()
+
+    class Copying(Observer):
+        def round(self, record: Any) -> None:
+            finished.append(record)
+            copy_folder()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(client_store.RowFile, "write", write_and_copy)
+        result = run(Experiment(**tables("star")), tmp_path / "run", observers=[Copying()])
+    assert written == written_rounds
+    assert {hashes(resume(copy)) for copy in copies} == {hashes(result)}
+
+
 @pytest.mark.parametrize("mode", ["star", "gossip"])
+@pytest.mark.parametrize("before", [LARGE, LARGE + NO_ROOM], ids=["room", "no room"])
 @pytest.mark.slow
 @pytest.mark.short(mode="star")
-def test_a_killed_run_resumes_to_the_same_hash(mode: str, in_files: None, tmp_path: Path) -> None:
-    rounds = killed_run(tables(mode), tmp_path / "killed", after=9, more=3, before=IN_FILES)
+def test_a_killed_run_resumes_to_the_same_hash(mode: str, before: str, large: None, tmp_path: Path) -> None:
+    rounds = killed_run(tables(mode), tmp_path / "killed", after=9, more=3, before=before)
     resumed = resume(tmp_path / "killed")
     assert hashes(resumed) == hashes(run(Experiment(**tables(mode, rounds)), tmp_path / "whole"))
 

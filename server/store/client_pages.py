@@ -1,0 +1,107 @@
+"""One tensor of the client state in this process: in pages on the host, or in one table on the GPU."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from fedgen.machine.device import on_host, place_rows, to_without_waiting
+
+
+@dataclass
+class Pages:
+    """Client state in memory. Clients first committed together share a page, so a block is taken without a copy.
+
+    `place` maps a client to (page, row). `lent` pages have been returned by `take`, and must not change any more.
+    `unwritten` rows are in no file.
+    """
+
+    pages: list[Tensor] = field(default_factory=list)
+    lent: set[int] = field(default_factory=set)
+    place: dict[int, tuple[int, int]] = field(default_factory=dict)
+    unwritten: set[int] = field(default_factory=set)
+
+    @property
+    def clients(self) -> Collection[int]:
+        return self.place.keys()
+
+    def take(self, clients: list[int]) -> Tensor:
+        by_page = self._by_page(clients)
+        if len(by_page) == 1:
+            ((page, (positions, rows)),) = by_page.items()
+            if len(positions) == len(clients):
+                if not self._is_page(page, rows):
+                    return self.pages[page].index_select(0, torch.tensor(rows))
+                self.lent.add(page)
+                return self.pages[page]
+        taken = self.pages[0].new_zeros(len(clients), *self.pages[0].shape[1:])
+        for page, (positions, rows) in by_page.items():
+            taken[positions] = self.pages[page][rows]
+        return taken
+
+    def commit(self, clients: list[int], values: Tensor) -> None:
+        values = on_host(values)
+        for page, (positions, rows) in self._by_page(clients).items():
+            part = values if len(positions) == len(clients) else values[positions]
+            if self._is_page(page, rows) and (_owns_memory(part) or page in self.lent):
+                self.pages[page] = _as_page(part)
+            else:
+                if page in self.lent:
+                    self.pages[page] = self.pages[page].clone()
+                place_rows(self.pages[page], torch.tensor(rows), part)
+            self.lent.discard(page)
+        new = [position for position, client in enumerate(clients) if client not in self.place]
+        if new or not self.pages:
+            self.place |= {clients[position]: (len(self.pages), row) for row, position in enumerate(new)}
+            self.pages.append(_as_page(values) if len(new) == len(clients) else values[new])
+        self.unwritten.update(clients)
+
+    def _is_page(self, page: int, rows: list[int]) -> bool:
+        return rows == list(range(len(self.pages[page])))
+
+    def _by_page(self, clients: list[int]) -> dict[int, tuple[list[int], list[int]]]:
+        """page -> (positions in `clients`, rows of the page), of clients with state."""
+        by_page: dict[int, tuple[list[int], list[int]]] = defaultdict(lambda: ([], []))
+        for position, client in enumerate(clients):
+            if client in self.place:
+                page, row = self.place[client]
+                by_page[page][0].append(position)
+                by_page[page][1].append(row)
+        return by_page
+
+
+def _as_page(values: Tensor) -> Tensor:
+    return values if _owns_memory(values) else values.clone(memory_format=torch.contiguous_format)
+
+
+def _owns_memory(values: Tensor) -> bool:
+    """Whether the tensor owns its memory: not a view, and not in memory shared with a worker."""
+    memory = values.untyped_storage()
+    return values.is_contiguous() and memory.resizable() and memory.nbytes() == values.nbytes
+
+
+@dataclass
+class GpuTable:
+    """Client state on the GPU: table[N, ...] has zeros except for `clients`. `unwritten` rows are in no file.
+
+    Rows are copied in and out, which takes one kernel for a block and never makes the host wait.
+    """
+
+    table: Tensor
+    clients: set[int] = field(default_factory=set)
+    unwritten: set[int] = field(default_factory=set)
+
+    def take(self, clients: list[int]) -> Tensor:
+        return self.table.index_select(0, self._indices(clients))
+
+    def commit(self, clients: list[int], values: Tensor) -> None:
+        self.table.index_copy_(0, self._indices(clients), values.detach().to(self.table.device))
+        self.clients.update(clients)
+        self.unwritten.update(clients)
+
+    def _indices(self, clients: list[int]) -> Tensor:
+        return to_without_waiting(torch.tensor(clients, dtype=torch.int64), self.table.device)
