@@ -55,6 +55,7 @@ TRAINING_SAMPLE_CHECKS: tuple[Check, ...] = (
     split_notes.small_validation_note,
     data_notes.large_targets_note,
     data_notes.transforms_drawn_once_note,
+    training_notes.costly_evaluation_note,
 )
 
 DATA_SET_CHECKS: tuple[Check, ...] = (

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from math import ceil
+
 from fedgen.basics.amounts import human_bytes
 from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.hub import display_name, has_weights
 from fedgen.federation import Federation
+from fedgen.federation.evaluation_interval import relative_evaluation_cost
 from fedgen.models.kept import MAX_BYTES_IN_MEMORY
 from fedgen.models.task_modules import Pretrained
 from fedgen.training.schedules import first_round_of_zero_rate
+
+COSTLY_EVALUATION = 5
+"""The ratio of evaluation to training from which a run says so."""
+
+FEW_EVALUATIONS = 4
+"""A run with at most so many evaluations has little to gain from a longer interval."""
 
 
 def zero_rate_note(federation: Federation) -> str:
@@ -78,6 +87,26 @@ def metric_direction_note(federation: Federation) -> str:
     return Topic.METRICS.warning(
         f"training.evaluate does not say in which direction {evaluation.leading!r} is better, so it cannot choose the "
         f'best round; give the function an attribute such as lower_is_better = {{"{evaluation.leading}": False}}'
+    )
+
+
+def costly_evaluation_note(federation: Federation) -> str:
+    experiment, traits = federation.experiment, federation.method_traits
+    rounds, interval = experiment.federation.rounds, federation.evaluate_every
+    evaluations = ceil(rounds / interval)
+    has_known_cost = traits.gradients or experiment.training.effective_method.name == "spsa"
+    if not has_known_cost or evaluations <= FEW_EVALUATIONS:
+        return ""
+    # With one step per sample, this includes the samples that a method generates or trains on twice.
+    samples = federation.method.local_steps(federation.counts[: experiment.data.clients], lambda each: each.double())
+    samples_per_client = float(samples.mean())
+    held_out_samples = len(federation.dataset.test_y) + len(federation.validation_indices)
+    ratio = relative_evaluation_cost(experiment, samples_per_client, held_out_samples) * evaluations / rounds
+    if ratio < COSTLY_EVALUATION:
+        return ""
+    return (
+        f"with federation.evaluate_every = {interval}, evaluation computes about {ratio:,.0f} times as much as "
+        "training; a longer interval is faster, and leaves the metrics of the other rounds empty"
     )
 
 

@@ -22,6 +22,7 @@ from fedgen.federation.auto_rule import expand_auto_rule
 from fedgen.federation.blocks import ClientCost, block_size, slice_width
 from fedgen.federation.consensus_step import with_consensus_step
 from fedgen.federation.diffusion import with_diffusion_defaults
+from fedgen.federation.evaluation_interval import choose_evaluation_interval
 from fedgen.federation.head import resolve_head
 from fedgen.federation.output_trial import resolve_output_kind
 from fedgen.federation.probe_result import ProbeResult
@@ -120,7 +121,7 @@ def resolve_for_model(
         },
         federation={
             "cohort": resolve_cohort(experiment).cohort,
-            "evaluate_every": _evaluate_every(experiment, samples_per_client, len(example_data.test_y)),
+            "evaluate_every": choose_evaluation_interval(experiment, samples_per_client, len(example_data.test_y)),
         },
         runtime={"data_dir": str(data_folder(experiment.runtime.data_dir))},
     )
@@ -154,25 +155,3 @@ def _resolve_aggregated_tensors(experiment: Experiment, model: Model) -> Experim
         return experiment
     section = experiment.model.model_copy(update={"aggregated_tensors": model.policy.aggregated})
     return experiment.model_copy(update={"model": section})
-
-
-def _evaluate_every(experiment: Experiment, samples_per_client: float, test_samples: int) -> int:
-    """Choose the rounds between evaluations, so that these take at most a tenth of the training time.
-
-    Evaluating a sample is taken to cost a third as much as training on it.
-    """
-    training = experiment.training
-    given = experiment.federation.evaluate_every
-    if given != "auto":
-        return given
-    trained_samples_per_client = samples_per_client * (training.epochs or 1)
-    if training.steps:
-        trained_samples_per_client = training.steps * training.batch_size
-    evaluated_models = experiment.data.clients if experiment.federation.mode == "gossip" else 1
-    evaluation_cost = test_samples * evaluated_models
-    round_cost = 3 * trained_samples_per_client * experiment.cohort_size
-    min_interval = 10 * evaluation_cost / round_cost
-    for interval in (1, 2, 5):
-        if interval >= min_interval:
-            return interval
-    return 10  # with more, short runs would have no curve

@@ -492,8 +492,8 @@ class FederationSection(ReadWhereTheyWere, Section):
     )
     evaluate_every: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         1,
-        description="rounds between evaluations; the last round is always evaluated; auto: 1 to 10, depending on "
-        "their cost",
+        description="rounds between evaluations; the last round is always evaluated; auto: depending on their cost "
+        "and on the rounds",
     )
     stop: StopSection = Field(
         StopSection(),

@@ -176,6 +176,12 @@ def test_patience_counts_rounds_without_a_gain(
         ({"data": {"clients": 100}, "federation": {"cohort": 1}}, 10),
         ({"data": {"clients": 10}, "federation": {"mode": "gossip"}}, 10),
         ({"data": {"clients": 10}, "training": {"steps": 5, "batch_size": 8}, "federation": {"cohort": 1.0}}, 5),
+        ({"data": {"clients": 100}, "federation": {"mode": "gossip", "rounds": 399}}, 10),
+        ({"data": {"clients": 100}, "federation": {"mode": "gossip", "rounds": 1500}}, 50),
+        ({"data": {"clients": 100}, "federation": {"cohort": 5, "rounds": 5000}}, 20),
+        ({"data": {"clients": 100}, "federation": {"cohort": 5, "rounds": 5000, "stop": {"on": "train_loss"}}}, 10),
+        ({"data": {"clients": 8}, "training": {"method": "spsa"}, "federation": {"cohort": 1.0}}, 10),
+        ({"data": {"clients": 5}, "model": {"name": "gan"}, "training": {"method": "fedsyn"}}, 10),
     ],
 )
 def test_the_automatic_evaluation_interval_follows_the_cost_of_evaluation(tables: dict[str, Any], every: int) -> None:
