@@ -34,6 +34,9 @@ TRANSFORMER_RATE = 2.5e-5
 AVERAGED_DERIVATIVES = 32
 """The approximate number of recent derivatives that make up G."""
 
+REPORT_BYTES = 8
+"""The size of a client's loss and radius, and of the two medians that a server sends back."""
+
 
 @dataclass(frozen=True)
 class MeasuredRate:

@@ -11,6 +11,7 @@ from torch import Tensor
 from fedgen.basics.amounts import format_count, human_bytes, human_count
 from fedgen.exhibits import ReportItem, Table
 from fedgen.parameters import Layout
+from fedgen.spsa.default_rate import MeasuredRate
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.log import HASH_BYTES, LogFormat
 from fedgen.spsa.replica import GROWTH_INTERVAL
@@ -33,9 +34,12 @@ def count_network_bytes(payload: int) -> int:
 
 
 def tabulate_traffic(
-    log_format: LogFormat, layout: Layout, steps: int, last_record: bytes, shared_directions: bool = False
+    log_format: LogFormat, layout: Layout, steps: int, last_record: bytes, shared_directions: bool, setup_bytes: int
 ) -> Table:
-    """Tabulate a client's traffic against that of other methods. With shared directions, it gets only the aggregate."""
+    """Tabulate a client's traffic against that of other methods.
+
+    With shared directions, it gets only the aggregate. It sends and receives `setup_bytes` before the first step.
+    """
     sent_bytes = log_format.count_payload_bytes(1)
     received_bytes = len(last_record) - len(log_format.decode(last_record).digest)
     hash_bytes = HASH_BYTES * (steps // log_format.hash_every) if log_format.hash_every else 0
@@ -53,9 +57,9 @@ def tabulate_traffic(
         ("this run, one step", sent_bytes, received_bytes, step_bytes),
         (
             f"this run, {format_count(steps, 'step')}",
-            steps * sent_bytes,
-            steps * received_bytes + hash_bytes,
-            steps * step_bytes + hash_bytes,
+            steps * sent_bytes + setup_bytes,
+            steps * received_bytes + hash_bytes + setup_bytes,
+            steps * step_bytes + hash_bytes + 2 * count_network_bytes(setup_bytes),
         ),
         *(
             (name, payload, payload, 2 * count_network_bytes(payload))
@@ -82,6 +86,21 @@ def tabulate_traffic(
         f"{received_bytes} received are payload, as everywhere in this report. A real network adds headers and "
         f"acknowledgements, {2 * HEADER_BYTES} bytes for each packet. Other methods are counted for the same trained "
         "parameters.",
+        section=SECTION,
+    )
+
+
+def tabulate_rate(rate: MeasuredRate | None) -> Iterator[ReportItem]:
+    """Yield a table of the learning rate, if it follows from a measurement."""
+    if rate is None or not rate.radius:
+        return
+    yield Table(
+        "rate",
+        "Measured learning rate",
+        ("initial loss", "radius", "largest learning rate", "largest step"),
+        (tuple(f"{value:g}" for value in (rate.loss, rate.radius, rate.lr, rate.max_step)),),
+        caption="The radius is the size of a random perturbation that raises the loss by half. The rate is lowered "
+        "whenever recent steps would move a weight by more than the largest step.",
         section=SECTION,
     )
 

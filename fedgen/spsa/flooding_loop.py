@@ -40,12 +40,13 @@ from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.training_metrics import average_training_metrics
 from fedgen.server.store.checkpoint import RunState
 from fedgen.spsa.commutative import add_units, compute_units
+from fedgen.spsa.default_rate import REPORT_BYTES
 from fedgen.spsa.flooding import Flood, Moves
 from fedgen.spsa.flooding_network import FloodingNetwork, check_connectivity, mark_required_receivers
 from fedgen.spsa.flooding_report import report_traffic, warn_near_limit
 from fedgen.spsa.grid import Grid
 from fedgen.spsa.method import Spsa, unwrap_spsa
-from fedgen.spsa.rate_exchange import REPORT_BYTES, is_measurement_due, measure_rate
+from fedgen.spsa.rate_exchange import is_measurement_due, measure_rate
 from fedgen.spsa.replica import SpsaMessages
 from fedgen.spsa.shared import decode
 from fedgen.spsa.shared_flooding import build_round_message, check_quorum, decide_round, find_moves_with_rule

@@ -36,10 +36,11 @@ from fedgen.registry import register
 from fedgen.rows import LocalRows
 from fedgen.spsa.codes import CODES
 from fedgen.spsa.commutative import normalise
-from fedgen.spsa.default_rate import choose_rate
+from fedgen.spsa.default_rate import REPORT_BYTES, choose_rate
 from fedgen.spsa.exhibits import (
     SECTION,
     tabulate_last_step,
+    tabulate_rate,
     tabulate_traffic,
     tabulate_trust,
     tabulate_weights_at_limit,
@@ -51,7 +52,7 @@ from fedgen.spsa.probe import GroupedProbe, ModuleProbe, Probe, StackedProbe, We
 from fedgen.spsa.recipe import Recipe
 from fedgen.spsa.replica import Replica, SpsaMessages
 from fedgen.spsa.shared import build_derivatives_layout, convert_to_numbers, decode, encode_aggregate, read_derivatives
-from fedgen.spsa.state import REPLICATED_KEYS, StateFormat, read_trust
+from fedgen.spsa.state import REPLICATED_KEYS, StateFormat, read_rate, read_trust
 from fedgen.training.batches import Batches, draw_batches
 from fedgen.training.fit import one_client
 from fedgen.training.upcoming import expect_clients
@@ -297,10 +298,13 @@ class Spsa(SpsaParameters):
         encoded_record = self._state_format.read_encoded_record(state)
         warning = self.describe_near_limit(weights, grid)
         warnings = [Text("near-limit", "Weights near the limit", warning, section=SECTION)] if warning else []
+        rate = read_rate(state)
+        setup_bytes = 0 if rate is None else REPORT_BYTES
         return [
             *warnings,
-            tabulate_traffic(self.log_format, self.layout, context.round + 1, encoded_record, self.shared),
+            tabulate_traffic(self.log_format, self.layout, context.round + 1, encoded_record, self.shared, setup_bytes),
             tabulate_last_step(self.log_format, encoded_record, self.shared),
+            *tabulate_rate(rate),
             *tabulate_weights_at_limit(weights, grid),
             *tabulate_trust(read_trust(state)),
         ]

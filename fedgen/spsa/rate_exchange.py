@@ -29,9 +29,6 @@ BATCHES = 8
 
 REPORT_LAYOUT = Layout({"numbers": (2,)})
 
-REPORT_BYTES = 8
-"""The size of a report, and of the two medians that a server sends back."""
-
 
 def is_measurement_due(session: Session) -> bool:
     """Return whether the next round is the first of a run that measures its learning rate."""
@@ -74,11 +71,11 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
 
 
 def _choose_reporters(federation: Federation) -> list[int]:
-    """Draw enough of the present clients for an honest majority, in ascending order."""
+    """Draw some present clients, in ascending order. With only 2 f + 1, attackers could pick any honest report."""
     f = max(federation.experiment.aggregation.f, int(federation.byzantine.sum()))
     present = torch.from_numpy(np.flatnonzero(~federation.participants.find_away(0)))
     order = federation.streams.words("spsa.reporters", 0, present, 1)[:, 0].argsort(kind="stable")
-    return sorted(present[order[: max(BATCHES, 2 * f + 1)]].tolist())
+    return sorted(present[order[: max(BATCHES, 3 * f + 1)]].tolist())
 
 
 def _transmit(federation: Federation, senders: Tensor, reports: Tensor) -> Array:

@@ -17,8 +17,9 @@ from fedgen.server.pools.pool import Interrupt, Pool, SerialPool
 from fedgen.server.rounds.loop import Control
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star import StarLoop
+from fedgen.spsa.default_rate import REPORT_BYTES
 from fedgen.spsa.method import Spsa
-from fedgen.spsa.rate_exchange import REPORT_BYTES, is_measurement_due, measure_rate
+from fedgen.spsa.rate_exchange import is_measurement_due, measure_rate
 from fedgen.spsa.replica_pool import ReplicaPool, ReplicatedModel, build_lazy_state
 from fedgen.spsa.rounding_noise import describe_rounding_noise, needs_noise_trial
 from fedgen.spsa.state import build_rate_tensors

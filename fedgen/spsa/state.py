@@ -137,9 +137,12 @@ class StateFormat:
 
     def replay_log(self, state: Tensors, log: bytes, final_step: int | None) -> Iterator[tuple[int, Tensors]]:
         """Apply the records that follow the state, up to the final step, and yield each step with its state."""
-        rate = LogFormat.parse(log[: log.find(b"\n") + 1]).rate
+        header = log[: log.find(b"\n") + 1]
+        rate = LogFormat.parse(header).rate
         if rate is not None and RATE_KEY not in state:
             state |= build_rate_tensors(rate)
+        if log == header:  # without a step, the weights are not rounded to the grid either
+            return
         model = state["model"]
         initial_weights = None  # a replay from the start keeps them, to check the sums of a pool at its end
         if self.recipe.pool and float(state["unit"]) == 0:

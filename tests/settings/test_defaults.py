@@ -96,7 +96,7 @@ def spsa(trained="all", optimizer=None, **parameters):
     ids=str,
 )
 def test_the_default_rate_of_spsa_follows_weights_and_directions(arguments, rate):
-    federation = Federation(spsa(**arguments))
+    federation = Federation(spsa(**arguments, measure_lr=False))
     assert federation.experiment.training.optimizer.params["lr"] == rate
     assert federation.method.recipe.lr(0) == pytest.approx(rate, rel=1e-5)
 

@@ -23,6 +23,8 @@ from fedgen.spsa.log import LogFormat, LogRecord, read_records
 from fedgen.spsa.replica import Replica, SpsaMessages
 
 ROUNDS = 12
+FIXED_RATE = {"optimizer": {"lr": 0.006}}
+"""Unlike the default, it does not depend on the number of rounds."""
 
 
 def build_tables(**changes: dict[str, Any]) -> dict[str, dict[str, Any]]:
@@ -52,9 +54,9 @@ def read_logged_numbers(result: Result) -> dict[int, dict[int, list[float]]]:
 
 @pytest.mark.extra
 def test_a_run_a_resumed_one_and_the_log_end_in_one_state(tmp_path: Path) -> None:
-    whole = run(build_experiment(), tmp_path / "whole")
-    assert run(build_experiment(training={"block": 6}), tmp_path / "blocks").sha256 == whole.sha256
-    run(build_experiment(federation={"rounds": 7}), tmp_path / "resumed")
+    whole = run(build_experiment(training=FIXED_RATE), tmp_path / "whole")
+    assert run(build_experiment(training={"block": 6, **FIXED_RATE}), tmp_path / "blocks").sha256 == whole.sha256
+    run(build_experiment(training=FIXED_RATE, federation={"rounds": 7}), tmp_path / "resumed")
     assert resume(tmp_path / "resumed", rounds=ROUNDS).sha256 == whole.sha256
     assert (tmp_path / "resumed" / "updates.log").read_bytes() == (tmp_path / "whole" / "updates.log").read_bytes()
 
@@ -62,7 +64,7 @@ def test_a_run_a_resumed_one_and_the_log_end_in_one_state(tmp_path: Path) -> Non
     assert (replayed.sha256, replayed.round, replayed.confirmed) == (whole.sha256, ROUNDS - 1, True)
     model = load_file(whole.folder / "model.safetensors")
     assert all(torch.equal(value, model[name]) for name, value in load_file(tmp_path / "last.safetensors").items())
-    early = run(build_experiment(federation={"rounds": 7}), tmp_path / "early")
+    early = run(build_experiment(training=FIXED_RATE, federation={"rounds": 7}), tmp_path / "early")
     assert fedgen.replay(whole.folder, step=6).sha256 == early.sha256
     from_checkpoint = fedgen.replay(whole.folder, step=6, from_checkpoint=True)
     assert (from_checkpoint.sha256, from_checkpoint.rounds) == (early.sha256, 2)
@@ -102,9 +104,9 @@ def test_bytes_are_those_of_the_packed_numbers_that_were_received(tmp_path: Path
     method = {"name": "spsa", "code": "sign", "samples": 8, "hash_every": 0}
     changes = {"federation": {"rounds": 2, "cohort": 2}, "tracking": {"report": True}}
     result = run(build_experiment(training={"method": method}, **changes), tmp_path / "run")
-    first_round_bytes = read_rounds(result.folder)[0].bytes
+    second_round_bytes = read_rounds(result.folder)[1].bytes  # the first has those of the measured rate too
     record = 4 + 4 + 1 + 2
-    assert (first_round_bytes.up, first_round_bytes.down) == (2, 6 * record)
+    assert (second_round_bytes.up, second_round_bytes.down) == (2, 6 * record)
     traffic = read_lines(result.folder / "exhibits.jsonl")[0]
     assert f"1 sent and {record} received" in traffic["caption"]
 
@@ -296,7 +298,7 @@ def test_lost_late_and_absent_bytes_are_missing_for_all(tmp_path: Path) -> None:
 def test_newcomers_continue_with_the_model_of_the_others(pool: int, tmp_path: Path) -> None:
     """They come with nothing but the start model, and read what was sent before."""
     faults = {"newcomers": [9, 4], "churn": 0.1, "away": 2}
-    training = {"method": {"name": "spsa", "hash_every": 4, "pool": pool}}
+    training = {"method": {"name": "spsa", "hash_every": 4, "pool": pool}, **FIXED_RATE}
     result = run(build_experiment(faults=faults, training=training), tmp_path / "run")
     joined = [event for event in read_lines(result.folder / "events.jsonl") if event["event"] == "newcomers"]
     assert [(event["round"], event["clients"]) for event in joined] == [(4, [4]), (9, [5])]

@@ -1,0 +1,161 @@
+"""SPSA's default learning rate, which clients measure before the first step."""
+
+from math import sqrt
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import fedgen
+from fedgen.federation import Federation
+from fedgen.server.store.journal import read_events, read_rounds
+from fedgen.spsa.commutative import normalise
+from fedgen.spsa.default_rate import MeasuredRate
+from fedgen.spsa.radius import RadiusRequest, find_radius, report_radius
+from fedgen.spsa.replica import Replica, SpsaMessages
+
+RATE = MeasuredRate(lr=0.5, max_step=0.01, radius=0.1, loss=1.0, directions=4)
+
+
+@pytest.fixture
+def build(tiny):
+    def build_experiment(method=None, training=None, **tables):
+        method = {"name": "spsa", **(method or {})}
+        return tiny(training={"method": method, "steps": None, **(training or {})}, **tables)
+
+    return build_experiment
+
+
+def read_measurement(result):
+    (event,) = (event for event in read_events(result.folder) if "rate" in event)
+    return event
+
+
+def build_regression(scale, rounds=40, **federation):
+    """A linear model that starts at zero, so that its grid is much smaller than large targets need."""
+    x = torch.randn(600, 4, generator=torch.Generator().manual_seed(0))
+    y = scale * x.sum(1, keepdim=True)
+    model = nn.Linear(4, 1, bias=False)
+    nn.init.constant_(model.weight, scale * 1e-3)
+    return fedgen.Experiment(
+        data={"train": [TensorDataset(x[k:400:5], y[k:400:5]) for k in range(5)], "test": TensorDataset(x, y)},
+        model={"name": model, "loss": nn.MSELoss(), "metrics": ["r_squared"]},
+        training={"method": {"name": "spsa", "eps": scale * 1e-2}},
+        federation={"rounds": rounds, "evaluate_every": rounds, **federation},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+
+
+def test_the_radius_of_a_loss_that_levels_off_is_twice_that_of_an_eighth():
+    loss, radius = find_radius(lambda size: 1 + min(size**2, 0.2))
+    assert (loss, radius) == (1, pytest.approx(2 * sqrt(1 / 8), rel=0.1))
+
+
+@pytest.mark.parametrize(("derivative", "step_size"), [(0.001, 0.5 * 0.001), (100.0, 0.01)])
+def test_a_step_has_the_smaller_of_both_rates_times_the_schedule(build, derivative, step_size):
+    experiment = build({"code": "float32"}, {"schedule": {"name": "cosine", "rounds": 2}})
+    recipe = Federation(experiment).method.recipe.with_rate(RATE)
+    replica = Replica.from_initial(recipe, torch.zeros(5))
+    replica.apply(1, SpsaMessages(np.array([0]), np.array([[derivative]], np.float32)))
+    assert replica.weights.abs().tolist() == pytest.approx([step_size / 2] * 5, rel=1e-3)
+
+
+def test_senders_of_commutative_steps_normalise_by_their_own_history(build):
+    recipe = Federation(build({"commutative": True})).method.recipe.with_rate(RATE)
+    scaled, moments = normalise(recipe, np.array([[0.001], [-7.0], [0.0]]), np.array([[0, 0], [1, 1.0], [0, 0]]))
+    assert (recipe.lr(0) * scaled[:, 0]).tolist() == pytest.approx([0.5 * 0.001, -7 * 0.01 * sqrt(4 / 25), 0])
+    assert moments[1].tolist() == [2, 25]
+
+
+@pytest.mark.parametrize("precision", ["float32", "bf16"])
+def test_measuring_in_place_leaves_the_weights_unchanged(build, precision):
+    federation = Federation(build(training={"engine": "sequential", "precision": precision}))
+    method = federation.method
+    weights = method.probe.load(method.initial_state(0)["model"] * 1e-3)  # the radius is far beyond their grid
+    Replica.from_initial(method.recipe, weights)
+    before = weights.clone()
+    loss, radius = report_radius(federation, RadiusRequest(weights, batch_count=2), client=0)
+    assert loss == pytest.approx(np.log(10), rel=0.01)
+    assert 0.2 < radius < 1
+    assert torch.equal(weights, before)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("mode", ["star", "gossip"])
+@pytest.mark.parametrize("scale", [0.01, 100.0])
+def test_the_default_rate_suits_any_scale_and_the_log_replays_it(scale, mode, tmp_path):
+    result = fedgen.run(build_regression(scale, mode=mode), tmp_path / "run")
+    assert result.metrics["loss"] < 0.1 * result.initial_metrics["loss"]
+    assert fedgen.replay(result.folder).confirmed
+
+
+@pytest.mark.extra
+def test_the_rate_is_shown_and_its_bytes_count_once(build, tmp_path, capsys):
+    measured = fedgen.run(build(), tmp_path / "measured")
+    assert f"at most {read_measurement(measured)['rate']['lr']:g}" in capsys.readouterr().err
+    given = fedgen.run(build(training={"optimizer": {"lr": 0.1}}), tmp_path / "given")
+    assert not any("rate" in event for event in read_events(given.folder))
+    records = zip(read_rounds(measured.folder), read_rounds(given.folder), strict=True)
+    extra_bytes = [(one.bytes.up - other.bytes.up, one.bytes.down - other.bytes.down) for one, other in records]
+    assert extra_bytes == [(8 * 8, 8 * 12), (0, 0)]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("attack", [{"name": "constant", "value": 127.0}, "sign_flip", "garbage", "alie"], ids=str)
+def test_a_minority_of_attackers_cannot_choose_the_rate(build, attack, tmp_path):
+    honest = read_measurement(fedgen.run(build(), tmp_path / "honest"))
+    attacked = read_measurement(fedgen.run(build(byzantine={"clients": 3, "attack": attack}), tmp_path / "attacked"))
+    assert len(attacked["clients"]) == 10
+    assert attacked["rate"]["radius"] == pytest.approx(honest["rate"]["radius"], rel=0.5)
+
+
+@pytest.mark.extra
+def test_a_majority_of_attackers_can(build, tmp_path):
+    byzantine = {"clients": 7, "attack": {"name": "constant", "value": 3.0}}
+    rate = read_measurement(fedgen.run(build(byzantine=byzantine), tmp_path / "run"))["rate"]
+    assert (rate["loss"], rate["radius"]) == (3, 3)
+
+
+def negative_loss(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1]) - 10
+
+
+def flat_loss(model, batch):
+    return 1 + 0 * model(batch[0]).sum()
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("loss", [negative_loss, flat_loss])
+def test_a_negative_or_flat_loss_keeps_the_formula_and_says_so(build, loss, tmp_path):
+    result = fedgen.run(build(training={"compute_loss": loss}), tmp_path / "run")
+    formula = Federation(build({"measure_lr": False})).experiment.training.optimizer.params["lr"]
+    assert read_measurement(result)["rate"]["lr"] == formula
+    assert any(f"{formula:g}" in warning and "training.optimizer.lr" in warning for warning in result.warnings)
+    assert fedgen.replay(result.folder).confirmed
+
+
+@pytest.mark.extra
+def test_a_resumed_run_keeps_its_rate_and_a_study_starts_again(build, tmp_path):
+    short = fedgen.run(build(), tmp_path / "run")
+    rate = read_measurement(short)["rate"]
+    longer = fedgen.resume(short.folder, rounds=8)
+    assert read_measurement(longer)["rate"] == rate
+    assert any("fewer rounds" in str(event.get("reason")) for event in read_events(longer.folder))
+    assert fedgen.replay(longer.folder).confirmed
+
+    whole = fedgen.run(build(federation={"rounds": 8}), tmp_path / "whole")
+    assert read_measurement(whole)["rate"]["max_step"] == pytest.approx(rate["max_step"] / 2, rel=0.05)
+    for rounds in (2, 8):
+        experiment = build(federation={"rounds": rounds})
+        study = fedgen.sweep(experiment, out=tmp_path / "study", grid={"training.batch_size": [16]}, runs_at_once=1)
+    assert [fedgen.Result.open(run.folder).sha256 for run in study.runs if not run.earlier] == [whole.sha256]
+
+
+@pytest.mark.extra
+def test_a_newcomer_gets_the_rate_before_the_log_has_a_step(build, tmp_path):
+    experiment = build(faults={"newcomers": [1], "loss": 0.99})
+    events = read_events(fedgen.run(experiment, tmp_path / "run").folder)
+    assert [event["log_bytes"] for event in events if event["event"] == "newcomers"] == [0]
