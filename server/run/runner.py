@@ -31,6 +31,7 @@ from fedgen.federation import Federation
 from fedgen.files.atomic import Unwritable
 from fedgen.machine.device import GpuLost, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
+from fedgen.machine.memory import free_heap
 from fedgen.machine.process import deterministic_if_possible
 from fedgen.server.memory_plan.client_placement import ClientPlacement
 from fedgen.server.memory_plan.cluster_plan import check_needs
@@ -244,6 +245,8 @@ class Runner:
         cause = ending.cause
         if cause is not None:
             message = with_memory_advice(message, cause, self.federation, self.loop, self._ray_worker_count)
+        if run_state.clients.has_files:  # a large state may still be in memory, beside the holes of the last round
+            free_heap()
         can_save = not isinstance(cause, Unwritable | Unreadable)
         scorer = None
         if can_save and self._can_evaluate(run_state, ending):
