@@ -27,6 +27,7 @@ from benchmarks.survival.histories import histories
 from benchmarks.survival.lives import MODES, child, experiment, home, outcome, resume_run, undisturbed, verdict
 from benchmarks.survival.participants import participants
 from fedgen import Experiment, Observer, RoundRecord, resume, run
+from fedgen.server.memory_plan import client_placement
 from fedgen.server.run.chaos import Chaos
 from fedgen.server.store import client_store, file_names
 from fedgen.server.store.journal import read_lines
@@ -215,5 +216,6 @@ PARTS = {
 }
 
 if __name__ == "__main__":
-    client_store.IN_MEMORY_BYTES = 0
+    client_store.IN_MEMORY_BYTES = 0  # all client state goes to files, after every round
+    vars(client_placement)["free_bytes"] = lambda: 0
     run_benchmark("survival", ("torch", "numpy", "ray"), PARTS, PARTS.keys() - {"workers", "nodes", "soak"}, seeds=1)

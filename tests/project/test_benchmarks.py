@@ -44,6 +44,7 @@ from paths import ROOT
         ("workers", ("one core, s | two cores, s", "MLP |")),
         pytest.param("rules", ("krum | 20 | 2", "optimal ALIE | 20", "1 iteration"), marks=pytest.mark.slow),
         pytest.param("gpu", ("plain loop", "fedgen, vmap"), marks=pytest.mark.slow),
+        pytest.param("gpu_copies", ("with room", "the gossip recipe"), marks=pytest.mark.slow),
         ("privacy", ("3 | 100,000", "1.8282 in")),
         pytest.param("private", ("epsilon | fedgen", "2 |", "8 |"), marks=pytest.mark.slow),
         pytest.param(
