@@ -172,6 +172,11 @@ def _skews_without_given_tests(run: StoredRun) -> bool:
     return bool(has_given_tests) and _has_any(run, "data", "feature_skew")
 
 
+def _keeps_frozen_dropout(run: StoredRun) -> bool:
+    is_switched_off = get(run.config, "model.frozen_dropout") is False and ":" in get(run.config, "model.name", "")
+    return is_switched_off and any(events_with(run.folder, b"it has running statistics"))
+
+
 FIXED_TRANSFORMS = Correction(
     "fixed_transforms",
     "random transforms were drawn only once, as arrays of labels were taken for tokens",
@@ -341,6 +346,9 @@ CORRECTIONS: tuple[Correction, ...] = (
     ENCODED_LABEL_ORDER,
     Correction(
         "skew_of_given_tests", "the clients' given test sets lacked their feature skew", _skews_without_given_tests
+    ),
+    Correction(
+        "frozen_dropout", "model.frozen_dropout = false was ignored in a module with BatchNorm", _keeps_frozen_dropout
     ),
 )
 """All corrections, oldest first."""

@@ -8,6 +8,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedgen
+from fedgen.server.store.corrections import CORRECTIONS
+from fedgen.server.store.stored_run import StoredRun
 
 pytestmark = pytest.mark.extra
 
@@ -92,3 +94,22 @@ def test_a_frozen_backbone_before_batch_norm_is_cached(tmp_path):
     model = nn.Sequential(CountsSamples(1024, 1024).requires_grad_(False), nn.BatchNorm1d(1024), nn.Linear(1024, 2))
     run(tmp_path, [samples(40, 1024) for _ in range(2)], model, 8)
     assert CALLS["samples"] < 8 * 80 / 2
+
+
+def test_frozen_dropout_can_be_switched_off_before_batch_norm(tmp_path):
+    backbone = nn.Sequential(nn.Linear(4, 4), nn.Dropout(1.0)).requires_grad_(False)
+    model, clients = nn.Sequential(backbone, nn.BatchNorm1d(4), nn.Linear(4, 2)), [samples(8, 4)]
+    (correction,) = (each for each in CORRECTIONS if each.name == "frozen_dropout")
+    for has_dropout in (True, False):
+        result = run(tmp_path / str(has_dropout), clients, {"name": model, "frozen_dropout": has_dropout}, 1)
+        assert bool(result.model()[1].running_mean.any()) != has_dropout  # which drops all values
+        assert correction.affects(StoredRun(result.folder)) != has_dropout
+
+
+def test_spsa_with_its_single_module_on_a_gpu_learns_as_on_the_cpu(tmp_path, gpu):
+    clients, training = [samples(8, 4) for _ in range(2)], {"method": "spsa", "optimizer": {"lr": 0.05}}
+    on_cpu, on_gpu = (
+        run(tmp_path / device, clients, cumulative_network, 3, device=device, **training) for device in ("cpu", "cuda")
+    )
+    assert on_gpu.metrics["loss"] == pytest.approx(on_cpu.metrics["loss"], rel=1e-3)
+    assert on_gpu.metrics["loss"] != on_gpu.initial_metrics["loss"]
