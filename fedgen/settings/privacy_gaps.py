@@ -29,7 +29,8 @@ def find_privacy_gaps(setup: ExperimentSetup, with_schema: bool = True) -> list[
     """Return why the noise of an experiment gives no epsilon, as far as it is built; [] without noise."""
     if not (EPSILON | RELEASE | OWN_NOISE).match(setup):
         return []
-    settings, columns, intake, gaps = setup.experiment.model_dump(), {}, {}, list[str]()
+    settings, gaps = setup.experiment.model_dump(), list[str]()
+    columns, intake = dict[str, Any](), dict[str, Any]()
     with suppress(Undecided):
         dataset = setup.built("dataset")
         if dataset.schema is not None:
