@@ -17,7 +17,7 @@ from fedgen.contracts import Block
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.machine.device import HOST, gpu_errors
+from fedgen.machine.device import gpu_errors
 from fedgen.spsa.codes import CODES
 from fedgen.spsa.method import Spsa, unwrap_spsa
 from fedgen.spsa.replica import Replica
@@ -86,14 +86,12 @@ def _measure_loss(method: Spsa, block: Block, batch_count: int, size: float) -> 
     for step in range(batch_count):
         row = method.probe.load(start)
         replica = Replica.from_initial(recipe, row[method.layout.parameters])
-        # A perturbation beyond the grid is not undone exactly, which matters if the probe has no copy to perturb.
-        needs_backup = size > replica.grid.limit and row.data_ptr() == start.data_ptr()
-        backup = row.to(HOST, copy=True) if needs_backup else None
+        is_worker_replica = row.data_ptr() == start.data_ptr()  # which is perturbed without a copy
         step_block = replace(block, round=step)  # which selects the batch and the direction
         try:
             _, losses = method.probe.measure(replica, step_block, method.draw_batches(step_block), lambda client: None)
         finally:
-            if backup is not None:
-                row.copy_(backup)
+            if is_worker_replica and size > replica.grid.limit:  # such a perturbation is not undone exactly
+                method.learner.model.initial(block.streams, 0, out=row)
         total_loss += float(losses[0])
     return total_loss / batch_count

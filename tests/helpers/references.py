@@ -28,7 +28,7 @@ HEAD = """\
 
 WITHOUT_RATE = (
     '\noptimizer = {name = "sgd", lr = 0.1, ',
-    '\n# add lr to set the learning rate; default: 0.1, and lower for spsa\noptimizer = {name = "sgd", ',
+    '\n# add lr to set the learning rate; default: 0.1, and measured for spsa\noptimizer = {name = "sgd", ',
 )
 """A written rate would stay when the user chooses a method with another default."""
 

@@ -56,7 +56,7 @@ CASES: dict[str, dict[str, dict[str, Any]]] = {
     "median": {"aggregation": {"rule": "median", "f": 1}},
     "scaffold": {"training": {"method": "scaffold"}},
     "ggeur": {"training": {"wrappers": ["ggeur"]}, "model": {"name": "logistic"}},
-    "spsa": {"training": {"method": "spsa", "steps": None}},
+    "spsa": {"training": {"method": {"name": "spsa", "measure_lr": False}, "steps": None}},  # as sites do not measure
     "ditto": {"training": {"method": "ditto"}},
     "fedsyn": {"training": {"method": "fedsyn"}, "model": GAN},
     "servergen": {"training": {"method": "servergen"}, "model": GAN},

@@ -162,6 +162,9 @@ def test_spsa_holds_the_weights_once_on_each_gpu(
 @pytest.mark.extra
 def test_spsa_on_a_gpu_resumes_to_the_hash_of_the_host(tiny: Tiny, tmp_path: Path, gpu: torch.device) -> None:
     experiment = tiny(training={**SPSA, "engine": "sequential"}, federation={"rounds": 4})
+    measured_on_gpu = run(experiment.replace(training={"device": "cuda"}), tmp_path / "measured on the gpu")
+    assert measured_on_gpu.sha256 == run(experiment, tmp_path / "measured on the host").sha256
+    experiment = experiment.replace(training={"optimizer": {"lr": 0.004}})  # which more rounds do not change
     on_cpu = run(experiment, tmp_path / "host")
     run(experiment.replace(training={"device": "cuda"}, federation={"rounds": 2}), tmp_path / "gpu")
     assert resume(tmp_path / "gpu", rounds=4).sha256 == on_cpu.sha256

@@ -86,7 +86,7 @@ def test_few_numbers_are_sent_and_many_weights_change(
         **{"3.weight": [10, 16], "3.bias": [10]},
     }
     numbers = {"lora": 2 * (16 + 64) + 170, "subspace": 30}[name]
-    assert result.records[0].bytes.up == 4 * (4 * numbers if method == "sgd" else 1)
+    assert result.records[1].bytes.up == 4 * (4 * numbers if method == "sgd" else 1)
 
 
 def test_patterns_without_a_parameter_are_named(tiny: Callable[..., Experiment]) -> None:

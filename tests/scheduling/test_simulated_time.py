@@ -187,9 +187,8 @@ def test_a_gossip_round_waits_for_its_slowest_message(tiny: Tiny, run_in: Run) -
 
 
 def test_flooding_waits_for_every_hop(tiny: Tiny, run_in: Run) -> None:
-    experiment = tiny(
-        training={"method": "spsa", "steps": None}, virtual_time={"step_s": 2, "latency_s": 0.25}, **GOSSIP
-    )
+    training = {"method": "spsa", "steps": None, "optimizer": {"lr": 0.01}}
+    experiment = tiny(training=training, virtual_time={"step_s": 2, "latency_s": 0.25}, **GOSSIP)
     diameter = experiment.data.clients // 2
     first, last = times(run_in(experiment.replace(gossip={"hops": 3})))
     assert (first, last) == (2.75, 2 * 2.75 + 0.25 * (diameter - 3)), "the drain takes the last bytes around the ring"

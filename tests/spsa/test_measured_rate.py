@@ -71,16 +71,15 @@ def test_senders_of_commutative_steps_normalise_by_their_own_history(build):
 
 
 @pytest.mark.parametrize("precision", ["float32", "bf16"])
-def test_measuring_in_place_leaves_the_weights_unchanged(build, precision):
-    federation = Federation(build(training={"engine": "sequential", "precision": precision}))
+def test_measuring_in_place_leaves_the_weights_unchanged(precision):
+    federation = Federation(build_regression(100.0).replace(training={"engine": "sequential", "precision": precision}))
     method = federation.method
-    weights = method.probe.load(method.initial_state(0)["model"] * 1e-3)  # the radius is far beyond their grid
-    Replica.from_initial(method.recipe, weights)
-    before = weights.clone()
-    loss, radius = report_radius(federation, RadiusRequest(weights, batch_count=2), client=0)
-    assert loss == pytest.approx(np.log(10), rel=0.01)
-    assert 0.2 < radius < 1
-    assert torch.equal(weights, before)
+    weights = method.probe.load(method.initial_state(0)["model"])
+    before = Replica.from_initial(method.recipe, weights.clone())
+    _, radius = report_radius(federation, RadiusRequest(weights, batch_count=8), client=0)
+    assert radius == pytest.approx(100 / sqrt(2), rel=0.3)
+    assert radius > before.grid.limit
+    assert torch.equal(Replica.from_initial(method.recipe, weights).weights, before.weights)
 
 
 @pytest.mark.extra

@@ -1,5 +1,7 @@
 """Tensors move between workers, not through the coordinator, and results have the bits of a serial run."""
 
+import signal
+
 import pytest
 import torch
 from cases import quick
@@ -23,12 +25,18 @@ from messages import missing
 from safetensors.torch import load_file
 from simulated_cluster import COORDINATOR, simulate
 
-from fedgen import Observer, resume, run
+from fedgen import Observer, RunStopped, resume, run
 from fedgen.clients import reduction
 from fedgen.server.store import client_store
 from fedgen.server.store.journal import read_lines
 from fedgen.server.store.tensor_file import digest
 from fedgen.spsa import replica_tasks as replica
+
+
+class StopAfterTwoRounds(Observer):
+    def round(self, record):
+        if record.round == 1:
+            signal.raise_signal(signal.SIGINT)
 
 
 def outcome(result):
@@ -86,7 +94,11 @@ def test_a_cluster_that_loses_nodes_has_the_result_of_one_process(case, serial, 
 def test_a_run_resumes_on_another_cluster(case, serial, tmp_path, monkeypatch):
     simulate(monkeypatch)
     whole = experiment(CASES[case])
-    run(whole.replace(federation={"rounds": 2}), tmp_path / "run")
+    if whole.training.method.name == "spsa":  # whose default rate depends on the planned rounds
+        with pytest.raises(RunStopped):
+            run(whole, tmp_path / "run", observers=[StopAfterTwoRounds()])
+    else:
+        run(whole.replace(federation={"rounds": 2}), tmp_path / "run")
     simulate(monkeypatch, nodes=5)
     resumed = resume(tmp_path / "run", rounds=whole.federation.rounds)
     assert outcome(resumed)[:3] == serial(case)[:3]

@@ -73,7 +73,7 @@ def test_late_messages_are_merged_unlike_lost_ones(
 def test_the_server_counts_late_and_lost_updates_separately(
     tiny: Callable[..., Experiment], run_in: Callable[..., Result]
 ) -> None:
-    training = {"method": "spsa", "steps": None}
+    training = {"method": "spsa", "steps": None, "optimizer": {"lr": 0.004}}
     counts = {}
     for fault in ("loss", "late"):
         records = run_in(tiny(training=training, federation={"rounds": 40}, faults={fault: 0.5}), fault).records

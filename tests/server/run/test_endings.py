@@ -46,7 +46,7 @@ def test_delivering_the_last_messages_does_not_undo_the_stop(tiny, run_in):
         experiment={"seed": 2},
         data={"clients": 8},
         model={"name": "logistic"},
-        training={"method": "spsa"},
+        training={"method": {"name": "spsa", "measure_lr": False}},  # so that the rate ignores the rounds
         federation={"mode": "gossip", "rounds": 25, "evaluate_every": 1},
         gossip={"topology": "ring"},
         runtime={"backend": "serial"},

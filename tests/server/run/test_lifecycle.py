@@ -415,7 +415,7 @@ def test_a_run_keeps_its_value_if_the_default_has_become_auto(method, earlier_de
         return Experiment(
             data={"clients": 4},
             model={"name": "logistic"},
-            training={"method": choice} if method == "spsa" else {"wrappers": [choice]},
+            training={"method": choice, "optimizer": {"lr": 0.004}} if method == "spsa" else {"wrappers": [choice]},
             federation={"rounds": 1, "cohort": 1.0},
             runtime={"backend": "serial"},
             tracking={"report": False},

@@ -107,10 +107,19 @@ def test_another_version_is_named_before_the_first_round(joined: Joining, tmp_pa
 
 @pytest.mark.extra
 def test_a_rule_combines_shared_directions_as_in_the_simulation(joined: Joining, tmp_path: Path) -> None:
-    training = {"method": {"name": "spsa", "shared": True, "samples": 4}, "steps": None}
+    training = {"method": {"name": "spsa", "shared": True, "samples": 4, "measure_lr": False}, "steps": None}
     asked = experiment(training=training, **CASES["median"])
     joined(sites.shared_out(asked, tmp_path))
     assert played(asked, tmp_path, sites.sites_file(tmp_path)).sha256 == run(asked, tmp_path / "simulated").sha256
+
+
+@pytest.mark.extra
+def test_spsa_keeps_the_formula_at_sites_and_says_so(joined: Joining, tmp_path: Path) -> None:
+    asked = experiment(training={"method": "spsa", "steps": None})
+    joined(sites.shared_out(asked, tmp_path))
+    found = played(asked, tmp_path, sites.sites_file(tmp_path))
+    assert found.sha256 == run(experiment(**CASES["spsa"]), tmp_path / "simulated").sha256
+    assert "does not measure its learning rate" in (found.folder / "events.jsonl").read_text()
 
 
 @pytest.mark.extra
@@ -200,7 +209,7 @@ def test_a_late_site_replays_the_log_of_directional_derivatives(
     partition: str, joined: Joining, tmp_path: Path
 ) -> None:
     """It compares hashes with the others in every round; with as many samples as they have, so does the simulation."""
-    method = {"name": "spsa", "hash_every": 1}
+    method = {"name": "spsa", "hash_every": 1, "measure_lr": False}
     asked = experiment(
         data={"partition": partition}, training={"method": method, "steps": None}, federation={"rounds": 6}
     )
