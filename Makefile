@@ -38,7 +38,7 @@ help: ## explain the targets (a bare make)
 
 setup: $(STAMP) ## create .venv and install fedgen into it, with the tested versions
 
-$(STAMP): pyproject.toml constraints.txt setup.py $(wildcard fedgen/native/*.[ch])
+$(STAMP): pyproject.toml constraints.txt setup.py $(wildcard fedgen/machine/native/*.[ch])
 	@$(or $(PYTHON),false) $(IS_PYTHON) || { \
 	  echo "fedgen needs Python 3.11 to 3.14, and did not find it as $(or $(PYTHON),python3)." \
 	    "Install it (Debian: apt install python3 python3-venv), or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python" >&2; \
@@ -116,8 +116,8 @@ MARKERS := (extra or slow or cluster or notebook or prometheus or site or track 
 extras: $(EXTRAS)/.installed $(JOBS)/.installed $(FLOWER)/.installed
 
 flowertest: $(FLOWER)/.installed ## repeat the tests of Flower apps and of sites with the newest supported flwr
-	$(FLOWER)/bin/python -m pytest -m 'not slow and not ray' -k 'not example' tests/flower tests/methods/test_flower_clients.py tests/sites/superlink/test_envelope.py
-	$(FLOWER)/bin/python -m pytest -m 'not participants' tests/sites/superlink/test_superlink.py
+	$(FLOWER)/bin/python -m pytest -m 'not slow and not ray' -k 'not example' tests/plugins/flower tests/plugins/sites/superlink/test_envelope.py
+	$(FLOWER)/bin/python -m pytest -m 'not participants' tests/plugins/sites/superlink/test_superlink.py
 
 extratest: extras ## install the extras and run the other tests, the slow ones in short form unless SLOW=1
 	$(FOLDERS) FEDGEN_JOBS_PYTHON="$$PWD/$(JOBS)/bin/python" \
@@ -174,5 +174,5 @@ docs: setup ## install Sphinx and build the documentation site: build/site/index
 	$(BIN)/sphinx-build -qW --keep-going -c docs . build/site
 
 clean: ## remove .venv, caches and build artefacts; runs/ stays
-	rm -rf .venv build dist *.egg-info fedgen/native/*.so .mypy_cache .pytest_cache .ruff_cache .hypothesis
+	rm -rf .venv build dist *.egg-info fedgen/machine/native/*.so .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find clients fedgen server tests -name __pycache__ -exec rm -rf {} +

@@ -9,9 +9,9 @@ FOLDERS = {"fedgen": "fedgen", "fedgen.clients": "clients", "fedgen.server": "se
 SUBPACKAGES = {f"{package}.{inner}" for package, folder in FOLDERS.items() for inner in find_packages(folder)}
 
 KERNELS = Extension(
-    "fedgen.native.compiled",
-    sources=sorted(glob("fedgen/native/*.c")),
-    depends=sorted(glob("fedgen/native/*.h")),
+    "fedgen.machine.native.compiled",
+    sources=sorted(glob("fedgen/machine/native/*.c")),
+    depends=sorted(glob("fedgen/machine/native/*.h")),
     extra_compile_args=["-O3", "-ffp-contract=off", "-fno-math-errno"],  # the same bits from any compiler: vectors.h
     libraries=["m"],
     optional=True,  # without a compiler all else is installed, and training.engine = "native" says so

@@ -17,7 +17,7 @@ from benchmarks.helpers.harness import ROOT, Part, run_benchmark, spread, table
 from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Experiment, Result
 from fedgen.server.store.file_names import EVENTS
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 Tables = dict[str, dict[str, Any]]
 

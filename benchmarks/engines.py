@@ -35,14 +35,14 @@ from benchmarks.loop import averaging
 from benchmarks.peers.common import Work, load, measure, network
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation import Federation
+from fedgen.machine.native.library import missing
 from fedgen.machine.process import prepare_process
-from fedgen.native.library import missing
 from fedgen.registry import build
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 from fedgen.settings.experiment import Experiment
 
 COMMAND = "python -m benchmarks.engines"

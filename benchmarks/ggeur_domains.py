@@ -30,13 +30,13 @@ from fedgen import Experiment, run
 from fedgen.data.label_skew import Domains
 from fedgen.data.partition import Labels, Shards
 from fedgen.federation import Federation
-from fedgen.federation.reading import read_dataset
+from fedgen.federation.data.reading import read_dataset
 from fedgen.federation.samples import reusing_data
 from fedgen.geometry.effects import remove_client_effects
 from fedgen.geometry.heads import Head, lda, ridge
 from fedgen.geometry.pooling import robust_pooled
 from fedgen.geometry.statistics import Statistics, pooled, statistics_of
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 HOME = ROOT / "runs" / "ggeur-domains"
 CASES = ("PACS", "Office-Caltech", "MNIST with USPS")

@@ -21,15 +21,15 @@ from torch import nn
 
 from benchmarks.helpers.harness import header, table
 from fedgen.contracts import Block, Samples
-from fedgen.engines.trial import probe_training
-from fedgen.engines.vmap import Vmap
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.machine.device import device_name, device_of
 from fedgen.machine.process import prepare_process
+from fedgen.models.builtin.networks import Cnn, Mlp, Network
 from fedgen.models.model import Model
-from fedgen.models.networks import Cnn, Mlp, Network
 from fedgen.streams import Streams
+from fedgen.training.engines.stacking_trial import probe_training
+from fedgen.training.engines.vmap import Vmap
 from fedgen.training.optimizers import Sgd
 from fedgen.training.trainer import Trainer
 

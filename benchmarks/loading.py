@@ -36,9 +36,9 @@ from fedgen.clients.readers import add_readers
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 
 SAMPLES, BATCH, WORKERS, WAIT_S = 128, 32, 4, 0.002
 

@@ -31,9 +31,9 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 from fedgen.settings.experiment import Experiment
 
 ENGINES = ("stacked", "deferred", "sequential", "planar", "vmap", "native")

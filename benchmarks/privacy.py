@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from benchmarks.helpers.harness import header, table
 from fedgen import Experiment
 from fedgen.contracts import PrivacyCost
+from fedgen.plugins.sites.client.masks import Participant, SumParameters, unmask_sum
 from fedgen.privacy.accountant import compose_epsilon
-from fedgen.sites.client.masks import Participant, SumParameters, unmask_sum
 
 Result = TypeVar("Result")
 

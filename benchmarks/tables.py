@@ -23,7 +23,7 @@ import numpy as np
 from benchmarks.helpers.harness import header, table
 from fedgen import Experiment, run
 from fedgen.parameters import Array
-from fedgen.tables.draft import draft_schema
+from fedgen.plugins.tables.drafting.draft import draft_schema
 
 PARTICIPANTS = 5
 CASES = (("none", "sum"), (10.0, "sum"), (3.0, "sum"), (1.0, "sum"), (3.0, "each"))

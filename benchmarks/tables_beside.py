@@ -29,11 +29,11 @@ from benchmarks.helpers.small_tables import MADE_UP, PUBLIC, Cells, Sample, samp
 from fedgen import Experiment, evaluate_samples, load_generator, registry, run
 from fedgen.contracts.dataset import Dataset
 from fedgen.parameters import Array
-from fedgen.tables.cells import cells_of, fill_in
-from fedgen.tables.draft import draft_schema
-from fedgen.tables.schema import Schema
-from fedgen.tables.synthetic.drawn_schema import drawn_schema, grids_of
-from fedgen.tables.synthetic.grid import ColumnGrid
+from fedgen.plugins.tables.cells import cells_of, fill_in
+from fedgen.plugins.tables.drafting.draft import draft_schema
+from fedgen.plugins.tables.schema import Schema
+from fedgen.plugins.tables.synthetic.drawn_schema import drawn_schema, grids_of
+from fedgen.plugins.tables.synthetic.grid import ColumnGrid
 
 SCORES = ("quality", "all_pairs_shared_edges", "tstr_auc")
 EPSILONS = ("none", 10.0, 3.0, 1.0)

@@ -14,13 +14,13 @@ from fedgen.aggregation.admission import (
     as_sent,
 )
 from fedgen.basics.used_settings import mark_used
-from fedgen.basics.wire import Malformed, decode, encode
 from fedgen.contracts import Attack, AttackContext, Block, Context, Rows, Update
-from fedgen.custom.returns import check_return_type
+from fedgen.custom.return_checks import check_return_type
 from fedgen.errors import FedgenError
 from fedgen.federation.components import Components
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows
+from fedgen.wire import Malformed, decode, encode
 
 
 def build_attack_context(

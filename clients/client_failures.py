@@ -17,11 +17,11 @@ from fedgen.contracts import Block, Broadcast, Method, Update
 from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.contracts.reply import to_private_form
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.returns import check_return_type
+from fedgen.custom.return_checks import check_return_type
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.poisoning import poison_mixes_clients
+from fedgen.federation.poisoning_check import poison_mixes_clients
 from fedgen.machine.device import HOST, gpu_errors, on_host
 from fedgen.machine.faults import check_machine
 from fedgen.parameters import Tensors

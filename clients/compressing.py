@@ -11,12 +11,12 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from fedgen.basics.wire import decode, encode, unpack_message
-from fedgen.compression.channel import PREFIX, Channel, DecodedRows
 from fedgen.contracts import Block, Broadcast, Columns
 from fedgen.federation.components import Components
 from fedgen.machine.device import on_host, place_rows, rows_at
+from fedgen.network.compression.channel import PREFIX, Channel, DecodedRows
 from fedgen.parameters import Layout, Tensors
+from fedgen.wire import decode, encode, unpack_message
 
 ERROR = f"{PREFIX}error"
 """The client state [d] of error feedback: what earlier messages have left out."""

@@ -12,7 +12,6 @@ from math import ceil
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy_samples import LazySamples, subset
 from fedgen.clients.cohort import BlockClients
 from fedgen.contracts import Block
 from fedgen.contracts.method import EvalData
@@ -23,10 +22,11 @@ from fedgen.evaluation.metric_names import MetricName, Split
 from fedgen.evaluation.scalars import Scalar, leaves_out_batches
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
-from fedgen.federation.evaluation_sets import Evaluation
+from fedgen.federation.data.evaluation_sets import Evaluation
+from fedgen.lazy_samples import LazySamples, subset
 from fedgen.machine.device import on_host, rows_at
 from fedgen.parameters import Tensors, canonical
-from fedgen.training.kept_buffers import from_client_state
+from fedgen.training.client_buffers import from_client_state
 from fedgen.training.personal_model import HAS_PERSONAL
 from fedgen.training.schedules import Constant
 

@@ -24,8 +24,8 @@ from fedgen.clients.cohort import (
     train_block,
 )
 from fedgen.clients.reduction import Sum
-from fedgen.clients.remote import Page
-from fedgen.clients.sharded import Paging
+from fedgen.clients.remote_tensors import Page
+from fedgen.clients.sharded_tables import Paging
 from fedgen.contracts import Columns
 from fedgen.federation import Federation
 from fedgen.federation.components import Components

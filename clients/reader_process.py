@@ -21,14 +21,14 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
-from fedgen.basics.lazy import lazy_property
-from fedgen.basics.lazy_samples import SampleReader, fetch
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import SampleRequest, Uncollated
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.tracebacks import describe_exception
-from fedgen.data.custom_samples import CustomSamples
+from fedgen.data.torch_sets.custom_samples import CustomSamples
 from fedgen.errors import FedgenError
 from fedgen.federation.custom_training import load_function
+from fedgen.lazy_samples import SampleReader, fetch
 from fedgen.machine.device import VISIBLE_GPUS, pin_for_one_use
 from fedgen.machine.linux import die_before_parent, end_with_parent, file_positions, is_linux, memory_file, reopen_files
 from fedgen.machine.process import as_in_a_new_process, prepare_process

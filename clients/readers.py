@@ -13,15 +13,15 @@ from typing import Any
 
 import torch
 
-from fedgen.basics.lazy_samples import reader_of
 from fedgen.basics.sample_loading import Readers, ReadingReport, SampleRequest
 from fedgen.clients.reader_process import Modules, Packed, ReaderFailure, RequestedSamples, Source, read_afresh
 from fedgen.clients.request_loader import RequestLoader, RequestQueue, start_method
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
-from fedgen.data.custom_samples import CustomSamples
-from fedgen.data.single_opening import HOLDERS
-from fedgen.data.snapshot import Snapshot
+from fedgen.data.torch_sets.custom_samples import CustomSamples
+from fedgen.data.torch_sets.read_effects import Snapshot
+from fedgen.data.torch_sets.single_opening import HOLDERS
 from fedgen.federation import Federation
+from fedgen.lazy_samples import reader_of
 from fedgen.machine.broken_forks import BROKEN_FORKS, CAUSE
 from fedgen.machine.device import HOST, gpu_marker
 from fedgen.machine.linux import available_bytes, resident_bytes

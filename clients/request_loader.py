@@ -21,8 +21,8 @@ from fedgen.basics.sample_loading import THREAD_NAME, SampleRequest
 from fedgen.clients.reader_process import Packed, ReaderFailure, RequestedSamples, Source
 from fedgen.files.progress import count_sample
 from fedgen.machine.broken_forks import BROKEN_FORKS
-from fedgen.machine.generator import isolated_rng
 from fedgen.machine.linux import is_linux
+from fedgen.machine.random_generator import isolated_rng
 
 POLL_S = 0.5
 """The interval at which a loader that waits checks whether its readers are alive."""

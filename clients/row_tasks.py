@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from fedgen.clients.remote import Page
-from fedgen.clients.sharded import Paging
+from fedgen.clients.remote_tensors import Page
+from fedgen.clients.sharded_tables import Paging
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
 

@@ -13,21 +13,21 @@ import numpy as np
 import torch
 
 from fedgen.basics.debugging import stop_on_quit
-from fedgen.basics.lazy_samples import Measurement
-from fedgen.clients.placing import place_inputs
+from fedgen.clients.gpu_placement import place_inputs
 from fedgen.clients.project.snapshot import ProjectSnapshot
 from fedgen.clients.readers import add_readers
-from fedgen.clients.remote import resolve_remote
+from fedgen.clients.remote_tensors import resolve_remote
+from fedgen.custom.analysis.fingerprint import fingerprint
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.fingerprint import fingerprint
 from fedgen.custom.tracebacks import describe_exception, format_exception, keep_trace
 from fedgen.errors import FedgenError, StopRequested
 from fedgen.federation import Federation
-from fedgen.federation.client_split import ClientSplit, divide_dataset
-from fedgen.federation.probe_result import ProbeResult
+from fedgen.federation.data.client_split import ClientSplit, divide_dataset
+from fedgen.federation.data.synthetic import SyntheticPool
 from fedgen.federation.samples import Loaded, load_dataset
-from fedgen.federation.synthetic import SyntheticPool
+from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.measurements import GIVEN
+from fedgen.lazy_samples import Measurement
 from fedgen.machine.device import HOST, OutOfMemory, Stack, gpu_errors, gpu_model
 from fedgen.machine.faults import INSTALL
 from fedgen.machine.linux import allocated_bytes, peak_bytes, processor_name, resident_bytes

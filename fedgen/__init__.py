@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from fedgen.errors import FedgenError as FedgenError
     from fedgen.errors import SettingError as SettingError
     from fedgen.judging.judge import evaluate_samples as evaluate_samples
-    from fedgen.server.compare.stress_result import StressResult as StressResult
+    from fedgen.plugins.tables.audit.audit import audit as audit
+    from fedgen.server.compare.stress_test.result import StressResult as StressResult
     from fedgen.server.experiment_file import load_experiment as load_experiment
     from fedgen.server.exports.folder import predict as predict
     from fedgen.server.run.check import check as check
@@ -31,12 +32,11 @@ if TYPE_CHECKING:
     from fedgen.server.samples.draw import sample as sample
     from fedgen.server.samples.export import export as export
     from fedgen.server.samples.exported import load_generator as load_generator
-    from fedgen.server.study.stress import stress as stress
+    from fedgen.server.study.stress_test.stress import stress as stress
     from fedgen.server.study.study import Study as Study
     from fedgen.server.study.study import StudyStopped as StudyStopped
     from fedgen.server.study.sweep import sweep as sweep
     from fedgen.settings.experiment import Experiment as Experiment
-    from fedgen.tables.audit.audit import audit as audit
     from fedgen.tracking.observer import Observer as Observer
     from fedgen.tracking.observer import Plan as Plan
     from fedgen.tracking.record import RoundRecord as RoundRecord
@@ -47,7 +47,7 @@ _HOMES = {
     "Experiment": "fedgen.settings.experiment",
     "FedgenError": "fedgen.errors",
     "aggregate": "fedgen.aggregation.aggregate",
-    "audit": "fedgen.tables.audit.audit",
+    "audit": "fedgen.plugins.tables.audit.audit",
     "check": "fedgen.server.run.check",
     "evaluate_samples": "fedgen.judging.judge",
     "export": "fedgen.server.samples.export",
@@ -68,8 +68,8 @@ _HOMES = {
     "Study": "fedgen.server.study.study",
     "StudyStopped": "fedgen.server.study.study",
     "sample": "fedgen.server.samples.draw",
-    "stress": "fedgen.server.study.stress",
-    "StressResult": "fedgen.server.compare.stress_result",
+    "stress": "fedgen.server.study.stress_test.stress",
+    "StressResult": "fedgen.server.compare.stress_test.result",
     "sweep": "fedgen.server.study.sweep",
 }
 

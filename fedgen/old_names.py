@@ -13,6 +13,8 @@ from operator import attrgetter
 from types import ModuleType
 from typing import Any, Literal, NamedTuple, TypeVar
 
+from fedgen.moved_modules import CURRENT_PATHS
+
 Made = TypeVar("Made", bound=Callable[..., Any])
 
 
@@ -113,9 +115,9 @@ _RENAMED = {
     "registry": {"declared": "declared_class", "imported": "import_object", "searched": "search_folders"},
     "rows": {"slab_gram": "chunk_gram", "slab_squares": "chunk_squares"},
     "training.learner": {
-        "engine_of": "fedgen.federation.engine_choice.engine_of",
-        "learner_of": "fedgen.federation.learner_setup.learner_of",
-        "tried_model": "fedgen.federation.model_setup.build_model",
+        "engine_of": "fedgen.federation.trials.engine_choice.engine_of",
+        "learner_of": "fedgen.federation.setup.learner_setup.learner_of",
+        "tried_model": "fedgen.federation.model.model_setup.build_model",
     },
 }
 """Module -> old name of a function, class or constant -> its name in that module, or its full name."""
@@ -473,11 +475,14 @@ def _abilities(base: type, part: type) -> Iterator[tuple[str, Any]]:
                 yield row.new, _translation(row)(part)
 
 
-_MODULES = {row.old: row.new for row in OLD if row.kind == "module"}
+_DEPRECATED_MODULES = {row.old: row.new for row in OLD if row.kind == "module"}
+
+# A module that has become a package of the same name is found by Python itself.
+_MODULES = _DEPRECATED_MODULES | {old: new for old, new in CURRENT_PATHS.items() if not new.startswith(f"{old}.")}
 
 
 class OldModules(MetaPathFinder):
-    """Finds renamed modules. It precedes Python's finders, which would take a leftover folder for a package."""
+    """Finds moved modules. It precedes Python's finders, which would take a leftover folder for a package."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -493,5 +498,6 @@ class _RenamedLoader(Loader):
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        warn(module.__name__, self.new)
+        if module.__name__ in _DEPRECATED_MODULES:  # the others are also named by pickles, which nobody can edit
+            warn(module.__name__, self.new)
         sys.modules[module.__name__] = import_module(self.new)

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array as Array
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.leaves import without_leaves
 from fedgen.old_names import with_old_members
 

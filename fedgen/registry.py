@@ -40,7 +40,7 @@ Maker = Callable[..., Any]
 T = TypeVar("T", bound=Maker)
 
 HOMES = {
-    "dataset": ("data", "flower", "tables", "sites"),
+    "dataset": ("data", "plugins.flower", "plugins.tables", "plugins.sites"),
     "partition": ("data",),
     "feature_skew": ("data",),
     "text_encoder": ("models",),
@@ -50,19 +50,19 @@ HOMES = {
     "subset": ("models",),
     "loss": ("evaluation",),
     "metric": ("evaluation",),
-    "method": ("methods", "flower", "fedsyn", "spsa", "tables"),
+    "method": ("methods", "plugins.flower", "fedsyn", "spsa", "plugins.tables"),
     "wrapper": ("methods", "ggeur"),
     "optimizer": ("training",),
     "schedule": ("training",),
     "server_optimizer": ("training",),
-    "engine": ("engines",),
-    "compression": ("compression",),
+    "engine": ("training.engines",),
+    "compression": ("network.compression",),
     "rule": ("aggregation",),
     "rule_wrapper": ("aggregation",),
     "attack": ("attacks",),
-    "topology": ("topology",),
-    "selection": ("scheduling",),
-    "distribution": ("scheduling",),
+    "topology": ("network.topology",),
+    "selection": ("network.scheduling",),
+    "distribution": ("network.scheduling",),
     "release": ("privacy",),
     "observer": ("tracking",),
     "gan_networks": ("generative",),
@@ -74,39 +74,39 @@ HOMES = {
 FUNCTIONS = {
     "loss": "",
     "metric": "",
-    "rule": "fedgen.aggregation.function:FunctionRule",
-    "attack": "fedgen.attacks.function:FunctionAttack",
+    "rule": "fedgen.aggregation.custom_rule:FunctionRule",
+    "attack": "fedgen.attacks.custom_attack:FunctionAttack",
     "schedule": "fedgen.training.schedules:FunctionSchedule",
-    "selection": "fedgen.scheduling.selection:FunctionSelection",
+    "selection": "fedgen.network.scheduling.selection:FunctionSelection",
     "augmentation": "fedgen.generative.augmentations.function:ImageFunction",
-    "topology": "fedgen.topology.given:FunctionTopology",
+    "topology": "fedgen.network.topology.custom_graph:FunctionTopology",
 }
 """Kinds whose components may be plain functions -> the class that wraps one, or "" if it is used as it is."""
 
 ADAPTED = {
-    "dataset": "fedgen.data.imported:source_of",
+    "dataset": "fedgen.data.torch_sets.imported:source_of",
     "model": "fedgen.custom.model_factory:factory_of",
     "encoder": "fedgen.custom.model_factory:factory_of",
     "loss": "fedgen.evaluation.torch_losses:loss_of",
     "metric": "fedgen.evaluation.torch_losses:loss_of",
     "optimizer": "fedgen.training.torch_optimizers:optimizer_of",
     "schedule": "fedgen.training.schedules:schedule_of",
-    "rule": "fedgen.aggregation.function:rule_of",
-    "attack": "fedgen.attacks.function:attack_of",
-    "topology": "fedgen.topology.given:topology_of",
+    "rule": "fedgen.aggregation.custom_rule:rule_of",
+    "attack": "fedgen.attacks.custom_attack:attack_of",
+    "topology": "fedgen.network.topology.custom_graph:topology_of",
 }
 """Kinds for which a user may name another type of object -> the function that adapts it."""
 
 PLUGINS = {
-    "flower_app": "fedgen.flower.server.folder:tables_of_app",
-    "cross_silo": "fedgen.sites.server.deployment:CrossSilo",
+    "flower_app": "fedgen.plugins.flower.server.folder:tables_of_app",
+    "cross_silo": "fedgen.plugins.sites.server.deployment:CrossSilo",
     "synthetic": "fedgen.server.samples.synthetic:draw_pool",
     "gan_notes": "fedgen.generative.notes:network_notes",
     "trained_generator": "fedgen.server.samples.module:trained_generator",
-    "tables": "fedgen.tables.interface:INTERFACE",
-    "audit": "fedgen.tables.audit.audit:audit",
-    "table_intake": "fedgen.tables.table_intake:TableInputReader",
-    "fingerprint": "fedgen.custom.fingerprint:fingerprint",
+    "tables": "fedgen.plugins.tables.interface:INTERFACE",
+    "audit": "fedgen.plugins.tables.audit.audit:audit",
+    "table_intake": "fedgen.plugins.tables.table_intake:TableInputReader",
+    "fingerprint": "fedgen.custom.analysis.fingerprint:fingerprint",
     "module_snapshot": "fedgen.custom.module_copy:snapshot",
     "borrowed_initial_state": "fedgen.spsa.replica_tasks:borrow_initial_state",
     "build_seeded": "fedgen.custom.seeding:build_seeded",
@@ -119,8 +119,8 @@ PLUGINS = {
 """Name -> the entry to a plug-in, or to code that needs torch. It is imported on first use."""
 
 LOOPS = {
-    "own_server": dict.fromkeys(("star", "gossip"), "fedgen.flower.server.loop:AppLoop"),
-    "replicated": {"star": "fedgen.spsa.star_loop:ReplicatedStarLoop", "gossip": "fedgen.spsa.flooding_loop:Flooding"},
+    "own_server": dict.fromkeys(("star", "gossip"), "fedgen.plugins.flower.server.loop:AppLoop"),
+    "replicated": {"star": "fedgen.spsa.star_loop:ReplicatedStarLoop", "gossip": "fedgen.spsa.gossip.loop:Flooding"},
 }
 """Trait of a method -> mode -> the loop that runs such a method in place of the usual one."""
 
@@ -176,7 +176,7 @@ def _places(home: str) -> Mapping[tuple[str, str], str]:
     """Map (kind, name) to its module by scanning the sources, so that only that module has to be imported."""
     return {
         (kind.decode(), name.decode()): module
-        for module, source in _read_sources(files("fedgen") / home, f"fedgen.{home}")
+        for module, source in _read_sources(files("fedgen").joinpath(*home.split(".")), f"fedgen.{home}")
         for kind, name in REGISTERED.findall(source)
     }
 

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import ChunkFunction, Columns, Rows
 from fedgen.custom.chunk_seeding import with_chunk_seeding
 from fedgen.machine.device import HOST, on_host

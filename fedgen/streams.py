@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.native.library import library
+from fedgen.machine.native.library import library
 
 Words = NDArray[np.uint64]
 Words32 = NDArray[np.uint32]

@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from fedgen.files.local_path import local_path
 from fedgen.files.toml_json import argument
+from fedgen.plugins.sites.commands import add_site_commands
 from fedgen.server.commands.single_run import add_audit, add_describe, add_doctor, add_predict, add_sample_commands
 from fedgen.server.commands.starters import STARTERS, list_components, written_for
 from fedgen.server.commands.stress import add_stress
 from fedgen.server.commands.studies import add_cost_options, add_json_option, add_run_config, add_study_commands
-from fedgen.sites.commands import add_site_commands
 
 if TYPE_CHECKING:
     from fedgen.federation import Federation
-    from fedgen.server.run.guard import LostRun
+    from fedgen.server.run.signals import LostRun
     from fedgen.settings.experiment import Experiment
     from fedgen.tracking.observer import Observer
     from fedgen.tracking.result import Result
@@ -58,20 +58,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper) and stream.encoding.lower() != "utf-8":
             stream.reconfigure(errors="replace")  # it lacks characters such as ✓ and ±
-    from fedgen.server.run import guard
+    from fedgen.server.run import signals
 
-    guard.leave_at_once()
-    if parsed.command in (_run, _resume) and (lost := guard.run_guarded()):
+    signals.leave_at_once()
+    if parsed.command in (_run, _resume) and (lost := signals.run_guarded()):
         parsed.command = partial(_conclude, lost)
-    guard.end_at_once()
+    signals.end_at_once()
     code = _run_command(parsed)
-    guard.end(code)
+    signals.end(code)
     return code
 
 
 def _run_command(parsed: argparse.Namespace) -> int:
     from fedgen.basics.debugging import debugging, stop_on_quit
-    from fedgen.server.run.guard import ending_at_once
+    from fedgen.server.run.signals import ending_at_once
 
     try:
         with ending_at_once(), stop_on_quit(KeyboardInterrupt), debugging(parsed.debug):
@@ -261,9 +261,9 @@ def _experiment_in(path: Path, settings: Mapping[str, object]) -> Experiment:
     tables = tables_of(read_text(path), str(path))
     if "sweep" not in tables:
         return experiment_of(tables, str(path), settings)
-    from fedgen.server.study.overrides import override_sweep
-    from fedgen.server.study.plan import plan_first_run
-    from fedgen.server.study.table import SEED, parse_sweep
+    from fedgen.server.study.planning.overrides import override_sweep
+    from fedgen.server.study.planning.plan import plan_first_run
+    from fedgen.server.study.planning.sweep_settings import SEED, parse_sweep
 
     tables = override_sweep(tables, {key: [value] for key, value in settings.items()})
     sweep = tables.pop("sweep")
@@ -277,16 +277,16 @@ def _experiment_in(path: Path, settings: Mapping[str, object]) -> Experiment:
 
 def _check(experiment: Experiment, search_path: tuple[str, ...]) -> int:
     """Print what the run would be: its settings, with every "auto" replaced, its memory plan, its nodes, and notes."""
-    from fedgen.data.hub import without_loading_large_models
+    from fedgen.data.hub_models import without_loading_large_models
     from fedgen.federation import Federation
-    from fedgen.federation.resolve import coordinates_on_host
-    from fedgen.federation.unprobed_model import is_pretrained
+    from fedgen.federation.defaults.resolve_auto import coordinates_on_host
+    from fedgen.federation.model.unprobed_model import is_pretrained
     from fedgen.machine.device import device_of, has_gpu
     from fedgen.machine.process import restoring_torch_settings
     from fedgen.server.experiment_file import dump
     from fedgen.server.pools.project.snapshot import project_of_run
     from fedgen.server.run.backend import uses_cluster
-    from fedgen.server.run.loops import check_federation, deployment_of
+    from fedgen.server.run.loop_choice import check_federation, deployment_of
     from fedgen.server.run.memory_report import plan_lines
     from fedgen.server.screen.run_view import view_for
     from fedgen.server.screen.view_base import show_progress
@@ -333,7 +333,7 @@ def _search_path_beside(path: Path) -> tuple[str, ...]:
     if path.name != RESOLVED:
         return ()
     from fedgen.errors import SettingError
-    from fedgen.server.store.moved import search_path_of
+    from fedgen.server.store.moved_project import search_path_of
     from fedgen.server.store.run_folder import read_object
 
     try:
@@ -344,7 +344,7 @@ def _search_path_beside(path: Path) -> tuple[str, ...]:
 
 
 def _resume(parsed: argparse.Namespace) -> int:
-    from fedgen.server.run.resubmission import check_same_file, new_overrides
+    from fedgen.server.run.resuming.resubmission import check_same_file, new_overrides
     from fedgen.server.run.start import resume
     from fedgen.server.screen.warning_log import print_notes
 
@@ -384,7 +384,7 @@ def _conclude(lost: LostRun, parsed: argparse.Namespace) -> int:
 
 def _init(parsed: argparse.Namespace) -> int:
     from fedgen.errors import SettingError
-    from fedgen.server.words import join_words
+    from fedgen.server.formatting import join_words
 
     path = local_path(parsed.file, "FILE")
     try:
@@ -415,8 +415,8 @@ def _report(parsed: argparse.Namespace) -> int:
 
 
 def _replay(parsed: argparse.Namespace) -> int:
+    from fedgen.server.formatting import format_count
     from fedgen.server.run.replay import replay
-    from fedgen.server.words import format_count
 
     made = replay(parsed.folder, step=parsed.step, out=parsed.out, from_checkpoint=parsed.from_checkpoint)
     confirmed = ", in which the run ended" if made.confirmed else ""
@@ -426,11 +426,11 @@ def _replay(parsed: argparse.Namespace) -> int:
 
 
 def _topology(parsed: argparse.Namespace) -> int:
+    from fedgen.network.topology.round_graphs import network_of
     from fedgen.registry import search_in
     from fedgen.server.experiment_file import load_experiment
     from fedgen.server.report.topology import draw_topology, owners_of
     from fedgen.settings.experiment import parse_override
-    from fedgen.topology.network import network_of
 
     search_in((str(Path(parsed.file).resolve().parent),))
     peers = load_experiment(parsed.file, dict(map(parse_override, parsed.set))).replace(federation={"mode": "gossip"})
@@ -445,7 +445,7 @@ def _list(parsed: argparse.Namespace) -> int:
 
 
 def _schema(parsed: argparse.Namespace) -> int:
-    from fedgen.server.commands.reference import key_table
+    from fedgen.server.commands.listing import key_table
     from fedgen.server.commands.schema import experiment_schema
 
     print(key_table() if parsed.markdown else json.dumps(experiment_schema(), indent=2))

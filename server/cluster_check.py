@@ -9,12 +9,12 @@ from fedgen.clients.worker import WorkerSetup, WorkerStartup, introduction
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.server.doctor.machine import node_names
+from fedgen.server.formatting import printable
+from fedgen.server.pools.on_ray.ray_cluster import connect
+from fedgen.server.pools.on_ray.ray_supervisor import WORKER_TIMEOUT_S
+from fedgen.server.pools.on_ray.ray_workers import Machines, WorkerPlaces, in_short
 from fedgen.server.pools.project.notes import describe_snapshot
-from fedgen.server.pools.ray_cluster import connect
-from fedgen.server.pools.ray_supervisor import WORKER_TIMEOUT_S
-from fedgen.server.pools.ray_workers import Machines, WorkerPlaces, in_short
 from fedgen.server.pools.worker_records import setup_of
-from fedgen.server.words import printable
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ def check_nodes(federation: Federation, search_path: tuple[str, ...]) -> Cluster
 
 def _greet_nodes(ray: Any, setup: WorkerSetup) -> dict[str, WorkerStartup]:
     """Return the startup of one worker for each node. It reserves no CPU, so that only busy GPUs delay it."""
-    from fedgen.server.pools.ray_actor import PULSE, RayWorker
+    from fedgen.server.pools.on_ray.ray_actor import PULSE, RayWorker
 
     places = WorkerPlaces.of(ray, setup.experiment)
     nodes = [node for node in ray.nodes() if node["Alive"]]

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.files.keys import get
-from fedgen.server.words import after_rounds, finite, format_count, human_metric, round_name
+from fedgen.server.formatting import after_rounds, finite, format_count, human_metric, round_name
 from fedgen.tracking.record import RoundRecord
 
 Directions = Mapping[str, bool]

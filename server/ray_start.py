@@ -8,8 +8,8 @@ from contextlib import suppress
 from uuid import uuid4
 
 from fedgen.machine.linux import kill_marked_processes
-from fedgen.server.pools.ray_retries import retry_note
-from fedgen.server.pools.ray_telemetry import without_telemetry
+from fedgen.server.pools.on_ray.ray_retries import retry_note
+from fedgen.server.pools.on_ray.ray_telemetry import without_telemetry
 
 
 def main() -> None:

@@ -35,11 +35,11 @@ from fedgen.custom.bugs import BUG_LOG
 from fedgen.federation import Federation
 from fedgen.files.reading_day import reading_on
 from fedgen.machine.broken_forks import BROKEN_FORKS
-from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.process import prepare_process
+from fedgen.machine.random_generator import drawing_on_host
 from fedgen.server.pools import forks
-from fedgen.server.run import recorded
 from fedgen.server.run.result import Result
+from fedgen.server.run.resuming import run_record
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment
 
@@ -256,7 +256,7 @@ def tolerating_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def evaluation_in_process() -> Iterator[None]:
     """Evaluate samples without forks, which cost more than they save on tiny data. test_spread.py covers them."""
-    with patch("fedgen.server.pools.spread.can_fork", lambda threads: False):
+    with patch("fedgen.server.pools.local.parallel_map.can_fork", lambda threads: False):
         yield
 
 
@@ -270,7 +270,7 @@ def no_waiting_for_the_disk() -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def one_git_status() -> Iterator[None]:
     """Ask git for the commit once, instead of for 30 ms in every run. test_environment.py covers the function."""
-    with patch.object(recorded, "checkout", cache(recorded.checkout)):
+    with patch.object(run_record, "checkout", cache(run_record.checkout)):
         yield
 
 
@@ -387,8 +387,8 @@ def forks_trusted_again() -> Iterator[None]:
 def shared_ray(request: pytest.FixtureRequest) -> None:
     """Consecutive tests with the marker `ray` share one Ray of four CPUs, and its workers."""
     if request.node.get_closest_marker("ray"):
-        from fedgen.server.pools.ray_cluster import connect
-        from fedgen.server.pools.ray_workers import workers_kept
+        from fedgen.server.pools.on_ray.ray_cluster import connect
+        from fedgen.server.pools.on_ray.ray_workers import workers_kept
 
         if not SHARED_RAY:
             SHARED_RAY.append(stack := ExitStack())
@@ -499,7 +499,7 @@ def two_gpus(gpu: torch.device, monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
     """A Ray with four CPUs and two mock GPUs, for data sets that import `pretended.IN_WORKERS`."""
     import ray
 
-    from fedgen.server.pools import ray_cluster
+    from fedgen.server.pools.on_ray import ray_cluster
 
     monkeypatch.setattr(ray_cluster, "gpus", lambda: 2)
     connection = ray_cluster.connect(None, 4)

@@ -17,7 +17,7 @@ from torch import nn
 from benchmarks.cifar.setting import SCRATCH, SHORT_TRAINING, folder, read
 from benchmarks.helpers.harness import ROOT
 from fedgen import Experiment, run
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 Tables = dict[str, dict[str, Any]]
 Measured = dict[str, float]

@@ -15,7 +15,7 @@ from benchmarks.helpers.harness import spread, table
 from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Experiment, Result
 from fedgen.contracts.dataset import Dataset
-from fedgen.federation.synthetic import SyntheticPool
+from fedgen.federation.data.synthetic import SyntheticPool
 from fedgen.judging.baselines import OWN_AXES, SHARED_AXES, sample_gaussians
 from fedgen.server.samples.trained import generators_of_run
 from fedgen.settings.sections import SyntheticSection

@@ -9,7 +9,7 @@ from typing import Any
 from benchmarks.efficiency.runs import TUNING_SEED, Point, doubling, kept, started, tuned
 from benchmarks.helpers.harness import spread, table
 from fedgen import Experiment
-from fedgen.native.library import missing
+from fedgen.machine.native.library import missing
 
 LADDERS = {"lr": doubling(0.1), "server_lr": doubling(1.0), "momentum": [0.0, 0.5, 0.75, 0.9]}
 START = {"lr": 0.4, "server_lr": 1.0, "momentum": 0.5}

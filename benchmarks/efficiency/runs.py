@@ -17,9 +17,9 @@ from fedgen.federation import Federation
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.session import Session
-from fedgen.server.run.loops import check_federation, loop_of
+from fedgen.server.run.loop_choice import check_federation, loop_of
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 from fedgen.tracking.record import RoundRecord
 
 KEPT = ROOT / "runs" / "efficiency"

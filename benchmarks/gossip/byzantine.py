@@ -10,7 +10,7 @@ import numpy as np
 
 from benchmarks.gossip.setting import CORRECTED, PAPER, TOPOLOGIES, experiment, first, history, rounded
 from benchmarks.helpers.harness import table
-from fedgen.topology.network import network_of
+from fedgen.network.topology.round_graphs import network_of
 
 ATTACKS: dict[str, dict[str, Any]] = {
     "none": {"name": "none"},

@@ -17,7 +17,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.registry import build
 from fedgen.server.drawing.canvas import Canvas, standalone
 from fedgen.server.drawing.curves import by_round
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 PEERS = 32
 SCALE_FREE: Tables = {"gossip": {"topology": "scale_free"}}

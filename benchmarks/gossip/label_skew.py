@@ -13,7 +13,7 @@ from benchmarks.gossip.setting import CORRECTED, Tables, experiment
 from benchmarks.helpers.harness import ROOT, spread, table
 from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Result
-from fedgen.server.study.stress_suite import SUITE
+from fedgen.server.study.stress_test.suite import SUITE
 
 SHARDS: Tables = {
     "data": {"clients": 16, "partition": {"name": "shards", "per_client": 2}, "standardise": True, "validation": 0.15},

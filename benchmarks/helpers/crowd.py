@@ -7,9 +7,9 @@ import threading
 from functools import partial
 from pathlib import Path
 
-from fedgen.sites.client.site import Site
-from fedgen.sites.client.site_file import SiteFile
-from fedgen.sites.superlink.node import serve
+from fedgen.plugins.sites.client.site import Site
+from fedgen.plugins.sites.client.site_file import SiteFile
+from fedgen.plugins.sites.superlink.node import serve
 
 
 def join(path: Path) -> None:

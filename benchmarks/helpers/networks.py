@@ -16,9 +16,9 @@ from torch.nn import functional
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import TargetKind
-from fedgen.data.hub import package
-from fedgen.models.gpt import CausalTransformer
-from fedgen.models.minilm import SentenceEncoder, TextClassifier
+from fedgen.data.hub_models import package
+from fedgen.models.builtin.gpt import CausalTransformer
+from fedgen.models.builtin.minilm import SentenceEncoder, TextClassifier
 
 CHARACTERS, LENGTH = 90, 80
 

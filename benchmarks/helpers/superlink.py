@@ -17,9 +17,9 @@ import numpy as np
 
 from benchmarks.helpers.harness import ROOT
 from fedgen.federation import Federation
+from fedgen.plugins.sites.server.sites_file import add_site, begin_site
 from fedgen.server.experiment_file import dump
 from fedgen.settings.experiment import Experiment
-from fedgen.sites.server.sites_file import add_site, begin_site
 
 LINK = "from flwr.superlink.cli.flower_superlink import flower_superlink; flower_superlink()"
 FEDGEN = "import sys; from fedgen.server.cli import main; sys.exit(main())"

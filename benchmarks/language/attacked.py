@@ -56,7 +56,7 @@ def attacked(seeds: list[int], tiny: bool) -> str:
     # Scoring the saved model again, without the cache of frozen layers, would take twice as long as the training.
     with (
         tempfile.TemporaryDirectory() as scratch,
-        patch("fedgen.server.run.scoring.score_saved_model", return_value=({}, None)),
+        patch("fedgen.server.run.trained.scoring.score_saved_model", return_value=({}, None)),
     ):
         folder = Path(scratch) if tiny else ROOT / "runs" / "language-attacked"
         setting = _setting(folder, tiny)

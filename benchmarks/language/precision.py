@@ -55,7 +55,7 @@ def precision(seeds: list[int], tiny: bool) -> str:
     # The benchmark scores the test set itself, and only for the chosen learning rates.
     with (
         tempfile.TemporaryDirectory() as scratch,
-        patch("fedgen.server.run.scoring.score_saved_model", return_value=({}, None)),
+        patch("fedgen.server.run.trained.scoring.score_saved_model", return_value=({}, None)),
         _bfloat16_products_in_float32(),
     ):
         folder = Path(scratch) if tiny else ROOT / "runs" / "language-precision"

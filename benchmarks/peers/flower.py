@@ -116,7 +116,7 @@ def simulate() -> None:
     from flwr.simulation import run_simulation
 
     from benchmarks.peers import flower  # by this name Ray's worker can import what it is to run
-    from fedgen.server.pools.ray_telemetry import without_telemetry
+    from fedgen.server.pools.on_ray.ray_telemetry import without_telemetry
 
     server_app = ServerApp()
     server_app.main()(lambda grid, context: serve(grid, tree_seconds))

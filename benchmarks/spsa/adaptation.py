@@ -11,7 +11,7 @@ from typing import Any
 from benchmarks.helpers.harness import ROOT, spread, table
 from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Result, load_experiment, registry
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.probe import GroupedProbe, Probe
 

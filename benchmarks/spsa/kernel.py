@@ -15,8 +15,8 @@ from types import ModuleType
 import torch
 
 from benchmarks.helpers.harness import measured, table
-from fedgen.spsa import by_numba, by_numpy
 from fedgen.spsa.directions import DirectionStreams
+from fedgen.spsa.kernels import by_numba, by_numpy
 
 
 def kernel(seeds: list[int], tiny: bool) -> str:

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from benchmarks.helpers.harness import measured, table
-from fedgen.spsa.codes import CODES
+from fedgen.spsa.byte_codes import CODES
 from fedgen.spsa.recipe import Recipe
 from fedgen.spsa.replica import Replica, SpsaMessages
 

@@ -22,10 +22,10 @@ from benchmarks.traffic.cases import TRANSPORTS
 from benchmarks.traffic.cluster import HEAD, Machines, cluster, start
 from fedgen import Experiment, Observer, Plan, RoundRecord, RunFailed, run
 from fedgen.server import experiment_file
-from fedgen.server.pools import ray_supervisor
-from fedgen.server.pools.ray_workers import workers_kept
+from fedgen.server.pools.on_ray import ray_supervisor
+from fedgen.server.pools.on_ray.ray_workers import workers_kept
 from fedgen.server.store import file_names
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 ROUNDS, PASSES = 12, 8
 FROZEN_S, ROUND_S = 10.0, 0.5

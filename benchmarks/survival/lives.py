@@ -17,7 +17,7 @@ from typing import Any
 from fedgen import Experiment, resume, run
 from fedgen.errors import FedgenError
 from fedgen.server.store import file_names
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 Tables = dict[str, dict[str, Any]]
 

@@ -24,8 +24,8 @@ from benchmarks.traffic.cases import TRANSPORTS, sized
 from benchmarks.traffic.meter import Calls
 from benchmarks.traffic.ranks import rank_cost
 from fedgen import Experiment, Observer, RoundRecord, run
-from fedgen.server.pools.ray_pool import RayPool
-from fedgen.server.pools.ray_workers import workers_kept
+from fedgen.server.pools.on_ray.ray_pool import RayPool
+from fedgen.server.pools.on_ray.ray_workers import workers_kept
 
 WEIGHTS, RESNET_WEIGHTS = 1 << 20, 11_175_000
 WORKERS, NODES, CLIENTS = (8, 4, 2), (16, 64), 128

@@ -20,7 +20,7 @@ from unittest.mock import patch
 from benchmarks.traffic.cases import experiment_of
 from fedgen import Observer, Plan, RoundRecord, run
 from fedgen.machine.memory import free_heap
-from fedgen.server.pools.ray_workers import workers_kept
+from fedgen.server.pools.on_ray.ray_workers import workers_kept
 
 WARM_ROUNDS = 2
 """Rounds in which the workers get their first models and touch their memory; they are not counted."""

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
 
+from fedgen.network.topology.graph import Matrix
+from fedgen.network.topology.round_graphs import network_of
 from fedgen.server.pools.placement import partition_graph, stripe_width
 from fedgen.settings.experiment import Experiment
-from fedgen.topology.graph import Matrix
-from fedgen.topology.network import network_of
 
 LINK_BYTES_PER_S = 25e9 / 8
 

@@ -25,10 +25,10 @@ from benchmarks.helpers.harness import ROOT
 from benchmarks.traffic.cases import sized
 from benchmarks.traffic.projection import placed_graph
 from fedgen import Observer, RoundRecord, run
-from fedgen.server.pools import process_groups
-from fedgen.server.pools.process_groups import ProcessGroups
-from fedgen.server.pools.rank import Rank
-from fedgen.server.rounds import node_storage
+from fedgen.server.pools.collective import process_groups
+from fedgen.server.pools.collective.process_groups import ProcessGroups
+from fedgen.server.pools.collective.rank import Rank
+from fedgen.server.rounds.storage import node_storage
 from fedgen.training.trainer import Trainer
 
 sys.path.append(str(ROOT / "tests" / "helpers"))

@@ -13,8 +13,8 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
-from fedgen.custom.bytecode import walk_code
-from fedgen.custom.fingerprint import Hasher
+from fedgen.custom.analysis.bytecode import walk_code
+from fedgen.custom.analysis.fingerprint import Hasher
 from fedgen.custom.origin import is_user_code
 
 SOURCES: dict[Path, bytes] = {}

@@ -11,7 +11,7 @@ from dataclasses import is_dataclass
 from types import SimpleNamespace
 from typing import Any, Generic
 
-from fedgen.custom.variables import is_user_module
+from fedgen.custom.analysis.variable_hashes import is_user_module
 
 ATTRIBUTE = "\0"
 """Marks the attributes of a subclass of dict among its members. EasyDict, for example, also keeps each item as one."""

@@ -24,9 +24,9 @@ from fedgen.clients.project.node_values import NodeValues, names_derived_from_gp
 from fedgen.clients.project.private_folder import remove_abandoned_folders
 from fedgen.clients.project.variables import Variable
 from fedgen.custom import objects
+from fedgen.custom.analysis.reachable_code import find_reach
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_user_code
-from fedgen.custom.reach import find_reach
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.errors import FedgenError
 from fedgen.files.folders import RECEIVED

@@ -21,10 +21,10 @@ from fedgen.clients.project.files import driver_path
 from fedgen.clients.project.imports import has_plain_loader
 from fedgen.clients.project.node_values import device_type_of
 from fedgen.clients.project.option_tables import is_table, members_of_table, set_member
+from fedgen.custom.analysis.fingerprint import Hasher
+from fedgen.custom.analysis.variable_hashes import is_user_module
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
-from fedgen.custom.fingerprint import Hasher
 from fedgen.custom.origin import is_user_code
-from fedgen.custom.variables import is_user_module
 
 MOST_MEMBERS = 256
 """A table with more members is data, such as a vocabulary, and is one variable."""

@@ -11,13 +11,13 @@ from torch import Tensor
 
 from fedgen.aggregation.running_statistics import apply_rule, statistics_of, without_statistics
 from fedgen.aggregation.side_channels import cap_weights
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule, Update
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host, rows_at, to_device_of
+from fedgen.network.topology.graph import Matrix, by_row, weighted_sums, with_data
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.rows import Select, inside, norms_far_below
-from fedgen.topology.graph import Matrix, by_row, weighted_sums, with_data
 
 WEIGHT_LIMIT = 1e9
 """Largest admitted weight: no client holds more samples."""

@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgen import conformity, registry
 from fedgen.aggregation.array_admission import WithoutRejected, find_invalid
 from fedgen.aggregation.base import BaseRule
-from fedgen.aggregation.function import FunctionRule
+from fedgen.aggregation.custom_rule import FunctionRule
 from fedgen.aggregation.rare_inputs import FEWEST_CLIENTS, examined_layers
 from fedgen.aggregation.rule_traits import is_mean_without_f
 from fedgen.aggregation.update_forms import Updates, state_of, updates_of
@@ -26,7 +26,7 @@ from fedgen.custom.origin import is_custom
 from fedgen.errors import SettingError
 from fedgen.old_names import with_old_names
 from fedgen.parameters import Tensors
-from fedgen.settings.explain import validate_params
+from fedgen.settings.error_messages import validate_params
 
 
 @runtime_checkable

@@ -21,7 +21,7 @@ from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import parameters
 from fedgen.rows import Combine, LocalRows
-from fedgen.settings.explain import validate_params
+from fedgen.settings.error_messages import validate_params
 
 
 class BaseRule(Rule):

@@ -11,7 +11,7 @@ from torch import Tensor
 from fedgen.aggregation.base import BaseRule, finite_gram, squared_distances
 from fedgen.aggregation.filtering import EXCLUDED
 from fedgen.aggregation.krum import krum_order
-from fedgen.aggregation.nearest import AroundMedian
+from fedgen.aggregation.meamed_phocas import AroundMedian
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Context, Diagnostics, Rows
 from fedgen.parameters import Array

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from fedgen.contracts import Rows
 from fedgen.machine.device import HOST
-from fedgen.native.library import missing, products
+from fedgen.machine.native.library import missing, products
 from fedgen.parameters import Array
 from fedgen.rows import GRAM_COLUMNS, chunk_gram, columns_of
 

@@ -12,8 +12,8 @@ import torch
 from pydantic import AliasChoices, Field
 from torch import Tensor
 
-from fedgen.aggregation.directions import ALIGNED, direction_offsets
 from fedgen.aggregation.excluding import ExcludingWrapper
+from fedgen.aggregation.long_updates import ALIGNED, direction_offsets
 from fedgen.aggregation.sketches import CountSketch, KnownGram, fold, sketches_and_gram, slice_sketch_width
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule

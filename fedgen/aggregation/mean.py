@@ -13,10 +13,10 @@ from fedgen.basics.classification import Classification
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
 from fedgen.custom.origin import is_custom
 from fedgen.machine.device import to_device_of
+from fedgen.network.topology.graph import by_row, weighted_sums, with_data
 from fedgen.parameters import Array
 from fedgen.registry import register
 from fedgen.rows import Combine
-from fedgen.topology.graph import by_row, weighted_sums, with_data
 
 
 @register("rule", "mean")

@@ -16,7 +16,7 @@ from fedgen.aggregation.base import check_finite
 from fedgen.aggregation.excluding import ExcludingWrapper
 from fedgen.aggregation.input_moments import rarities
 from fedgen.basics.classification import Classification
-from fedgen.basics.once import Collect, run_once
+from fedgen.basics.run_once import Collect, run_once
 from fedgen.contracts import Aggregation, Columns, Context, Rows, Rule
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array, Layout, Tensors, canonical

@@ -10,7 +10,7 @@ from torch import Tensor
 from fedgen.aggregation.side_channels import FieldScales
 from fedgen.basics.leaves import with_leaves
 from fedgen.contracts import Aggregation, Columns, Context, Inboxes, MergeResult, Rows, Rule
-from fedgen.custom.returns import check_return_type
+from fedgen.custom.return_checks import check_return_type
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, on_host
 from fedgen.old_names import with_old_names

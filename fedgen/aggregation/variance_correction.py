@@ -36,12 +36,12 @@ from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Diagnostics, Inboxes, MergeResult, Rows, Rule
 from fedgen.machine.device import on_host
+from fedgen.network.topology.graph import Matrix
 from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import register
 from fedgen.settings import conditions
 from fedgen.settings.history import Historical, Since
 from fedgen.settings.idle import ONLY_MERGES, unless
-from fedgen.topology.graph import Matrix
 
 VARIANCE = "variance"
 """The key of the variances [t] that are measured once for each message."""

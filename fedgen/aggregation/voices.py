@@ -9,8 +9,8 @@ import numpy as np
 from pydantic import Field
 
 from fedgen.aggregation.base import BatchedGramRule, Weighing, centred_by, diagonals, squared_distances
-from fedgen.aggregation.directions import ALIGNED, direction_offsets
 from fedgen.aggregation.geometric_median import iteration_limit, weiszfeld
+from fedgen.aggregation.long_updates import ALIGNED, direction_offsets
 from fedgen.basics.classification import Classification
 from fedgen.contracts import Context
 from fedgen.parameters import Array
@@ -122,7 +122,7 @@ def _rescale(coefficients: Array, norms: Array, f: int) -> Array:
 class AutoRule(BatchedGramRule):
     """The default defence against an unknown attack: `voices`; a run adds `history`, worker momentum and f.
 
-    fedgen/federation/auto_rule.py puts `voices` in its place, with the settings that it needs.
+    fedgen/federation/defaults/auto_rule.py puts `voices` in its place, with the settings that it needs.
 
     Source: fedgen's own combination of `voices`, `history` and `worker_momentum`.
     """

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from fedgen.contracts import Columns, Rows
 from fedgen.machine.device import HOST, on_host, to_device_of
+from fedgen.network.topology.graph import Matrix, weighted_sums
 from fedgen.parameters import Array, Layout
 from fedgen.rows import inside
-from fedgen.topology.graph import Matrix, weighted_sums
 
 
 def measure_variances(models: Tensor, layout: Layout) -> Array:

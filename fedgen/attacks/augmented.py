@@ -11,9 +11,9 @@ from pydantic import Field
 from torch import Tensor
 
 from fedgen.attacks.base import BaseAttack, drawn_samples
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, RunInfo
 from fedgen.contracts.samples import Change
 from fedgen.errors import SettingError

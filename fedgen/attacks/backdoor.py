@@ -14,9 +14,9 @@ from fedgen.attacks.base import BaseAttack, OnUpdates, Replace, Scaled, drawn_sa
 from fedgen.attacks.label_flip import check_class
 from fedgen.attacks.optimized_trigger import optimized_patch
 from fedgen.attacks.triggers import Patch, Trigger, Words
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.lazy import lazy_property
 from fedgen.basics.scaling import channel_axis
 from fedgen.contracts import AttackContext, Block, ChunkFunction, Rows, RunInfo
 from fedgen.contracts.attack import GlobalModel, LocalTraining

@@ -10,8 +10,8 @@ from pydantic import Field
 
 from fedgen.attacks.base import BaseAttack
 from fedgen.basics.classification import Classification
-from fedgen.basics.wire import METADATA, Header, pack_message, unpack_message
 from fedgen.registry import register
+from fedgen.wire import METADATA, Header, pack_message, unpack_message
 
 
 @register("attack", "forged")
@@ -27,11 +27,11 @@ class Forged(BaseAttack):
 
     >>> import torch
     >>> from fedgen.parameters import Layout
-    >>> from fedgen.basics.wire import decode, encode
+    >>> from fedgen.wire import decode, encode
     >>> message = encode(torch.zeros(2), 1.0, Layout({"w": (2,)}), round=3, client=7)
     >>> decode(Forged(kind="round").forge(message), Layout({"w": (2,)}), round=3, client=7)
     Traceback (most recent call last):
-    fedgen.basics.wire.Malformed: message is of round '2', expected '3'
+    fedgen.wire.Malformed: message is of round '2', expected '3'
 
     Source: fedgen's own test of the decoder.
     """

@@ -17,7 +17,7 @@ from fedgen.contracts.targets import TargetKind
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
 from fedgen.machine.device import on_host
-from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 
 INPUT_NAMES = ("x", "xs", "input", "inputs", "img", "imgs", "image", "images", "data", "features")
 LABEL_NAMES = ("y", "ys", "label", "labels", "target", "targets")

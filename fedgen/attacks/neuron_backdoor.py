@@ -18,7 +18,7 @@ from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import Replace, wide
 from fedgen.attacks.omniscient import honest_mean
 from fedgen.basics.classification import Classification
-from fedgen.basics.once import Collect, run_once
+from fedgen.basics.run_once import Collect, run_once
 from fedgen.contracts import AttackContext, Columns, Rows
 from fedgen.machine.device import on_host
 from fedgen.parameters import Tensors, canonical

@@ -14,7 +14,7 @@ from fedgen.aggregation.base import squared_distances
 from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
 from fedgen.attacks.base import Replace, wide
 from fedgen.attacks.search import Search
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import AttackContext, ChunkFunction, Columns, Rows
 
 

@@ -11,7 +11,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.aggregation.batches import batched_rule, group_alike, stack_in_batches
+from fedgen.aggregation.inbox_batches import batched_rule, group_alike, stack_in_batches
 from fedgen.attacks.base import BaseAttack
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts import AttackContext, Rows

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgen.basics.scaling import Scaling, channel_axis
 from fedgen.contracts.token_format import TokenFormat
-from fedgen.data.token_format import lengths_of
+from fedgen.data.language.token_format import lengths_of
 
 
 class Trigger(Protocol):

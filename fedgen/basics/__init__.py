@@ -1,1 +1,1 @@
-"""Small modules that every package may import: tensor helpers, formatting and the wire format."""
+"""Small helpers for tensors, records and text. Every package may import them, and they import no other package."""

@@ -7,7 +7,7 @@ are frozen: each stage takes values and returns new ones. Components can import 
 
 from typing import TYPE_CHECKING
 
-from fedgen.basics.lazy import lazy_property as lazy_property
+from fedgen.basics.cached_property import lazy_property as lazy_property
 from fedgen.contracts.attack import Attack, AttackContext
 from fedgen.contracts.dataset import Dataset as Dataset
 from fedgen.contracts.exchange import Block, Broadcast, Reduce, ReportContext, Update, WeightedSum

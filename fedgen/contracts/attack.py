@@ -167,7 +167,7 @@ class Attack:
     def forger(self) -> Callable[[bytes], bytes] | None:
         """Provide a function that tampers with the encoded message of a Byzantine client.
 
-        If there is one, every row of that client's block is encoded and decoded (fedgen/basics/wire.py).
+        If there is one, every row of that client's block is encoded and decoded (fedgen/wire.py).
 
         Returns:
             A function from bytes to bytes, or None if the attack leaves the encoding alone.

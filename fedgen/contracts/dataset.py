@@ -12,9 +12,16 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.arrays import Array, coarse
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.column_summary import ColumnSummary
-from fedgen.basics.lazy import lazy_property
-from fedgen.basics.lazy_samples import (
+from fedgen.basics.notes import Topic
+from fedgen.basics.scaling import Scaling, is_image
+from fedgen.contracts.intake import InputReader
+from fedgen.contracts.outputs import OTHER_SHAPES
+from fedgen.contracts.table import TableSchema
+from fedgen.contracts.targets import GivenLabels, TargetKind, Targets, cast_targets, targets_problem
+from fedgen.errors import SettingError
+from fedgen.lazy_samples import (
     SMALL_BYTES,
     LazySamples,
     Measurement,
@@ -24,13 +31,6 @@ from fedgen.basics.lazy_samples import (
     scale_samples,
     subset,
 )
-from fedgen.basics.notes import Topic
-from fedgen.basics.scaling import Scaling, is_image
-from fedgen.contracts.intake import InputReader
-from fedgen.contracts.outputs import OTHER_SHAPES
-from fedgen.contracts.table import TableSchema
-from fedgen.contracts.targets import GivenLabels, TargetKind, Targets, cast_targets, targets_problem
-from fedgen.errors import SettingError
 
 
 @dataclass(frozen=True)

@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.file_form import PLAIN, FileForm
+from fedgen.basics.json_records import from_json, to_json
 from fedgen.basics.json_types import Json
-from fedgen.basics.records import from_json, to_json
+from fedgen.basics.table_file_format import PLAIN, FileForm
 from fedgen.old_names import old_functions
 
 

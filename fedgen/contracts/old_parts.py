@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.used_settings import mark_used
 from fedgen.exhibits import Table
 from fedgen.old_names import OLD, warn

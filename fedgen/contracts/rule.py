@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts.exchange import ReportContext
 from fedgen.contracts.old_parts import ReadAsTable, diagnostics_of
 from fedgen.exhibits import ReportItem

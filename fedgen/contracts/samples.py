@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.used_settings import mark_used
 from fedgen.errors import FedgenError
 

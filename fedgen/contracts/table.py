@@ -1,4 +1,4 @@
-"""The interface between the core and tables, which only `fedgen.tables` implements."""
+"""The interface between the core and tables, which only `fedgen.plugins.tables` implements."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.file_form import Format
 from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
+from fedgen.basics.table_file_format import Format
 from fedgen.contracts.old_parts import old_question
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Tensors
@@ -101,7 +101,7 @@ def question_of(method: object) -> str:
 @with_old_members
 @dataclass(frozen=True)
 class Tables:
-    """The functions of the table plug-in. See `fedgen/tables/interface.py`."""
+    """The functions of the table plug-in. See `fedgen/plugins/tables/interface.py`."""
 
     read_schema: Callable[[Mapping[str, Any]], TableSchema]
     suggest_schema: Callable[[Any, Array], TableSchema]

@@ -29,7 +29,7 @@ from fedgen.custom.state_tree import read_tree, write_trees
 from fedgen.custom.tracebacks import format_exception
 from fedgen.custom.wrapped_functions import declared_by, fixed_keywords, unwrap_chain
 from fedgen.errors import FedgenError
-from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.parameters import Layout, Tensors
 
 

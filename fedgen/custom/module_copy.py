@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.notes import Topic
-from fedgen.custom.compiled import refuse_exported
+from fedgen.custom.torchscript import refuse_exported
 from fedgen.custom.tracebacks import format_exception
 from fedgen.custom.weight_copies import (
     check_supported,
@@ -30,7 +30,7 @@ from fedgen.custom.weight_copies import (
     remember_gpu_weights,
 )
 from fedgen.errors import SettingError
-from fedgen.machine.generator import own_global_generators
+from fedgen.machine.random_generator import own_global_generators
 
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
 

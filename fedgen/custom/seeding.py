@@ -28,7 +28,7 @@ from torch import Tensor
 
 from fedgen.contracts import AttackContext, RunInfo
 from fedgen.contracts.method import Evaluator
-from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.streams import Streams
 
 T = TypeVar("T")

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from fedgen.data.archive import ADAPTER_WEIGHTS, read_weights, weights_file
-from fedgen.data.hub import settings_in
+from fedgen.data.hub_models import settings_in
 from fedgen.errors import SettingError
 from fedgen.parameters import Tensors
 

@@ -8,7 +8,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from fedgen.data.image_folders import split_of
+from fedgen.data.vision.image_folders import split_of
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate
 

@@ -12,10 +12,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen.basics.arrays import Array
-from fedgen.basics.lazy_samples import LazySamples, Measurement, chunks, reader_of
 from fedgen.contracts.dataset import Dataset as Dataset
 from fedgen.contracts.dataset import identity_of, measured_on
-from fedgen.data.receiver import Receiver
+from fedgen.data.torch_sets.receiver import Receiver
+from fedgen.lazy_samples import LazySamples, Measurement, chunks, reader_of
 from fedgen.old_names import old_functions
 
 

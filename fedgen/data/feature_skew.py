@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.lazy_samples import LazySamples, is_random
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import ORDINARY, WITHOUT_MASKS
 from fedgen.errors import SettingError
+from fedgen.lazy_samples import LazySamples, is_random
 from fedgen.registry import register
 from fedgen.streams import Streams
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedgen import registry
-from fedgen.data.hub import COMMIT, explain_failure, local_revision, package
+from fedgen.data.hub_models import COMMIT, explain_failure, local_revision, package
 from fedgen.errors import SettingError
 from fedgen.files.progress import say
 

@@ -17,7 +17,6 @@ from fedgen.basics.scaling import single
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
 from fedgen.data.dataset import Source
-from fedgen.data.images import visible
 from fedgen.data.targets import (
     Reading,
     checked_class_indices,
@@ -26,6 +25,7 @@ from fedgen.data.targets import (
     owner_indices,
     owners_as_read,
 )
+from fedgen.data.vision.image_decoding import visible
 from fedgen.errors import SettingError
 from fedgen.files.folders import OwnFile, locate
 from fedgen.files.toml_json import read_json

@@ -13,15 +13,12 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.lazy_samples import samples_of
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset, Places
 from fedgen.data.archive import note_unused_arrays, read_user_arrays
 from fedgen.data.client_files import ClientPaths, client_paths, common_name
 from fedgen.data.dataset import Source
-from fedgen.data.image_files import ImageFiles
-from fedgen.data.image_folders import Listing, list_images, remarks_on_images
-from fedgen.data.images import LITTER, ImageInputReader, size_of, stored_images
+from fedgen.data.holdout import ShareOfFile, draw_test_mask, places_of, with_test_part
 from fedgen.data.targets import (
     ThirdReading,
     checked_class_indices,
@@ -30,10 +27,13 @@ from fedgen.data.targets import (
     owners,
     owners_as_read,
 )
-from fedgen.data.test_part import ShareOfFile, draw_test_mask, places_of, with_test_part
+from fedgen.data.vision.image_decoding import LITTER, ImageInputReader, size_of, stored_images
+from fedgen.data.vision.image_files import ImageFiles
+from fedgen.data.vision.image_folders import Listing, list_images, remarks_on_images
 from fedgen.errors import SettingError
 from fedgen.files.categories import note_similar_classes
 from fedgen.files.folders import files_below, locate
+from fedgen.lazy_samples import samples_of
 from fedgen.parameters import Array
 from fedgen.registry import register
 

@@ -15,28 +15,28 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
-from fedgen.basics.lazy_samples import SMALL_BYTES
 from fedgen.basics.scaling import Scaling
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
 from fedgen.contracts.outputs import Scale, form_of
 from fedgen.contracts.table import TableSchema
 from fedgen.contracts.targets import GivenLabels, Targets
-from fedgen.data.images import ImageInputReader
 from fedgen.data.intake import SKIP, ArrayInputReader
+from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import answers, parse_yes_no, reading
 from fedgen.files.table import NAMELESS, number, place_of
+from fedgen.lazy_samples import SMALL_BYTES
 
 PLACES = {
     "table": registry.PLUGINS["table_intake"],
-    "pictures": "fedgen.data.images:ImageInputReader",
-    "embedded texts": "fedgen.data.texts:Embedded",
-    "tokens of texts": "fedgen.data.texts:Tokens",
-    "sentence pairs": "fedgen.data.text_pairs:TokenPairs",
-    "prompts": "fedgen.data.prompts:Prompts",
+    "pictures": "fedgen.data.vision.image_decoding:ImageInputReader",
+    "embedded texts": "fedgen.data.language.texts:Embedded",
+    "tokens of texts": "fedgen.data.language.texts:Tokens",
+    "sentence pairs": "fedgen.data.language.text_pairs:TokenPairs",
+    "prompts": "fedgen.data.language.prompts:Prompts",
     "arrays": "fedgen.data.intake:ArrayInputReader",
-    "encoded samples": "fedgen.data.embeddings:EncodedInputReader",
+    "encoded samples": "fedgen.data.embedded.embeddings:EncodedInputReader",
 }
 """The module and class of each intake, so that a run imports only the one that it needs."""
 

@@ -1,4 +1,8 @@
-"""Builds the data, the model, the components and the participants from an experiment, in every process."""
+"""Builds the data, the model, the components and the participants from an experiment, in every process.
+
+Read `components.py` first, then `federation.py`. They resolve the settings (`defaults/`), divide the samples (`data/`),
+build the model (`model/`), try it (`trials/`), and build the method around it (`setup/`). `notes/` has the warnings.
+"""
 
 from __future__ import annotations
 

@@ -25,50 +25,50 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.aggregation.admission import Limits, Quorum, quorum
+from fedgen.aggregation.custom_rule import FunctionRule
 from fedgen.aggregation.delta_sum import with_delta
-from fedgen.aggregation.function import FunctionRule
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.used_settings import forget_used
-from fedgen.compression.base import Compressor
-from fedgen.compression.channel import Channel
 from fedgen.contracts import Attack, Broadcast, Context, Method, Rule, Traits
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.old_parts import attach_old_learner
 from fedgen.custom.origin import has_custom_hook
 from fedgen.custom.seeding import install_seeded_hooks, seeded
-from fedgen.data.hub import is_planning
+from fedgen.data.hub_models import is_planning
 from fedgen.evaluation.measure import BLOCK
-from fedgen.federation.byzantine_bound import with_byzantine_bound
-from fedgen.federation.custom_parts import custom_parts
-from fedgen.federation.engine_choice import engine_of
-from fedgen.federation.function_setup import function_setup
-from fedgen.federation.gpu_trial import building_device, probe_for_gpu
-from fedgen.federation.learner_setup import build_learner
-from fedgen.federation.method_setup import build_attackers_method, build_method, start_on_device
-from fedgen.federation.model_setup import build_model
-from fedgen.federation.participants import Participants
-from fedgen.federation.privacy_setup import build_privacy_mechanism, with_noise
-from fedgen.federation.probe_result import ProbeResult
-from fedgen.federation.resolve import resolve_for_model, resolve_method_parameters, with_learning_rate
-from fedgen.federation.run_info import build_run_info
-from fedgen.federation.unprobed_model import is_pretrained
+from fedgen.federation.client_sampling import Participants
+from fedgen.federation.custom_components import custom_parts
+from fedgen.federation.defaults.byzantine_bound import with_byzantine_bound
+from fedgen.federation.defaults.resolve_auto import resolve_for_model, resolve_method_parameters, with_learning_rate
+from fedgen.federation.model.gpu_trial import building_device, probe_for_gpu
+from fedgen.federation.model.model_setup import build_model
+from fedgen.federation.model.unprobed_model import is_pretrained
+from fedgen.federation.setup.function_setup import function_setup
+from fedgen.federation.setup.learner_setup import build_learner
+from fedgen.federation.setup.method_setup import build_attackers_method, build_method, start_on_device
+from fedgen.federation.setup.privacy_setup import build_privacy_mechanism, with_noise
+from fedgen.federation.setup.run_info import build_run_info
+from fedgen.federation.trials.engine_choice import engine_of
+from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.machine.compilation import without_compilation
 from fedgen.models.custom_task import WHOLE_SET
 from fedgen.models.model import Model
+from fedgen.network.compression.base import Compressor
+from fedgen.network.compression.channel import Channel
+from fedgen.network.scheduling.selection import Selection
+from fedgen.network.topology.round_graphs import GossipNetwork, network_of
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.noise import PerSample
 from fedgen.privacy.release import MechanismContext
 from fedgen.rows import columns_of
-from fedgen.scheduling.selection import Selection
 from fedgen.settings.choice import Choice
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
 from fedgen.settings.display_names import OWN_F
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
-from fedgen.topology.network import GossipNetwork, network_of
 from fedgen.training.learner import Learner
-from fedgen.training.watched import watch_learner
+from fedgen.training.watched_settings import watch_learner
 
 
 @with_old_members

@@ -13,11 +13,10 @@ from math import inf, isclose, nan
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.lazy_samples import on_device, subset
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.method import EvalData, Evaluator
 from fedgen.custom.cuda_redirection import cuda_as_host
-from fedgen.custom.moving import criterion_on
+from fedgen.custom.device_transfer import criterion_on
 from fedgen.custom.tracebacks import format_exception
 from fedgen.custom.wrapped_functions import declared_by
 from fedgen.errors import FedgenError, SettingError, suggest
@@ -26,6 +25,7 @@ from fedgen.evaluation.scalars import SetScalar, find_direction
 from fedgen.evaluation.units import Units
 from fedgen.federation.components import Components
 from fedgen.federation.custom_training import load_function
+from fedgen.lazy_samples import on_device, subset
 from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import HOST
 from fedgen.models.tensor_kinds import list_module_tensors

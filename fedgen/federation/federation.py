@@ -27,42 +27,41 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
-from fedgen import registry
-from fedgen.basics import lazy_samples
-from fedgen.basics.lazy import lazy_property
+from fedgen import lazy_samples, registry
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import Readers
 from fedgen.contracts import Attack, Block, Samples
 from fedgen.custom.origin import names_custom_code
-from fedgen.data.embeddings import EncodedInputReader, is_fitted
+from fedgen.data.embedded.embeddings import EncodedInputReader, is_fitted
 from fedgen.data.feature_skew import FeatureSkew, skewed
-from fedgen.data.poisoned_samples import SamplePoisoning
+from fedgen.data.torch_sets.poisoned_samples import SamplePoisoning
 from fedgen.errors import ErrorCollector
 from fedgen.evaluation.units import Units
-from fedgen.federation.adaptation import ATTACKERS_SAMPLES, Adaptation, adapt_attack
-from fedgen.federation.checks import check_targets
-from fedgen.federation.client_split import ClientSplit, build_feature_skew, divide_dataset
-from fedgen.federation.client_validation import validation_by_client
+from fedgen.federation.attack_adaptation import ATTACKERS_SAMPLES, Adaptation, adapt_attack
 from fedgen.federation.components import Components
+from fedgen.federation.custom_components import name_code_that_may_write
 from fedgen.federation.custom_evaluation import CustomEvaluation
-from fedgen.federation.custom_parts import name_code_that_may_write
-from fedgen.federation.custom_poisoning import prepare_poisoning
 from fedgen.federation.custom_training import load_personalise
-from fedgen.federation.evaluation_sets import Evaluation, build_evaluations, mix_classes
-from fedgen.federation.holding_out import shuffle_indices, split_off_root, split_off_unlearning
-from fedgen.federation.holdings import Holdings
-from fedgen.federation.partitioning import find_owners
-from fedgen.federation.pretrained import pin_revisions
-from fedgen.federation.probe_result import ProbeResult
-from fedgen.federation.resolve import apply_suggestions, coordinates_on_host, resolve_device
-from fedgen.federation.sample_checks import check_batches
+from fedgen.federation.data.client_split import ClientSplit, build_feature_skew, divide_dataset
+from fedgen.federation.data.client_validation import validation_by_client
+from fedgen.federation.data.custom_poisoning import prepare_poisoning
+from fedgen.federation.data.evaluation_sets import Evaluation, build_evaluations, mix_classes
+from fedgen.federation.data.holding_out import shuffle_indices, split_off_root, split_off_unlearning
+from fedgen.federation.data.label_counts import Holdings
+from fedgen.federation.data.partitioning import find_owners
+from fedgen.federation.data.sample_checks import check_batches
+from fedgen.federation.data.synthetic import SyntheticMixture, SyntheticPool
+from fedgen.federation.defaults.hub_revisions import pin_revisions
+from fedgen.federation.defaults.resolve_auto import apply_suggestions, coordinates_on_host, resolve_device
 from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.federation.scheduling import local_steps
-from fedgen.federation.synthetic import SyntheticMixture, SyntheticPool
+from fedgen.federation.target_checks import check_targets
+from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.machine.device import HOST
 from fedgen.machine.process import prepare_process
 from fedgen.models.custom_task import TaskModel
+from fedgen.network.scheduling.devices import Devices
 from fedgen.parameters import Tensors
-from fedgen.scheduling.devices import Devices
 from fedgen.settings.conflicts import reporting_conflicts
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.features import ExperimentSetup

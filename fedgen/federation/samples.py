@@ -1,6 +1,6 @@
 """Loads the data set that an experiment names, and caches it for the next run of the same process.
 
-To *load* a data set is to read it (`reading.py`), to standardise it, and to append one sample of padding.
+To *load* a data set is to read it (`data/reading.py`), to standardise it, and to append one sample of padding.
 
 The cache holds one data set, and is off by default. `reusing_data` switches it on for a series of runs, and
 `keep_data_for` in a worker. A worker that is sent its data set, instead of loading it, calls `keep_received`.
@@ -19,15 +19,15 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from fedgen import registry
-from fedgen.basics.lazy_samples import reads_on_demand, stored_bytes, subset, with_padding
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import names_custom_code
-from fedgen.federation.checks import target_types_of_measures
-from fedgen.federation.input_trial import InputTrial
-from fedgen.federation.reading import build_source, create_input_trial, read_with_trial, trains_gan
-from fedgen.federation.standardising import normalises_itself, standardise_data
+from fedgen.federation.data.reading import build_source, create_input_trial, read_with_trial, trains_gan
+from fedgen.federation.data.standardising import normalises_itself, standardise_data
+from fedgen.federation.target_checks import target_types_of_measures
+from fedgen.federation.trials.input_trial import InputTrial
 from fedgen.files.folders import data_folder
 from fedgen.files.measurements import TAKEN
+from fedgen.lazy_samples import reads_on_demand, stored_bytes, subset, with_padding
 from fedgen.settings.experiment import Experiment, reading_day_for
 
 

@@ -8,8 +8,8 @@ import numpy as np
 import torch
 
 from fedgen.federation.components import Components
+from fedgen.network.scheduling.devices import Devices
 from fedgen.parameters import Array
-from fedgen.scheduling.devices import Devices
 from fedgen.settings.experiment import Experiment
 from fedgen.training.learner import planned_steps
 

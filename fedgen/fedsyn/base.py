@@ -16,8 +16,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, Method, ReportContext, RunInfo, Update
 from fedgen.contracts.method import EvalData, Evaluator, Traits
 from fedgen.contracts.targets import TargetKind

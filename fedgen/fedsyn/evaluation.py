@@ -20,7 +20,7 @@ from fedgen.exhibits import ReportItem
 from fedgen.fedsyn import exhibits
 from fedgen.generative.gan import is_image
 from fedgen.generative.sampling import Generators, join_generators
-from fedgen.judging.faults import CopyCheck, describe_copying, relative_spread, samples_to_search
+from fedgen.judging.copying_and_collapse import CopyCheck, describe_copying, relative_spread, samples_to_search
 from fedgen.judging.judge import SampleEvaluator
 from fedgen.models.model import Model
 from fedgen.parameters import Tensors

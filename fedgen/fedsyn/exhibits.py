@@ -17,7 +17,7 @@ from fedgen.evaluation.metric_names import baselines_of, in_words
 from fedgen.exhibits import Images, ReportItem, Table, Text
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.sampling import Generators, build_gan
-from fedgen.judging.faults import CopyCheck, describe_copying
+from fedgen.judging.copying_and_collapse import CopyCheck, describe_copying
 from fedgen.judging.judge import SampleEvaluator
 from fedgen.judging.membership import audit_generator
 from fedgen.models.model import Model

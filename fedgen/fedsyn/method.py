@@ -30,8 +30,8 @@ from fedgen.generative.sampling import Generators
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import register
+from fedgen.training.engine_interface import Pace
 from fedgen.training.server_optimizers import apply_server_optimizer, initial_server_state
-from fedgen.training.task import Pace
 from fedgen.training.trainer import Trainer
 
 

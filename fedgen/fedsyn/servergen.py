@@ -14,7 +14,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.basics.once import Collect
+from fedgen.basics.run_once import Collect
 from fedgen.contracts import Block, Broadcast, Derived, Inbox, Update
 from fedgen.contracts.samples import Samples
 from fedgen.errors import SettingError

@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from fedgen.basics.lazy_samples import Measurement
 from fedgen.files.atomic import Unwritable, atomic_path, is_read_only
+from fedgen.lazy_samples import Measurement
 from fedgen.version import __version__
 
 CACHE_BYTES = 4 << 30

@@ -13,8 +13,8 @@ from typing import Any, overload
 from unicodedata import normalize
 
 from fedgen.basics.amounts import note_unused
-from fedgen.basics.file_form import FileForm
 from fedgen.basics.reading_rules import ReadingRules
+from fedgen.basics.table_file_format import FileForm
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.categories import reading
 from fedgen.files.delimited import extract_table, has_spare_lines, is_blank, rows_of

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.file_form import PLAIN, FileForm
+from fedgen.basics.table_file_format import PLAIN, FileForm
 from fedgen.errors import SettingError
 from fedgen.files.atomic import Unwritable, atomic_path
 from fedgen.files.delimited import escape_formula, quoted_lines

@@ -14,7 +14,7 @@ from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.module_copy import deep_copy
 from fedgen.generative.gan import RANGES, Output
-from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 
 AMPLITUDE = 1000.0
 """The size of the outputs that replace those of the layers. It drives any unbounded result out of [-1, 1]."""

@@ -10,9 +10,9 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.lazy import lazy_property
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.origin import is_custom
 from fedgen.custom.tracebacks import format_exception
@@ -22,7 +22,7 @@ from fedgen.generative.gan import Design, Gan, Output, SampleForm
 from fedgen.generative.module_tensors import load_into
 from fedgen.generative.objectives.adc import Adc
 from fedgen.generative.plain import PlainNetworks
-from fedgen.machine.generator import isolated_rng, seed_rng
+from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.registry import register
 from fedgen.settings.choice import Choice, Count, PartKind, build_nested, name_of
 

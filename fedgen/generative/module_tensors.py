@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
+from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
 from fedgen.parameters import Tensors
 
 

@@ -14,15 +14,15 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.compiled import refuse_compiled
 from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
+from fedgen.custom.torchscript import refuse_compiled
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Shape, one_hot
 from fedgen.generative.bounds import output_range
-from fedgen.machine.generator import own_global_generators
+from fedgen.machine.random_generator import own_global_generators
 from fedgen.settings.choice import Choice, build_nested
 
 MODULES = "modules"

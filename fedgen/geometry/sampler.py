@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgen.geometry.shapes import Geometry
 from fedgen.geometry.statistics import checked_samples
 from fedgen.machine.device import HOST, on_host
-from fedgen.machine.generator import DeviceNoise
+from fedgen.machine.random_generator import DeviceNoise
 from fedgen.old_names import old_functions, with_old_names
 from fedgen.parameters import canonical
 

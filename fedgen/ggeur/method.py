@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, PrivacyCost, ReportContext, Samples, Update
 from fedgen.exhibits import ReportItem
 from fedgen.geometry.changes import changes_of

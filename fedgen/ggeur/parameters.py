@@ -25,7 +25,7 @@ from fedgen.errors import SettingError
 from fedgen.geometry.effects import MAX_CLASSES, MAX_MEAN_VALUES
 from fedgen.geometry.heads import linear_names
 from fedgen.ggeur.setup_exchange import describe_withheld
-from fedgen.machine.generator import own_global_generators
+from fedgen.machine.random_generator import own_global_generators
 from fedgen.methods.wrapper import MethodWrapper
 from fedgen.settings.history import DefaultChanged, Since
 from fedgen.settings.idle import SettingValues, unless, without

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from fedgen.judging.classifiers import nearest
-from fedgen.machine.generator import isolated_rng, seed_rng
+from fedgen.machine.random_generator import isolated_rng, seed_rng
 
 OWN_AXES, SHARED_AXES = 24, 104
 """The principal axes of each class in the Gaussian baseline, and those that all classes share."""

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, max_pool2d, one_hot
 
 from fedgen.judging.cache import ResultCache
-from fedgen.machine.generator import isolated_rng, seed_rng
-from fedgen.models.networks import Cnn, Mlp
+from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.models.builtin.networks import Cnn, Mlp
 from fedgen.parameters import Array
 from fedgen.training.optimizers import Adam
 

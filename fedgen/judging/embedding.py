@@ -9,9 +9,9 @@ from torch import Tensor, nn
 
 from fedgen import registry
 from fedgen.basics.scaling import Scaling
-from fedgen.custom.variables import variables_read_by
-from fedgen.data.embeddings import encoder_of, module_of
-from fedgen.data.own_encoder import embed, join_batches
+from fedgen.custom.analysis.variable_hashes import variables_read_by
+from fedgen.data.embedded.custom_encoder import embed, join_batches
+from fedgen.data.embedded.embeddings import encoder_of, module_of
 from fedgen.errors import SettingError
 from fedgen.settings.choice import Choice
 

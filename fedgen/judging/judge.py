@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.scaling import Scaling
-from fedgen.custom.naming import replace_objects_by_names
+from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError, suggest
 from fedgen.judging.baselines import sample_gaussians
@@ -61,7 +61,7 @@ def evaluate_samples(
     """Evaluate synthetic samples or a synthetic table against real data, with the metrics that a run reports.
 
     Samples are pairs (x, y). Tables are {column: cells} or pandas frames; they are compared by columns and by pairs of
-    columns (fedgen/tables/synthetic/similarity.py).
+    columns (fedgen/plugins/tables/synthetic/similarity.py).
 
     Args:
         synthetic: The synthetic data.

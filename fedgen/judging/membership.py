@@ -20,7 +20,7 @@ from fedgen.basics.verdict import Verdict
 from fedgen.contracts.dataset import Dataset
 from fedgen.judging.baselines import Neighbours, leading_axes
 from fedgen.judging.roc import WIDEST, estimate_auc, true_positive_rate
-from fedgen.machine.generator import isolated_rng, seed_rng
+from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.parameters import Tensors
 
 COMPARED, FEWEST = 4000, 40

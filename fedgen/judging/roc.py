@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.basics.auc import pairwise_wins
-from fedgen.machine.libraries import special
+from fedgen.machine.lazy_imports import special
 
 Scores = NDArray[np.float64]
 

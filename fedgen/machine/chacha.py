@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import secret_bytes
+from fedgen.machine.random_generator import secret_bytes
 
 
 def secret_words(count: int, device: torch.device) -> Tensor:

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from fedgen.machine.chacha import secret_words
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import Words64, system_words
+from fedgen.machine.random_generator import Words64, system_words
 from fedgen.parameters import Array
 
 GRID_BITS = 28

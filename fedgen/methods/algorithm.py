@@ -7,8 +7,8 @@ from functools import partial
 
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
-from fedgen.basics.once import run_once
+from fedgen.basics.cached_property import lazy_property
+from fedgen.basics.run_once import run_once
 from fedgen.basics.used_settings import OVERWRITTEN_AGGREGATE, mark_used
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Update
 from fedgen.custom.state_tree import as_tensor

@@ -34,7 +34,7 @@ class ExactDiffusion(LocalSgd):
 
     decay = gain = 1 without warmup is the exact form. It relies on the c_i summing to zero. Lost messages, variance
     correction, robust rules and attackers break that, and only a decay forgets the error. A run therefore chooses the
-    parameters that are not given (fedgen/federation/diffusion.py).
+    parameters that are not given (fedgen/federation/defaults/exact_diffusion.py).
 
     Source: S. A. Alghunaim, Local exact-diffusion for decentralized optimization and learning, arXiv 2302.00620 (2023),
     with beta = gain / K. The decay, the warmup and the half-life of the gain are fedgen's own.

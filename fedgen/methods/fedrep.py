@@ -12,9 +12,9 @@ from torch import Tensor
 from fedgen.contracts import Block, Traits
 from fedgen.methods.personal import LocalPart
 from fedgen.registry import register
+from fedgen.training.engine_interface import Trained
 from fedgen.training.learner import planned_steps
 from fedgen.training.optimizers import MaskedOptimizer
-from fedgen.training.task import Trained
 
 
 @register("method", "fedrep")

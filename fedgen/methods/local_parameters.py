@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Update
 from fedgen.methods.personal import KeptRows
 from fedgen.methods.wrapper import MethodWrapper

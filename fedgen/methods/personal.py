@@ -10,12 +10,12 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
+from fedgen.training.engine_interface import Trained
 from fedgen.training.server_optimizers import apply_server_optimizer
-from fedgen.training.task import Trained
 
 
 @dataclass(frozen=True)

@@ -11,15 +11,15 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.debugging import is_debugging
-from fedgen.basics.lazy import lazy_property
-from fedgen.basics.once import Collect
+from fedgen.basics.run_once import Collect
 from fedgen.custom.overwriting import OverwriteWatcher
 from fedgen.custom.state_tree import as_bytes, as_tensor, decode_tree, encode_tree
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError
 from fedgen.machine.faults import check_machine
-from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors

@@ -14,20 +14,20 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import SampleRequest, Uncollated, current_readers
 from fedgen.contracts.dataset import SampleStore
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.custom.moving import to_device, to_host
-from fedgen.data.custom_samples import CustomSamples
-from fedgen.data.poisoned_samples import SamplePoisoning, has_poisoned, unmarked
+from fedgen.custom.device_transfer import to_device, to_host
+from fedgen.data.torch_sets.custom_samples import CustomSamples
+from fedgen.data.torch_sets.poisoned_samples import SamplePoisoning, has_poisoned, unmarked
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, to_without_waiting, without_autocast
-from fedgen.machine.generator import own_global_generators, seed_global_generators, seed_rng, torch_seed
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators, seed_rng, torch_seed
 from fedgen.models.model import Model, PerSample
 from fedgen.models.objectives import Call, TrainingObjective
-from fedgen.models.stand_ins import copy_module
+from fedgen.models.weightless_copies import copy_module
 from fedgen.parameters import Tensors
 
 WHOLE_SET = 1 << 40

@@ -10,7 +10,7 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from fedgen.data.embeddings import LearnedEncoder
+from fedgen.data.embedded.embeddings import LearnedEncoder
 from fedgen.errors import SettingError
 from fedgen.registry import register
 

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.contracts.targets import IGNORED
-from fedgen.data.chat_format import Decoding
+from fedgen.data.language.chat_format import Decoding
 from fedgen.machine.device import HOST
-from fedgen.models.task_modules import NO_TOKEN, LanguageModel
+from fedgen.models.hub.task_modules import NO_TOKEN, LanguageModel
 
 Call = Callable[..., Any]
 """The forward pass of a module."""

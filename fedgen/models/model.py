@@ -13,30 +13,30 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts.outputs import OutputForm
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.data.chat_format import Generate
+from fedgen.data.language.chat_format import Generate
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, ModelTooLarge, compute_loss_unrounded
-from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
-from fedgen.models.changing import BATCH_COUNTER, RowForm, StatePolicy, unsaved_buffers
-from fedgen.models.features import trace_head_call
-from fedgen.models.frozen import FrozenLayers
+from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
+from fedgen.models.activation_checkpointing import checkpoint_blocks
+from fedgen.models.changing_buffers import BATCH_COUNTER, RowForm, StatePolicy, unsaved_buffers
+from fedgen.models.chunked_evaluation import measured_in_parts, samples_at_once
+from fedgen.models.frozen_cache import FrozenLayers
 from fedgen.models.frozen_guard import MAKE_TRAINABLE, guard_frozen, names_with_any
 from fedgen.models.functional import Applied, TensorPlaces, outputs_of_many, singular_vectors, spectral_vectors, takes
 from fedgen.models.generation import at_scored_tokens, generate, scored_lengths
-from fedgen.models.in_parts import measured_in_parts, samples_at_once
-from fedgen.models.last_layer import FindLastLayer, made_last
-from fedgen.models.low_rank import merge_adapters
+from fedgen.models.hub.task_modules import LanguageModel
+from fedgen.models.inspection.features import trace_head_call
+from fedgen.models.inspection.last_layer import FindLastLayer, made_last
+from fedgen.models.lora import merge_adapters
 from fedgen.models.objectives import AlternatingModel, Call, TrainingObjective, objectives_of, weight_losses
 from fedgen.models.placing import compute_in_half, keep_weights_in_place, place
-from fedgen.models.recompute import checkpoint_blocks
 from fedgen.models.shared_weights import SharedWeights
-from fedgen.models.stand_ins import copy_module
-from fedgen.models.task_modules import LanguageModel
 from fedgen.models.tensor_kinds import list_module_tensors, measured_by, running_statistics, scale_free, tensor_of
 from fedgen.models.tensor_kinds import trained_of as trained_of
+from fedgen.models.weightless_copies import copy_module
 from fedgen.old_names import warn, with_old_members
 from fedgen.parameters import Layout, Tensors
 from fedgen.streams import Streams

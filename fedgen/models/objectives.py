@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import DeviceNoise
+from fedgen.machine.random_generator import DeviceNoise
 from fedgen.parameters import Layout
 
 Call = Callable[..., Tensor]

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.machine.device import autocast_to
-from fedgen.models.frozen import override_members
+from fedgen.models.frozen_cache import override_members
 from fedgen.models.recurrent import keep_differentiable
-from fedgen.models.stand_ins import stored_dtype
+from fedgen.models.weightless_copies import stored_dtype
 from fedgen.parameters import Tensors
 
 Move = Callable[[Tensor, Tensor], object]

@@ -19,9 +19,9 @@ from torch.nn.functional import linear
 from torch.nn.utils.parametrize import is_parametrized, type_before_parametrizations
 
 from fedgen.custom.weight_copies import copy_quant_state, is_from_package
-from fedgen.data.hub import package
-from fedgen.models.frozen import override_members
-from fedgen.models.mapped import move_into
+from fedgen.data.hub_models import package
+from fedgen.models.frozen_cache import override_members
+from fedgen.models.memory_mapped import move_into
 
 BYTES_PER_WEIGHT = {True: 1 / 2 + 1 / 64 + 4 / (64 * 256), False: 1 / 2 + 4 / 64}
 """Whether the scale of each block of 64 weights is quantised too -> the size of a weight."""

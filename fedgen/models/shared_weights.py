@@ -8,14 +8,14 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.module_copy import record_dropped_hooks
 from fedgen.custom.weight_copies import converted_weights, has_layer_from_package, is_from_package, to_device_once
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import generator_state, isolated_rng, seed_rng
-from fedgen.models.changing import matching_names
+from fedgen.machine.random_generator import generator_state, isolated_rng, seed_rng
+from fedgen.models.changing_buffers import matching_names
 from fedgen.models.frozen_guard import FrozenChecksums
-from fedgen.models.stand_ins import copy_module
+from fedgen.models.weightless_copies import copy_module
 
 
 class SharedWeights:

@@ -8,8 +8,8 @@ from copy import deepcopy
 import torch
 from torch import nn
 
-from fedgen.data.hub import quiet
-from fedgen.models.task_modules import Pretrained
+from fedgen.data.hub_models import quiet
+from fedgen.models.hub.task_modules import Pretrained
 from fedgen.parameters import Tensors
 
 

@@ -16,12 +16,12 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedgen.machine.device import on_host
 from fedgen.machine.exact_noise import add_noise, clipping_factors
-from fedgen.machine.generator import DeviceNoise, system_uniform
+from fedgen.machine.random_generator import DeviceNoise, system_uniform
 from fedgen.models.model import Model
 from fedgen.models.objectives import TrainingObjective
 from fedgen.parameters import Tensors
+from fedgen.training.engine_interface import OptimizerStep, Task, Trained
 from fedgen.training.loader import Wanted, load
-from fedgen.training.task import OptimizerStep, Task, Trained
 
 MOST_NUMBERS = 50_000_000
 """The maximum number of elements of per-sample gradients in memory at a time."""

@@ -9,11 +9,11 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.geometry.uploads import SumsUpload
 from fedgen.machine.exact_noise import add_noise
-from fedgen.machine.generator import Words64, system_words
+from fedgen.machine.random_generator import Words64, system_words
 from fedgen.privacy.accountant import multiplier_for
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_rows
 

@@ -28,11 +28,11 @@ from pydantic_core import PydanticCustomError, core_schema
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.custom.arguments import CONVENTIONS, check_settings, storable_settings
-from fedgen.custom.naming import objects_of_results, paths_as_text
+from fedgen.custom.object_names import objects_of_results, paths_as_text
 from fedgen.custom.objects import is_reference
 from fedgen.custom.short_forms import is_json
 from fedgen.errors import SettingError
-from fedgen.settings.explain import WrongParameters, also_wrong
+from fedgen.settings.error_messages import WrongParameters, also_wrong
 
 Share = Annotated[float, Field(gt=0, le=1)]
 Count = Annotated[int, Field(ge=1)]

@@ -13,7 +13,7 @@ from pydantic import Field, ValidationError, model_validator
 from fedgen import registry
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.json_types import Table
-from fedgen.custom.naming import objects_of_results, replace_objects_by_names
+from fedgen.custom.object_names import objects_of_results, replace_objects_by_names
 from fedgen.custom.objects import HeldObject, find_held_objects, prefer
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.errors import SettingError

@@ -2,7 +2,7 @@
 
     in_file_order: Annotated[bool, Since("0.4", before=True), Historical()] = False
 
-`fedgen.settings.completion` applies them to stored settings. CONTRIBUTING.md has the recipe for a new setting.
+`fedgen.settings.apply_history` applies them to stored settings. CONTRIBUTING.md has the recipe for a new setting.
 """
 
 from __future__ import annotations

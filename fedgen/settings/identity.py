@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from fedgen.basics.json_types import Table
 from fedgen.settings import frozen_hash
-from fedgen.settings.completion import (
+from fedgen.settings.apply_history import (
     FROZEN_VERSIONS,
     declared_settings,
     with_equivalent_defaults,

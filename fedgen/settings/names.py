@@ -17,7 +17,7 @@ from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError, nearest, suggest
 from fedgen.files.keys import drop, get
 from fedgen.settings.choice import PARTS, Choice, Named, PartKind, name_of
-from fedgen.settings.explain import Advice, explain
+from fedgen.settings.error_messages import Advice, explain
 from fedgen.settings.old_keys import MOVED, move_old_keys
 from fedgen.settings.presets import preset_of
 from fedgen.settings.stored_parts import read_parts

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedgen.models.low_rank import LowRankUpdate, Spread
+from fedgen.models.lora import LowRankUpdate, Spread
 from fedgen.training.trainer import Trainer
 
 FLOAT32_EPS = 1e-3

@@ -179,7 +179,7 @@ def _run_example(kernel: Kernel, device: torch.device) -> Tensor:
 
 
 def _import_kernel(name: str) -> Kernel:
-    return cast(Kernel, import_module(f"fedgen.spsa.{name}"))
+    return cast(Kernel, import_module(f"fedgen.spsa.kernels.{name}"))
 
 
 @cache

@@ -11,11 +11,11 @@ from torch import Tensor
 from fedgen.basics.amounts import format_count, human_bytes, human_count
 from fedgen.exhibits import ReportItem, Table
 from fedgen.parameters import Layout
+from fedgen.spsa.audits import Trust
 from fedgen.spsa.default_rate import MeasuredRate
-from fedgen.spsa.grid import Grid
-from fedgen.spsa.log import HASH_BYTES, LogFormat
 from fedgen.spsa.replica import GROWTH_INTERVAL
-from fedgen.spsa.trust import Trust
+from fedgen.spsa.update_log import HASH_BYTES, LogFormat
+from fedgen.spsa.weight_grid import Grid
 
 SECTION = "One-byte SPSA"
 HEADER_BYTES = 40

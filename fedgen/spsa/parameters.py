@@ -10,18 +10,18 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from pydantic import BeforeValidator, Field, ValidationInfo
 
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.lazy import lazy_property
 from fedgen.contracts import Method, RunInfo
 from fedgen.errors import SettingError
 from fedgen.settings import conditions
 from fedgen.settings.choice import Choice, PartKind, build_nested
 from fedgen.settings.history import DefaultChanged, Since
 from fedgen.settings.idle import in_star
-from fedgen.spsa.codes import CODES
+from fedgen.spsa.byte_codes import CODES
 from fedgen.spsa.default_eps import choose_eps
-from fedgen.spsa.log import LogFormat
 from fedgen.spsa.recipe import Distribution, Recipe
+from fedgen.spsa.update_log import LogFormat
 from fedgen.training.learner import Learner
 from fedgen.training.optimizers import Sgd
 from fedgen.training.schedules import Schedule, first_round_of_zero_rate

@@ -17,14 +17,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedgen.contracts import Block
-from fedgen.engines.stacked import leaves_of, network_of
 from fedgen.machine.device import HOST, computing_in
-from fedgen.machine.generator import evaluating, isolated_rng, seed_rng
+from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
 from fedgen.models.model import Model
-from fedgen.models.saved import SavedModel
+from fedgen.models.weights_on_demand import SavedModel
 from fedgen.parameters import Array
 from fedgen.spsa.replica import Replica
 from fedgen.training.batches import Batches
+from fedgen.training.engines.stacked import leaves_of, network_of
 from fedgen.training.loader import client_batches, lockstep_batches
 from fedgen.training.trainer import Trainer
 

@@ -18,7 +18,7 @@ from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine.device import gpu_errors
-from fedgen.spsa.codes import CODES
+from fedgen.spsa.byte_codes import CODES
 from fedgen.spsa.method import Spsa, unwrap_spsa
 from fedgen.spsa.replica import Replica
 

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from fedgen.parameters import Array
-from fedgen.spsa.codes import Code
+from fedgen.spsa.byte_codes import Code
 from fedgen.spsa.default_rate import MeasuredRate
 from fedgen.streams import Streams
 

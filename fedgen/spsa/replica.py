@@ -19,12 +19,12 @@ from torch import Tensor
 
 from fedgen.machine.device import on_host
 from fedgen.parameters import Array
-from fedgen.spsa.commutative import add_units, compute_units
+from fedgen.spsa.audits import Trust
 from fedgen.spsa.default_rate import AVERAGED_DERIVATIVES
 from fedgen.spsa.directions import DIRECTIONS_PER_PASS, add_bytes, add_signs
-from fedgen.spsa.grid import GRID_BITS, Grid
+from fedgen.spsa.gossip.commutative_step import add_units, compute_units
 from fedgen.spsa.recipe import NORMAL_VALUES, Recipe
-from fedgen.spsa.trust import Trust
+from fedgen.spsa.weight_grid import GRID_BITS, Grid
 from fedgen.streams import Streams
 
 GRID_WIDTH = 2 << GRID_BITS

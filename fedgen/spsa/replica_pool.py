@@ -18,8 +18,8 @@ from typing import Any, cast
 from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves, with_leaves
-from fedgen.clients.remote import Remote, TensorRecipe
-from fedgen.clients.sharded import form_of
+from fedgen.clients.remote_tensors import Remote, TensorRecipe
+from fedgen.clients.sharded_tables import form_of
 from fedgen.contracts import Inbox
 from fedgen.federation import Federation
 from fedgen.federation.components import Components

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import with_leaves
-from fedgen.clients.placing import ON_DEVICE
+from fedgen.clients.gpu_placement import ON_DEVICE
 from fedgen.contracts import Inbox
 from fedgen.federation import Federation
 from fedgen.parameters import Array, Tensors, canonical

@@ -19,7 +19,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine.device import gpu_errors
 from fedgen.parameters import Array
-from fedgen.spsa.codes import CODES
+from fedgen.spsa.byte_codes import CODES
 from fedgen.spsa.default_eps import FLOAT32_EPS, choose_eps, has_low_precision
 from fedgen.spsa.directions import add_signs
 from fedgen.spsa.method import Spsa, unwrap_spsa

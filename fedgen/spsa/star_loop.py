@@ -16,7 +16,7 @@ from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Interrupt, Pool, SerialPool
 from fedgen.server.rounds.loop import Control
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.spsa.default_rate import REPORT_BYTES
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.rate_exchange import is_measurement_due, measure_rate

@@ -23,12 +23,12 @@ from torch import Tensor
 from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors
+from fedgen.spsa.audits import Trust
 from fedgen.spsa.default_rate import MeasuredRate
-from fedgen.spsa.grid import Grid
-from fedgen.spsa.log import LogFormat, LogRecord, read_records
 from fedgen.spsa.recipe import Recipe
 from fedgen.spsa.replica import Replica, SpsaMessages
-from fedgen.spsa.trust import Trust
+from fedgen.spsa.update_log import LogFormat, LogRecord, read_records
+from fedgen.spsa.weight_grid import Grid
 
 RECORD_KEY = "record"
 SUMS_KEY = "sums"

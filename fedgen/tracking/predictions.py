@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.basics.file_form import PLAIN, FileForm, Format
+from fedgen.basics.table_file_format import PLAIN, FileForm, Format
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
 from fedgen.files.table_file import Cells, TableFile

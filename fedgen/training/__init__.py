@@ -1,1 +1,1 @@
-"""Local training of a block of clients: batches, optimisers and schedules. `fedgen.engines` takes the steps."""
+"""Local training of a block of clients: batches, optimisers and schedules. `engines/` takes the steps."""

@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy_samples import LazySamples, is_random, read_ahead, reads_on_demand
 from fedgen.basics.used_settings import mark_used
 from fedgen.contracts import Block, Samples
-from fedgen.custom.moving import to_device
+from fedgen.custom.device_transfer import to_device
+from fedgen.lazy_samples import LazySamples, is_random, read_ahead, reads_on_demand
 from fedgen.machine.device import HOST
 from fedgen.models.model import Model
 from fedgen.training.augment import Augmenter

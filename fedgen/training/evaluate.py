@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.lazy import lazy_property
-from fedgen.basics.lazy_samples import LazySamples
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import current_readers
 from fedgen.errors import FedgenError
-from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.lazy_samples import LazySamples
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.model import Model
 

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import SampleRequest, current_readers
 from fedgen.basics.used_settings import OPTIMIZER, MarksReads
 from fedgen.contracts import Block
@@ -19,20 +19,20 @@ from fedgen.contracts.exchange import NOT_REPORTED
 from fedgen.custom.state_tree import as_bytes, decode_tree, encode_tree, read_tree, write_trees
 from fedgen.errors import FedgenError
 from fedgen.machine.device import computing_in, gpu_errors
-from fedgen.machine.generator import own_global_generators, seed_global_generators, torch_seed
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators, torch_seed
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.model import Model
 from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
 from fedgen.training.batches import Batches, batches_per_epoch
+from fedgen.training.client_buffers import as_client_state
 from fedgen.training.client_dataset import ClientDataset
-from fedgen.training.kept_buffers import as_client_state
+from fedgen.training.engine_interface import Trained
 from fedgen.training.loader import Batch, client_batches
 from fedgen.training.personal_model import PersonalModels, read_personal
-from fedgen.training.task import Trained
+from fedgen.training.prefetching import expect_clients
 from fedgen.training.trainer import Trainer
-from fedgen.training.upcoming import expect_clients
 
 RECEIVED = "server_sent"
 """The name in the server's state and in `Block.server_state` of the encoded `context.send` of `training.server`."""

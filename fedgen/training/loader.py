@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy_samples import read_ahead, reads_on_demand
 from fedgen.contracts import Samples
+from fedgen.lazy_samples import read_ahead, reads_on_demand
 from fedgen.machine.device import HOST, on_host, to_device_of
 from fedgen.parameters import Array
 from fedgen.training.augment import SampleDraws

@@ -10,8 +10,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.idle import NoEffect
-from fedgen.basics.lazy import lazy_property
 from fedgen.basics.used_settings import mark_used
 from fedgen.old_names import old_functions
 from fedgen.parameters import Layout, Tensors

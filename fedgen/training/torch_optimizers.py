@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import isolated_rng
+from fedgen.machine.random_generator import isolated_rng
 from fedgen.parameters import Layout, Tensors
 
 STARTED = "started"

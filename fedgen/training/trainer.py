@@ -1,7 +1,7 @@
 """Local training of a block of clients, behind one interface for methods.
 
-`Trainer.train` draws the minibatches, describes the work as a `Task` (`task.py`), and passes it to an engine
-(`fedgen/engines/`), which takes the steps and returns `Trained`.
+`Trainer.train` draws the minibatches, describes the work as a `Task` (`engine_interface.py`), and passes it to an
+engine (`engines/`), which takes the steps and returns `Trained`.
 
 A block has n clients, and a flat model d values. An *objective* is a loss together with the parameters that it trains:
 a classifier has one, and a GAN two.
@@ -16,29 +16,21 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import SampleRequest
 from fedgen.contracts import Block, Samples, WeightedSum
 from fedgen.errors import SettingError
 from fedgen.machine.device import OutOfMemory, Stack, computing_in, gpu_errors, to_without_waiting
 from fedgen.models.custom_task import TaskModel
-from fedgen.models.features import add_term
+from fedgen.models.inspection.features import add_term
 from fedgen.models.model import Model
 from fedgen.models.objectives import LossTerm
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Tensors
 from fedgen.training.augment import Augmenter
 from fedgen.training.batches import Batches, all_at_once, draw_batches
-from fedgen.training.kept_buffers import as_client_state, from_client_state
-from fedgen.training.loader import clients_at_once
-from fedgen.training.optimizers import (
-    SLOPE,
-    Adjustment,
-    Optimizer,
-    Standstill,
-)
-from fedgen.training.schedules import Constant, Schedule
-from fedgen.training.task import (
+from fedgen.training.client_buffers import as_client_state, from_client_state
+from fedgen.training.engine_interface import (
     ClientByClient,
     Engine,
     OptimizerStep,
@@ -51,7 +43,15 @@ from fedgen.training.task import (
     optimizer_steps_of,
     train_in_parts,
 )
-from fedgen.training.upcoming import expect_clients
+from fedgen.training.loader import clients_at_once
+from fedgen.training.optimizers import (
+    SLOPE,
+    Adjustment,
+    Optimizer,
+    Standstill,
+)
+from fedgen.training.prefetching import expect_clients
+from fedgen.training.schedules import Constant, Schedule
 
 OPTIMIZER_PREFIX = "optimizer."
 """The prefix of the names under which an optimiser's state is stored in the client state."""

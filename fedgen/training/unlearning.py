@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy
 
 from fedgen.basics.scaling import channel_axis
-from fedgen.machine.generator import DeviceNoise, evaluating, isolated_rng, seed_rng
+from fedgen.machine.random_generator import DeviceNoise, evaluating, isolated_rng, seed_rng
 from fedgen.models.model import Model
 from fedgen.training.fit import module_at
 

@@ -9,7 +9,7 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from fedgen import registry
 from fedgen.basics.published_names import ALIASES
-from fedgen.server.study.table import Sweep
+from fedgen.server.study.planning.sweep_settings import Sweep
 from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.old_keys import MOVED

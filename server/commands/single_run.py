@@ -66,8 +66,8 @@ def _describe(parsed: argparse.Namespace) -> int:
     from fedgen.errors import SettingError
     from fedgen.files.folders import data_folder, locate
     from fedgen.machine.memory import without_garbage_collection
-    from fedgen.server.words import printable
-    from fedgen.tables.description import describe_data
+    from fedgen.plugins.tables.drafting.describe import describe_data
+    from fedgen.server.formatting import printable
 
     path = locate(data_folder(None), parsed.file, "TABLE")
     out = None if parsed.out is None else Path(parsed.out)
@@ -130,7 +130,7 @@ def _doctor_of_gpus(parsed: argparse.Namespace) -> int:
     from fedgen.server.doctor import transfer as transfer_doctor
     from fedgen.server.doctor import workflows as workflow_doctor
     from fedgen.server.doctor.gpu import as_table, examine_gpus
-    from fedgen.server.pools.ray_workers import workers_kept
+    from fedgen.server.pools.on_ray.ray_workers import workers_kept
 
     reports = examine_gpus(parsed.address)
     healthy = all(report.healthy for report in reports)
@@ -192,7 +192,7 @@ def _add_format(parser: argparse.ArgumentParser, source: str) -> None:
 
 
 def _predict(parsed: argparse.Namespace) -> int:
-    from fedgen.basics.file_form import PLAIN
+    from fedgen.basics.table_file_format import PLAIN
     from fedgen.files.table_file import TableFile, lines_of
     from fedgen.server.exports.folder import open_model
 
@@ -282,12 +282,12 @@ def _sample(parsed: argparse.Namespace) -> int:
 
 
 def _export(parsed: argparse.Namespace) -> int:
+    from fedgen.server.formatting import printable
     from fedgen.server.samples.export import export
     from fedgen.server.samples.exported import read_card
     from fedgen.server.samples.trained import REVEALING, notice_of_rows
     from fedgen.server.store.file_names import CARD, CODE, KIND, README
     from fedgen.server.store.run_folder import read_object
-    from fedgen.server.words import printable
 
     folder = export(parsed.folder, parsed.out, parsed.best, parsed.client, parsed.adapter)
     if (folder / CODE).exists():

@@ -63,7 +63,7 @@ def list_components(kind: str | None = None) -> str:
     wanted = [kind] if kind else [home for home in registry.HOMES if registry.places(home)]
     if all(home in parts and _names(parts[home]) == [*registry.places(home)] for home in wanted):
         return "\n\n".join(parts[home] for home in wanted)
-    from fedgen.server.commands.reference import listing  # a part has been added since, or the kind is not known
+    from fedgen.server.commands.listing import listing  # a part has been added since, or the kind is not known
 
     return listing(kind)
 

@@ -69,8 +69,8 @@ def _stress(parsed: argparse.Namespace) -> int:
     at_once = parse_runs_at_once(parsed.runs_at_once)
     try:
         with study_view_for(sys.stdout, json=parsed.json) as view:
-            from fedgen.server.study.stress import run_stress  # needs torch
-            from fedgen.server.study.stress_suite import StressRequest
+            from fedgen.server.study.stress_test.stress import run_stress  # needs torch
+            from fedgen.server.study.stress_test.suite import StressRequest
 
             request = StressRequest(
                 rules, attacks, seeds, parsed.split, parsed.quick, overrides, parsed.out, parsed.metric

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from fedgen.basics.json_types import Table
-    from fedgen.server.compare.choose import RunSelection
+    from fedgen.server.compare.plots.scales import Axis, Sides
     from fedgen.server.compare.runs import Run
-    from fedgen.server.compare.scales import Axis, Sides
+    from fedgen.server.compare.selection.choose import RunSelection
     from fedgen.server.store.stored_run import Index
-    from fedgen.server.study.concurrency import AtOnce
+    from fedgen.server.study.execution.concurrency import AtOnce
     from fedgen.server.study.study import Study
 
 Add = Callable[[str, Callable[[argparse.Namespace], int], str], argparse.ArgumentParser]
@@ -163,8 +163,8 @@ def _sweep(parsed: argparse.Namespace) -> int:
     from fedgen.errors import SettingError
     from fedgen.registry import search_in
     from fedgen.server.experiment_file import module_folder_of, read_text
-    from fedgen.server.study.overrides import override_sweep
-    from fedgen.server.study.plan import precheck_sweep
+    from fedgen.server.study.planning.overrides import override_sweep
+    from fedgen.server.study.planning.plan import precheck_sweep
     from fedgen.settings.experiment import parse_values, tables_of
 
     path = Path(parsed.file)
@@ -248,12 +248,12 @@ def parse_seeds(text: str) -> int | list[int]:
 
 
 def _compare(parsed: argparse.Namespace) -> int:
-    from fedgen.server.compare.formats import as_lines
-    from fedgen.server.compare.notes import left_out, remarks
+    from fedgen.server.compare.cost_to_target import with_cost_columns
     from fedgen.server.compare.reading import read_runs, study_in
     from fedgen.server.compare.runs import without_dropped_runs
     from fedgen.server.compare.table import table_of, with_client_columns
-    from fedgen.server.compare.targets import with_cost_columns
+    from fedgen.server.compare.table_formats import as_lines
+    from fedgen.server.compare.table_notes import left_out, remarks
 
     folders = [Path(folder) for folder in parsed.folders]
     every = read_runs(folders)
@@ -289,10 +289,10 @@ def _select(
     """The runs whose settings are chosen as asked for, or as the study itself chooses them."""
     from fedgen.errors import SettingError
     from fedgen.evaluation.metric_names import in_words
-    from fedgen.server.compare.choose import choice_of, select_on_validation
     from fedgen.server.compare.labels import column_headings
     from fedgen.server.compare.reading import studies_below
     from fedgen.server.compare.runs import labels_in
+    from fedgen.server.compare.selection.choose import choice_of, select_on_validation
     from fedgen.server.store.file_names import RUNS
 
     if on is not None and not select:
@@ -314,7 +314,7 @@ def _axes(
     runs: Sequence[Run], study: Index | None, rows: str | None, columns: str | None
 ) -> tuple[Sequence[Axis], Sides]:
     """Return the study's groups of varied settings, and the rows and columns of the options or else of the study."""
-    from fedgen.server.compare.scales import Sides
+    from fedgen.server.compare.plots.scales import Sides
 
     options = (("--rows", rows), ("--columns", columns))
     asked = [tuple(_key(key, runs, option) for key in (keys or "").split("+") if key) for option, keys in options]

@@ -4,11 +4,11 @@
 
 1. `reading.py` turns folders into runs (`runs.py`), and `placeholders.py` adds those that have not begun.
 2. `differences.py` finds the settings that distinguish them, and `labels.py` names these.
-3. `choose.py` selects hyperparameters among `candidates.py`, if that is requested.
-4. `table.py` averages the seeds of each row. `notes.py`, `caveats.py` and `run_warnings.py` qualify the numbers.
-5. `page.py` writes the table (`formats.py`, `paper_table.py`) and the plots (`scales.py`, `figures.py`).
+3. `selection/` selects hyperparameters, if that is requested.
+4. `table.py` averages the seeds of each row. `table_notes.py`, `caveats.py` and `run_warnings.py` qualify the numbers.
+5. `page.py` writes the table (`table_formats.py`, `paper_table.py`) and the plots (`plots/`).
 
-A stress test is scored by `stress_criteria.py`, and presented by `stress_result.py` and `stress_paper.py`.
+`stress_test/` scores and presents a stress test.
 
 May import the packages store, drawing and report, and the modules beside these packages.
 """

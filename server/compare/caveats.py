@@ -12,7 +12,7 @@ from fedgen.files.keys import get
 from fedgen.server.compare.labels import without_hashes
 from fedgen.server.compare.run_warnings import PRIVACY_TOPICS
 from fedgen.server.compare.runs import Run
-from fedgen.server.words import format_count, join_words, printable
+from fedgen.server.formatting import format_count, join_words, printable
 
 ENDED_EARLY = "a run ended early"
 

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from fedgen.files.keys import drop, get, put
 from fedgen.server.compare.grouping import group_by
-from fedgen.settings import completion, sections
+from fedgen.settings import apply_history, sections
 from fedgen.settings.choice import name_of
 from fedgen.settings.frozen_hash import LATER
 from fedgen.settings.idle import OF_MODE
@@ -267,7 +267,7 @@ def _with_earlier_behaviour(config: Config) -> Config:
 
     `model.output_kind` is dropped if it is any kind of logits, so that these do not count as a difference.
     """
-    config = completion.with_equivalent_defaults(completion.complete(config, imports=False))
+    config = apply_history.with_equivalent_defaults(apply_history.complete(config, imports=False))
     is_plain = get(config, "model.output_kind") in LATER["model.output_kind"]
     return drop(config, "model.output_kind") if is_plain else config
 

@@ -11,9 +11,7 @@ from statistics import fmean
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import meant_by
 from fedgen.server.compare.runs import NOT_BEGUN, REFUSED
-from fedgen.server.store.file_names import RESOLVED, STUDY
-from fedgen.server.store.stored_run import TO_HONEST, Index, StoredRun, direction_of
-from fedgen.server.words import (
+from fedgen.server.formatting import (
     STATE_MARKS,
     finite,
     format_count,
@@ -23,6 +21,8 @@ from fedgen.server.words import (
     measures,
     printable,
 )
+from fedgen.server.store.file_names import RESOLVED, STUDY
+from fedgen.server.store.stored_run import TO_HONEST, Index, StoredRun, direction_of
 
 
 def list_runs(folder: Path, by: str = "") -> str:

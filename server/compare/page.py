@@ -11,22 +11,22 @@ from urllib.parse import quote
 
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_text, writing
-from fedgen.server.compare.figures import figures
-from fedgen.server.compare.formats import FORMATS, cells, heads, runs_as_csv
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import common_settings
-from fedgen.server.compare.notes import describe_run_counts, left_out, legend_of, reason_of, table_notes
 from fedgen.server.compare.paper_table import as_paper_table
+from fedgen.server.compare.plots.figures import figures
+from fedgen.server.compare.plots.scales import NO_SIDES, Axis, Sides
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
-from fedgen.server.compare.scales import NO_SIDES, Axis, Sides
 from fedgen.server.compare.table import RunTable, all_runs, table_of
+from fedgen.server.compare.table_formats import FORMATS, cells, heads, runs_as_csv
+from fedgen.server.compare.table_notes import describe_run_counts, left_out, legend_of, reason_of, table_notes
 from fedgen.server.drawing.chart import Chart, as_pdf
 from fedgen.server.drawing.page import page
 from fedgen.server.early_stopping import deciding
+from fedgen.server.formatting import human_metric, metric_label
 from fedgen.server.store.file_names import FIGURES, REPORT, STRESS
 from fedgen.server.store.run_folder import read_object
-from fedgen.server.words import human_metric, metric_label
 from fedgen.version import __version__
 
 PAGE = "compare.html"

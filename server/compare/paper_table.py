@@ -16,18 +16,23 @@ import numpy as np
 from fedgen.basics.verdict import Verdict
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import Footnotes, caveats_of, describe_rounds
-from fedgen.server.compare.formats import format_estimate
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import without_hashes
 from fedgen.server.compare.latex import column_width, latex, latex_row, multicolumn, superscript, table_float
-from fedgen.server.compare.notes import auto_rule_notes, automatic_value_notes, direction_notes, selection_privacy_notes
+from fedgen.server.compare.plots.scales import NO_SIDES, Axis, Sides, leading_scales, scales, sort_rows
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
-from fedgen.server.compare.scales import NO_SIDES, Axis, Sides, leading_scales, scales, sort_rows
 from fedgen.server.compare.table import SPREADS, At, Row, RunTable, value_of, with_client_columns
+from fedgen.server.compare.table_formats import format_estimate
+from fedgen.server.compare.table_notes import (
+    auto_rule_notes,
+    automatic_value_notes,
+    direction_notes,
+    selection_privacy_notes,
+)
 from fedgen.server.compare.weaknesses import describe_scoring, share_initial_weights
 from fedgen.server.drawing.chart import COLUMN_POINTS
-from fedgen.server.words import format_count, join_words, members_of, metric_label, printable, upper_first
+from fedgen.server.formatting import format_count, join_words, members_of, metric_label, printable, upper_first
 from fedgen.settings.choice import name_of
 from fedgen.settings.display_names import part_in_words
 

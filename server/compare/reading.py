@@ -19,18 +19,18 @@ from fedgen.server.compare.differences import complete_settings, result_affectin
 from fedgen.server.compare.grouping import group_by, group_equal
 from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
 from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
-from fedgen.server.compare.requested import automatic_settings, requested_settings
+from fedgen.server.compare.requested_settings import automatic_settings, requested_settings
 from fedgen.server.compare.runs import Outnumbered, Run, with_settings
+from fedgen.server.formatting import bound_name, finite
 from fedgen.server.store.code_identity import CHANGED
 from fedgen.server.store.corrections import dataset_as_begun, warnings_for_run
 from fedgen.server.store.costs import Costs
 from fedgen.server.store.file_names import NETWORK, PARTITION, RESOLVED, RUNS, STUDY
-from fedgen.server.store.journal import OF_LAST_ROUND
+from fedgen.server.store.logs import OF_LAST_ROUND
 from fedgen.server.store.shown_run import ShownRun
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.server.store.superseded import is_superseded, superseded_privacy
-from fedgen.server.words import bound_name, finite
 
 
 def read_runs(folders: Sequence[Path]) -> list[Run]:

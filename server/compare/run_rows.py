@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from fedgen.files.keys import get
 from fedgen.server.compare.caveats import caveats_of_run, with_other_warnings
-from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.differences import UNSET
-from fedgen.server.compare.expanded import automatic_value, differing_automatic_keys
 from fedgen.server.compare.labels import value_name
-from fedgen.server.compare.notes import reason_of
+from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys
 from fedgen.server.compare.runs import Run, factor_in_files
+from fedgen.server.compare.selection.choose import RunSelection
+from fedgen.server.compare.table_notes import reason_of
 from fedgen.settings.choice import name_of
 from fedgen.settings.display_names import METHOD
 

@@ -30,9 +30,9 @@ from fedgen.server.compare.labels import (
     short_names,
 )
 from fedgen.server.early_stopping import Directions, Points, select_round, unlearns
+from fedgen.server.formatting import finite
 from fedgen.server.store.code_identity import CodeIdentity
 from fedgen.server.store.costs import Costs
-from fedgen.server.words import finite
 
 REFUSED, NOT_BEGUN = "refused", "not begun"
 """The states of runs that have no folder."""

@@ -13,13 +13,13 @@ from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words, meant_by
 from fedgen.server.compare.caveats import describe_mixture
-from fedgen.server.compare.choose import RunSelection
 from fedgen.server.compare.differences import as_hashable
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.last_evaluations import with_means_of_last
 from fedgen.server.compare.runs import Run, factor_in_files, heads_in, in_reported_units, names_of
+from fedgen.server.compare.selection.choose import RunSelection
+from fedgen.server.formatting import format_count, leading_metric, states_of
 from fedgen.server.store.stored_run import direction_of
-from fedgen.server.words import format_count, leading_metric, states_of
 
 Spread = Literal["deviation", "interval"]
 """Standard deviation of the runs, or the 95 % confidence interval of their mean."""

@@ -8,7 +8,7 @@ from fedgen.basics.notes import Topic
 from fedgen.evaluation.metric_names import PERSONALISED, MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.compare.runs import Run
-from fedgen.server.words import join_words, upper_first
+from fedgen.server.formatting import join_words, upper_first
 
 SHARED_WEIGHTS = Topic.INITIAL_WEIGHTS.warning(
     "the seeds share their initial weights, so the spread may be too small; to vary them, pass as model.name a class "

@@ -22,12 +22,12 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import SettingError
 from fedgen.machine.device import gpu_model, gpus, has_gpu, peak_gpu_bytes
-from fedgen.machine.generator import drawing_on_host
 from fedgen.machine.linux import nvidia_driver_version, rdma_devices
+from fedgen.machine.random_generator import drawing_on_host
 from fedgen.machine.torch_build import describe_build
 from fedgen.server.doctor.machine import node_names
 from fedgen.server.doctor.quiet import quietly
-from fedgen.server.pools.limits import soft_limit
+from fedgen.server.pools.system_limits import soft_limit
 from fedgen.server.run.start import run
 from fedgen.server.store import file_names
 from fedgen.settings.experiment import Experiment
@@ -200,14 +200,14 @@ class Examiner:
     def examine(self, examine: Callable[[], GpuReport]) -> tuple[str, GpuReport]:
         import ray
 
-        from fedgen.server.pools.ray_cluster import use_assigned_gpu
+        from fedgen.server.pools.on_ray.ray_cluster import use_assigned_gpu
 
         use_assigned_gpu(ray)
         return str(ray.get_gpu_ids()[0]), examine()
 
 
 def _examine_on_ray(address: str | None, examine: Callable[[], GpuReport]) -> list[GpuReport]:
-    from fedgen.server.pools.ray_cluster import connect
+    from fedgen.server.pools.on_ray.ray_cluster import connect
 
     connection = connect(address, 1)
     ray: Any = connection.ray

@@ -212,7 +212,7 @@ ALIKE = ("Python", *PACKAGES, "data directory")
 
 def examine_nodes(address: str) -> dict[str, list[Finding]]:
     """Return {node: findings} of a cluster, with differences from this machine. Raises FedgenError without one."""
-    from fedgen.server.pools.ray_cluster import connect
+    from fedgen.server.pools.on_ray.ray_cluster import connect
 
     here = {finding.subject: finding.value for finding in examine()}
     connection = connect(address, 1)

@@ -15,9 +15,9 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.doctor.collective import BACKENDS, collective_experiment, first_line
+from fedgen.server.pools.collective.rank import Rank
+from fedgen.server.pools.on_ray.ray_group import RayGroup
 from fedgen.server.pools.pool import Interrupt, WorkLost
-from fedgen.server.pools.rank import Rank
-from fedgen.server.pools.ray_group import RayGroup
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import check_combinations
 

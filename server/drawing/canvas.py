@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgen.exhibits import Pixels
-from fedgen.server.words import printable
+from fedgen.server.formatting import printable
 
 # Okabe and Ito's palette for series, Tol's muted palette for classes; both are safe for colour-blind readers.
 COLOURS = {

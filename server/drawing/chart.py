@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.server.drawing.canvas import FONT_SIZE, Canvas, Dots, Image, Path, TextLine, colour, inline, standalone
-from fedgen.server.words import printable
+from fedgen.server.formatting import printable
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

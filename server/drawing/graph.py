@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgen.machine.libraries import csgraph
+from fedgen.machine.lazy_imports import csgraph
 from fedgen.server.drawing.canvas import (
     FONT_SIZE,
     FULL,

@@ -18,20 +18,20 @@ from fedgen.basics.json_types import Json
 from fedgen.custom.weight_copies import converted_weights
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
-from fedgen.data.hub import COMMIT, display_name
+from fedgen.data.hub_models import COMMIT, display_name
 from fedgen.data.preparation import Preparation
-from fedgen.diagnostics.peft_export import why_no_adapter
 from fedgen.errors import SettingError
-from fedgen.federation.input_trial import has_custom_module
-from fedgen.federation.module_factory import build_module_factory
+from fedgen.federation.model.module_factory import build_module_factory
+from fedgen.federation.notes.peft_export import why_no_adapter
+from fedgen.federation.trials.input_trial import has_custom_module
 from fedgen.files.atomic import write_files
-from fedgen.machine.generator import isolated_rng, seed_rng
+from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.models.hub.peft_adapters import adapter_of
+from fedgen.models.hub.pretrained import from_folder, saved_quantisation
+from fedgen.models.hub.task_modules import LanguageModel, Outputs, Pretrained, without_wrapper
 from fedgen.models.model import Model
-from fedgen.models.peft_adapters import adapter_of
-from fedgen.models.pretrained import from_folder, saved_quantisation
 from fedgen.models.quantised import linear_layers, quantised_layers
-from fedgen.models.stand_ins import copy_module
-from fedgen.models.task_modules import LanguageModel, Outputs, Pretrained, without_wrapper
+from fedgen.models.weightless_copies import copy_module
 from fedgen.parameters import Tensors
 from fedgen.server.exports.adapter_check import (
     LOADING_SEED,
@@ -43,11 +43,11 @@ from fedgen.server.exports.adapter_check import (
 )
 from fedgen.server.exports.custom_adapter import custom_adapter, custom_usage
 from fedgen.server.exports.folder import check_new_folder, origin_of, write_card
+from fedgen.server.exports.model_card import LIMIT, page_of
 from fedgen.server.exports.pretrained import files_of, loader_of
-from fedgen.server.exports.readme import LIMIT, page_of
 from fedgen.server.exports.verify import TOLERANCE, example_inputs, verify_pretrained, verifying
-from fedgen.server.run.recorded import Recorded
-from fedgen.server.run.trained_model import StoredModels, preparation_of
+from fedgen.server.run.resuming.run_record import Recorded
+from fedgen.server.run.trained.trained_model import StoredModels, preparation_of
 from fedgen.server.store.file_names import CARD, README
 from fedgen.settings.experiment import Experiment
 

@@ -14,9 +14,9 @@ from torch.utils._pytree import tree_leaves
 
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.weight_copies import is_from_package
-from fedgen.data.hub import package, quiet
+from fedgen.data.hub_models import package, quiet
 from fedgen.errors import SettingError
-from fedgen.machine.generator import isolated_rng, seed_rng
+from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.parameters import Tensors
 from fedgen.rows import HALF
 from fedgen.server.exports.verify import compare

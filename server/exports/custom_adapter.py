@@ -15,9 +15,9 @@ from fedgen.custom.weight_copies import has_layer_from_package, is_from_package,
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.errors import SettingError
+from fedgen.models.hub.peft_adapters import adapter_of
+from fedgen.models.hub.task_modules import Pretrained, without_wrapper
 from fedgen.models.model import Model
-from fedgen.models.peft_adapters import adapter_of
-from fedgen.models.task_modules import Pretrained, without_wrapper
 from fedgen.parameters import Tensors
 from fedgen.settings.sections import ModelSection
 

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedgen.contracts.intake import InputReader
-from fedgen.data.embeddings import EncodedInputReader
-from fedgen.data.hub import COMMIT
-from fedgen.data.images import ImageInputReader
+from fedgen.data.embedded.embeddings import EncodedInputReader
+from fedgen.data.hub_models import COMMIT
 from fedgen.data.intake import ArrayInputReader
+from fedgen.data.language.prompts import Prompts
+from fedgen.data.language.text_pairs import TokenPairs
+from fedgen.data.language.texts import Embedded, PretrainedTokenizer, Tokens
 from fedgen.data.preparation import Preparation
-from fedgen.data.prompts import Prompts
-from fedgen.data.text_pairs import TokenPairs
-from fedgen.data.texts import Embedded, PretrainedTokenizer, Tokens
-from fedgen.server.exports.alone import LEARNED
-from fedgen.server.words import markdown, printable
+from fedgen.data.vision.image_decoding import ImageInputReader
+from fedgen.server.exports.standalone import LEARNED
+from fedgen.server.formatting import markdown, printable
 
 ALONE = "neither fedgen nor the training data"
 LOAD = "from model import load\n\nmodel = load()\n"

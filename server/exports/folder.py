@@ -21,31 +21,31 @@ from fedgen.contracts import Method
 from fedgen.contracts.intake import InputReader
 from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.weight_copies import has_layer_from_package, is_from_package
-from fedgen.data.images import ImageInputReader
+from fedgen.data.language.prompts import Prompts
 from fedgen.data.preparation import Preparation
-from fedgen.data.prompts import Prompts
+from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
+from fedgen.models.hub.pretrained import text_generator
 from fedgen.models.hub.prompt import Prompted
-from fedgen.models.pretrained import text_generator
-from fedgen.models.task_modules import CustomLanguageModel, LanguageModel, Pretrained
-from fedgen.server.exports.alone import ExportedModel
+from fedgen.models.hub.task_modules import CustomLanguageModel, LanguageModel, Pretrained
 from fedgen.server.exports.example import example_of
 from fedgen.server.exports.excerpt import excerpt
+from fedgen.server.exports.model_card import LIMIT, measured_on, model_of_mlflow, page_of, readme_of, remark_of
 from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
 from fedgen.server.exports.private_card import public_metrics, public_origin
 from fedgen.server.exports.program import VERSION, layers_of, program_of, source_of
 from fedgen.server.exports.prompted import PromptedExport
-from fedgen.server.exports.readme import LIMIT, measured_on, model_of_mlflow, page_of, readme_of, remark_of
+from fedgen.server.exports.standalone import ExportedModel
 from fedgen.server.exports.verify import verify_network, verify_pretrained, verifying
-from fedgen.server.run.changes import ALL_SAMPLES
-from fedgen.server.run.recorded import TEST_OF_CLIENTS, Recorded
 from fedgen.server.run.result import Result
-from fedgen.server.run.scoring import differing
-from fedgen.server.run.trained_model import TrainedModel, trained_model
-from fedgen.server.run.without_gpu import gpu_of_custom_model
+from fedgen.server.run.resuming.code_changes import ALL_SAMPLES
+from fedgen.server.run.resuming.run_record import TEST_OF_CLIENTS, Recorded
+from fedgen.server.run.trained.scoring import differing
+from fedgen.server.run.trained.trained_model import TrainedModel, trained_model
+from fedgen.server.run.trained.without_gpu import gpu_of_custom_model
 from fedgen.server.store.file_names import (
     CARD,
     CLIENTS,
@@ -63,7 +63,7 @@ from fedgen.server.store.file_names import (
     README,
     WEIGHTS,
 )
-from fedgen.server.store.guarantee import model_guarantee
+from fedgen.server.store.privacy_guarantee import model_guarantee
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.experiment import Experiment
@@ -196,7 +196,7 @@ def check_new_folder(folder: Path, names: Iterable[str] = EXPORT_FILES) -> None:
 def _reading_code(intake: InputReader) -> dict[str, bytes]:
     """Return {file: source} of the code with which model.py reads tables or image files."""
     if isinstance(intake, ImageInputReader):
-        return excerpt("fedgen.data.new_images", "new_images", ("numpy",))
+        return excerpt("fedgen.data.vision.new_images", "new_images", ("numpy",))
     return excerpt(*intake.exported_code) if intake.exported_code else {}
 
 
@@ -211,7 +211,7 @@ def write_model(
     files, described = network
     preparation = trained.preparation.record()
     files[PREPARATION] = (json.dumps(preparation, indent=2) + "\n").encode()
-    files[CODE] = Path(__file__).with_name("alone.py").read_bytes()
+    files[CODE] = Path(__file__).with_name("standalone.py").read_bytes()
     files |= {f"{READING}/{name}": source for name, source in _reading_code(trained.preparation.intake).items()}
     files[MLFLOW] = model_of_mlflow(preparation).encode()
     remark = remark_of(trained.preparation)

@@ -10,18 +10,18 @@ from typing import Any
 
 import torch
 
-from fedgen.data.embeddings import build_component
-from fedgen.data.images import ImageInputReader
+from fedgen.data.embedded.embeddings import build_component
+from fedgen.data.language.prompts import Prompts
+from fedgen.data.language.text_pairs import TokenPairs
+from fedgen.data.language.texts import Tokens
 from fedgen.data.preparation import Preparation
-from fedgen.data.prompts import Prompts
-from fedgen.data.text_pairs import TokenPairs
-from fedgen.data.texts import Tokens
+from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import SettingError
 from fedgen.models.hub.images import PREPROCESSOR, ImageFormat
 from fedgen.models.hub.model import ImageOutputs
-from fedgen.models.pretrained import causal_loader, filler, from_folder
-from fedgen.models.pretrained_tokens import SavedTokenizer
-from fedgen.models.task_modules import LanguageModel, Pretrained
+from fedgen.models.hub.pretrained import causal_loader, filler, from_folder
+from fedgen.models.hub.pretrained_tokens import SavedTokenizer
+from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 
 TASKS = {
     "ForSequenceClassification": ("text-classification", '"a text", truncation=True'),

@@ -17,7 +17,7 @@ from fedgen.basics.json_types import Json
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.objects import is_reference
 from fedgen.data.preparation import Preparation
-from fedgen.server.exports.alone import sequence
+from fedgen.server.exports.standalone import sequence
 from fedgen.server.store.file_names import MAIN
 from fedgen.server.store.own_sources import modules_of
 from fedgen.settings.experiment import Experiment

@@ -11,13 +11,13 @@ import torch
 from safetensors.torch import save
 from torch import nn
 
-from fedgen.data.hub import quiet
-from fedgen.data.texts import Tokens
+from fedgen.data.hub_models import quiet
+from fedgen.data.language.texts import Tokens
+from fedgen.models.hub.pretrained import from_folder
 from fedgen.models.hub.prompt import LabelWords, Prompted
-from fedgen.models.pretrained import from_folder
 from fedgen.server.exports.pretrained import read_files
 from fedgen.server.exports.verify import compare, example_texts
-from fedgen.server.run.trained_model import TrainedModel
+from fedgen.server.run.trained.trained_model import TrainedModel
 from fedgen.server.store.file_names import WEIGHTS
 
 FOLDER = "language_model"

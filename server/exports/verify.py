@@ -15,20 +15,20 @@ from torch import Tensor
 
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
-from fedgen.data.conversations import Conversation
+from fedgen.data.language.conversations import Conversation
+from fedgen.data.language.prompts import Prompts
+from fedgen.data.language.text_pairs import TokenPairs
+from fedgen.data.language.texts import PretrainedTokenizer, Tokens
 from fedgen.data.preparation import Preparation
-from fedgen.data.prompts import Prompts
-from fedgen.data.text_pairs import TokenPairs
-from fedgen.data.texts import PretrainedTokenizer, Tokens
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder
-from fedgen.machine.generator import isolated_rng, seed_rng
+from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.hub.model import ImageOutputs
-from fedgen.models.pretrained import from_folder
-from fedgen.models.task_modules import LanguageModel, Pretrained
-from fedgen.server.exports.alone import ExportedModel
+from fedgen.models.hub.pretrained import from_folder
+from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 from fedgen.server.exports.pretrained import generation_config_of, loader_of
-from fedgen.server.run.trained_model import TrainedModel
+from fedgen.server.exports.standalone import ExportedModel
+from fedgen.server.run.trained.trained_model import TrainedModel
 from fedgen.server.store.file_names import CARD, CODE, README
 from fedgen.server.store.run_folder import read_object
 

@@ -11,7 +11,7 @@ from functools import partial
 from fedgen.federation import Federation
 from fedgen.machine.device import HOST, spare_gpu_bytes
 from fedgen.server.memory_plan.round_memory import WorkerMemory, assumed_broadcast
-from fedgen.server.pools.limits import free_bytes
+from fedgen.server.pools.system_limits import free_bytes
 from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 

@@ -8,16 +8,16 @@ from math import ceil
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.clients.reduction import Sum, reduction_of
-from fedgen.clients.remote import Remote
+from fedgen.clients.remote_tensors import Remote
 from fedgen.contracts import Broadcast
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.rows import columns_of
+from fedgen.server.formatting import format_count
 from fedgen.server.memory_plan.round_memory import WorkerMemory, foreign_neighbours, kept_rows
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, stripe_width
 from fedgen.server.pools.pool import Node
-from fedgen.server.words import format_count
 from fedgen.settings.experiment import Experiment
 
 LARGE_BYTES = 1 << 30
@@ -58,7 +58,7 @@ def check_cluster(federation: Federation, state: Tensors) -> None:
 
 def nodes_of_cluster(experiment: Experiment) -> list[Node]:
     """Return the nodes on which the workers would run; none if the cluster is unreachable or has too few."""
-    from fedgen.server.pools.ray_cluster import connect
+    from fedgen.server.pools.on_ray.ray_cluster import connect
 
     try:
         connection = connect(experiment.runtime.address, 1)

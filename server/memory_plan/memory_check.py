@@ -8,7 +8,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.memory_plan.round_memory import assumed_broadcast
-from fedgen.server.pools.limits import free_bytes
+from fedgen.server.pools.system_limits import free_bytes
 
 
 @dataclass(frozen=True)

@@ -16,27 +16,27 @@ from math import ceil, log, log2, prod, sqrt
 import numpy as np
 import torch
 
-from fedgen.attacks.function import FunctionAttack
-from fedgen.basics.lazy import lazy_property
-from fedgen.basics.lazy_samples import reads_on_demand
+from fedgen.attacks.custom_attack import FunctionAttack
+from fedgen.basics.cached_property import lazy_property
 from fedgen.clients.reduction import Sum, reduction_of
-from fedgen.clients.sharded import OWN_PAGE_BYTES
+from fedgen.clients.sharded_tables import OWN_PAGE_BYTES
 from fedgen.contracts import Broadcast
-from fedgen.diagnostics.activation_memory import PassMemory, optimizer_rows
-from fedgen.engines.choose import ONE_BY_ONE_ENGINES
-from fedgen.engines.vmap_on_gpu import recorded_bytes
 from fedgen.federation import Federation
+from fedgen.federation.notes.activation_memory import PassMemory, optimizer_rows
+from fedgen.lazy_samples import reads_on_demand
 from fedgen.machine.exact_noise import GPU_TRIES
 from fedgen.models import functional
-from fedgen.models.saved import SavedModel
+from fedgen.models.weights_on_demand import SavedModel
 from fedgen.parameters import Tensors
 from fedgen.privacy.dp_sgd import PrivateSteps, computed_at_once
 from fedgen.rows import GPU_WIDE, columns_of
 from fedgen.server.pools.placement import GROUPS_PER_WORKER, PLAN_BYTES, PLANS_PER_WORKER
-from fedgen.server.rounds.measures import PEERS_PER_TASK
-from fedgen.server.rounds.node_storage import assign_home_nodes
-from fedgen.server.rounds.peer_statistics import ROWS_PER_SUM
+from fedgen.server.rounds.gossip.peer_statistics import ROWS_PER_SUM
+from fedgen.server.rounds.metrics.held_out_evaluation import PEERS_PER_TASK
+from fedgen.server.rounds.storage.node_storage import assign_home_nodes
 from fedgen.server.store.client_store import IN_MEMORY_BYTES, PIECE_BYTES
+from fedgen.training.engines.choose import ONE_BY_ONE_ENGINES
+from fedgen.training.engines.cuda_graphs import recorded_bytes
 
 PERTURBED_BYTES = 1 << 24
 """The weights that SPSA perturbs at a time if Triton is missing."""

@@ -10,9 +10,9 @@ from random import Random
 import numpy as np
 
 from fedgen.basics.tree_sum import Subtree
-from fedgen.machine.libraries import networkx as nx
+from fedgen.machine.lazy_imports import networkx as nx
+from fedgen.network.topology.graph import Matrix
 from fedgen.parameters import Array
-from fedgen.topology.graph import Matrix
 
 GROUPS_PER_WORKER = 4
 """More groups balance the load of the workers better; fewer take fewer calls and less memory for their sums."""

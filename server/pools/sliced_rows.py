@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.leaves import RemoteRef
-from fedgen.clients.placing import upload
+from fedgen.clients.gpu_placement import upload
 from fedgen.contracts import ChunkFunction, Columns
 from fedgen.custom.chunk_seeding import with_chunk_seeding
 from fedgen.federation.components import Components

@@ -7,17 +7,17 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
-from fedgen.basics.lazy_samples import reads_on_demand
 from fedgen.clients.worker import WorkerSetup
 from fedgen.errors import SettingError
-from fedgen.federation.probe_result import ProbeResult
+from fedgen.federation.data.synthetic import SyntheticPool
 from fedgen.federation.samples import Loaded, load_dataset
-from fedgen.federation.synthetic import SyntheticPool
+from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.measurements import TAKEN
 from fedgen.files.reading_day import reading_day
+from fedgen.lazy_samples import reads_on_demand
+from fedgen.server.formatting import human_bytes
 from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.pools.project.snapshot import snapshot_for
-from fedgen.server.words import human_bytes
 from fedgen.settings.experiment import Experiment, reading_day_for, with_reading_day
 
 SHIPPED_BYTES_MOST = 2_000_000_000

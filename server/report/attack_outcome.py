@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
+from fedgen.server.formatting import finite, format_count
 from fedgen.server.report.run_record import RunFolder
-from fedgen.server.words import finite, format_count
 
 LASTING = 0.5
 """The success rate below which a backdoor counts as gone, as in the lifespan of the Neurotoxin paper."""

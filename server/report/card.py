@@ -14,10 +14,7 @@ from fedgen.evaluation.units import Units
 from fedgen.server.drawing.canvas import COLOURS, inline
 from fedgen.server.drawing.curves import Series, by_round
 from fedgen.server.early_stopping import Points
-from fedgen.server.store.file_names import ENVIRONMENT, REPORT, RESOLVED, RESULT, STUDY
-from fedgen.server.store.run_folder import resume_command
-from fedgen.server.store.stored_run import StoredRun, points_of
-from fedgen.server.words import (
+from fedgen.server.formatting import (
     STATE_MARKS,
     after_rounds,
     beside_baseline,
@@ -31,6 +28,9 @@ from fedgen.server.words import (
     metric_label,
     without_warnings,
 )
+from fedgen.server.store.file_names import ENVIRONMENT, REPORT, RESOLVED, RESULT, STUDY
+from fedgen.server.store.run_folder import resume_command
+from fedgen.server.store.stored_run import StoredRun, points_of
 from fedgen.tracking.as_fractions import result_with_fractions
 from fedgen.tracking.record import RoundRecord, final_metrics, parse_metrics
 from fedgen.tracking.result import Best, Result, RunReader

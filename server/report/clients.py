@@ -12,10 +12,10 @@ from typing import TypeVar
 
 from fedgen.basics.amounts import parse_float
 from fedgen.evaluation.metric_names import MetricName, in_words
+from fedgen.server.formatting import clip_text, format_count, human_count, human_metric, leading_metric
 from fedgen.server.report.run_record import RunFolder, StoredPartition
 from fedgen.server.store.file_names import CLIENTS, NO_METRICS
 from fedgen.server.store.stored_run import Record
-from fedgen.server.words import clip_text, format_count, human_count, human_metric, leading_metric
 
 
 @dataclass(frozen=True)

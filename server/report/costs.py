@@ -10,10 +10,7 @@ from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import in_words, meant_by
 from fedgen.server.drawing.chart import Chart
 from fedgen.server.drawing.curves import CurveLine, curves
-from fedgen.server.report.run_record import RunFolder
-from fedgen.server.store.costs import COSTS, IN_BYTES, check_costs, target_words
-from fedgen.server.store.stored_run import direction_of
-from fedgen.server.words import (
+from fedgen.server.formatting import (
     human_bytes,
     human_count,
     human_seconds,
@@ -22,6 +19,9 @@ from fedgen.server.words import (
     metric_label,
     upper_first,
 )
+from fedgen.server.report.run_record import RunFolder
+from fedgen.server.store.costs import COSTS, IN_BYTES, check_costs, target_words
+from fedgen.server.store.stored_run import direction_of
 
 
 @dataclass(frozen=True)

@@ -41,8 +41,8 @@ from fedgen.server.drawing.plot import (
     number_axis,
     room,
 )
+from fedgen.server.formatting import finite, printable, round_name
 from fedgen.server.store.file_names import EXHIBITS
-from fedgen.server.words import finite, printable, round_name
 
 OWN_FIGURES = re.compile(
     "(metric|weights|clients)-.*|accuracy|loss|domains|clients|trust|residual|partition|network|time|traffic|staleness"

@@ -25,13 +25,7 @@ from fedgen.server.drawing.curves import (
     stacked_bars,
 )
 from fedgen.server.drawing.graph import graph
-from fedgen.server.report.attack_outcome import exclusion_series
-from fedgen.server.report.costs import CostOptions, cost_figures
-from fedgen.server.report.exhibits import draw_exhibit
-from fedgen.server.report.partition import draw_partition, partition_sentence
-from fedgen.server.report.run_record import NetworkFacts, RunFolder
-from fedgen.server.store.file_names import EXHIBITS
-from fedgen.server.words import (
+from fedgen.server.formatting import (
     finite,
     human_bytes,
     human_count,
@@ -41,6 +35,12 @@ from fedgen.server.words import (
     printable,
     upper_first,
 )
+from fedgen.server.report.attack_outcome import exclusion_series
+from fedgen.server.report.costs import CostOptions, cost_figures
+from fedgen.server.report.exhibits import draw_exhibit
+from fedgen.server.report.partition import draw_partition, partition_sentence
+from fedgen.server.report.run_record import NetworkFacts, RunFolder
+from fedgen.server.store.file_names import EXHIBITS
 
 
 def draw(run: RunFolder, costs: CostOptions | None = None) -> dict[str, Chart]:

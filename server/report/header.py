@@ -10,11 +10,7 @@ from statistics import median
 from fedgen.basics.notes import Topic
 from fedgen.evaluation.metric_names import in_words
 from fedgen.files.keys import get
-from fedgen.server.report.run_record import RunFolder
-from fedgen.server.store.file_names import BEST, CLIENT_TESTS, RESOLVED
-from fedgen.server.store.guarantee import COMMON, OWN, SEARCH, WITHHELD
-from fedgen.server.store.run_folder import needs_script, resume_command
-from fedgen.server.words import (
+from fedgen.server.formatting import (
     after_rounds,
     beside_baseline,
     bound_name,
@@ -33,6 +29,10 @@ from fedgen.server.words import (
     round_name,
     upper_first,
 )
+from fedgen.server.report.run_record import RunFolder
+from fedgen.server.store.file_names import BEST, CLIENT_TESTS, RESOLVED
+from fedgen.server.store.privacy_guarantee import COMMON, OWN, SEARCH, WITHHELD
+from fedgen.server.store.run_folder import needs_script, resume_command
 from fedgen.settings.display_names import method_in_words, part_in_words
 
 STATE_WORDS = {

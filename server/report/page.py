@@ -11,6 +11,7 @@ from pathlib import Path
 from fedgen.files.atomic import write_text
 from fedgen.server.drawing.chart import Chart
 from fedgen.server.drawing.page import page
+from fedgen.server.formatting import STATE_MARKS, clip_text, graph_rows, printable, without_warnings
 from fedgen.server.report.attack_outcome import durability_sentence, exclusion_sentence
 from fedgen.server.report.clients import client_table, refusal_tables
 from fedgen.server.report.costs import CostOptions, target_table
@@ -50,7 +51,6 @@ from fedgen.server.report.tables import (
     worker_rows,
 )
 from fedgen.server.store.file_names import FIGURES, REPORT
-from fedgen.server.words import STATE_MARKS, clip_text, graph_rows, printable, without_warnings
 
 MOST_ROWS = 300
 USUAL_COSTS = CostOptions()

@@ -22,8 +22,8 @@ from fedgen.server.drawing.plot import (
     number_axis,
     room,
 )
+from fedgen.server.formatting import format_count, human_count, spread
 from fedgen.server.report.run_record import StoredPartition
-from fedgen.server.words import format_count, human_count, spread
 
 MAX_BAR_CLIENTS, MAX_BAR_CLASSES = 30, 10
 MAX_SINGLE_CLIENTS, MAX_COLUMNS = 400, 240

@@ -9,13 +9,7 @@ from fedgen.basics.column_summary import TITLES
 from fedgen.evaluation.metric_names import ALL_CLIENTS, MetricName, in_words
 from fedgen.files.keys import get
 from fedgen.server.drawing.canvas import ACTIVITY_COLOURS, PHASE_COLOURS, colours_of
-from fedgen.server.report.clients import refuses_clients
-from fedgen.server.report.header import metric_title
-from fedgen.server.report.run_record import RunFolder
-from fedgen.server.store.code_identity import ACCEPTED, FILES, USED_CODE
-from fedgen.server.store.file_names import COLUMNS
-from fedgen.server.store.stored_run import Record
-from fedgen.server.words import (
+from fedgen.server.formatting import (
     OUTCOMES,
     clip_text,
     finite,
@@ -30,6 +24,12 @@ from fedgen.server.words import (
     printable,
     round_name,
 )
+from fedgen.server.report.clients import refuses_clients
+from fedgen.server.report.header import metric_title
+from fedgen.server.report.run_record import RunFolder
+from fedgen.server.store.code_identity import ACCEPTED, FILES, USED_CODE
+from fedgen.server.store.file_names import COLUMNS
+from fedgen.server.store.stored_run import Record
 
 
 def metric_rows(run: RunFolder) -> list[tuple[str, ...]]:

@@ -12,14 +12,14 @@ from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.data.partition import Partition
 from fedgen.errors import SettingError
-from fedgen.federation.partitioning import find_owners
+from fedgen.federation.data.partitioning import find_owners
 from fedgen.federation.samples import load_dataset
+from fedgen.network.topology.graph import Graph
+from fedgen.network.topology.round_graphs import GossipNetwork
+from fedgen.network.topology.spectrum import effective_neighbours, shrinking
 from fedgen.server.drawing import graph as drawing
-from fedgen.server.words import graph_rows
+from fedgen.server.formatting import graph_rows
 from fedgen.settings.experiment import Experiment
-from fedgen.topology.graph import Graph
-from fedgen.topology.network import GossipNetwork
-from fedgen.topology.spectrum import effective_neighbours, shrinking
 
 
 def owners_of(experiment: Experiment) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""The interface of a `Loop`, which runs the rounds of a federation. `star.py` and `gossip.py` have the main loops.
+"""The interface of a `Loop`, which runs the rounds of a federation. `star/` and `gossip/` have the main loops.
 
 The runner calls `check` and `initial_state`, then `run_round` for every round, and `write_model` at the end.
 
@@ -17,8 +17,8 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from fedgen.clients.remote import fetch_remote
-from fedgen.clients.sharded import Sharded
+from fedgen.clients.remote_tensors import fetch_remote
+from fedgen.clients.sharded_tables import Sharded
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from fedgen.clients.cohort import BlockReport
-from fedgen.clients.sharded import Sharded, as_sharded, select_rows, write_rows
+from fedgen.clients.sharded_tables import Sharded, as_sharded, select_rows, write_rows
 from fedgen.machine.device import HOST, on_host
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.session import Session

@@ -22,12 +22,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.clients.remote import fetch_remote
+from fedgen.clients.remote_tensors import fetch_remote
 from fedgen.federation.components import Components
 from fedgen.parameters import Array, Tensors
-from fedgen.server.rounds.clock import read_clock_s
 from fedgen.server.rounds.honest_clients import honest_participants
 from fedgen.server.rounds.session import Session
+from fedgen.server.rounds.simulated_clock import read_clock_s
 from fedgen.server.store.checkpoint import RunState
 
 LAST_ACTIVE, HAS_TRAINED = "last_active", "has_trained"

@@ -14,8 +14,8 @@ import torch
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
-from fedgen.server.store.journal import read_events
-from fedgen.server.words import clip_text, format_count, members_of, round_name
+from fedgen.server.formatting import clip_text, format_count, members_of, round_name
+from fedgen.server.store.logs import read_events
 from fedgen.tracking.record import Event, RoundRecord
 
 

@@ -15,26 +15,26 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.sample_loading import ReadingReport
 from fedgen.clients.cohort import BlockClients
-from fedgen.clients.sharded import Sharded, select_rows
-from fedgen.clients.stale import StaleUpdate
+from fedgen.clients.sharded_tables import Sharded, select_rows
+from fedgen.clients.stale_updates import StaleUpdate
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception, place_of, trace_in
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.server.early_stopping import Stopping
+from fedgen.server.formatting import round_name
+from fedgen.server.pools.local.shared_memory import ReusableBuffers
 from fedgen.server.pools.placement import most_common_node
 from fedgen.server.pools.pool import Item, Pool, Result, Shared, results_or_raise
-from fedgen.server.pools.shared_memory import ReusableBuffers
 from fedgen.server.pools.transport import Transport
-from fedgen.server.rounds.node_storage import NodePeerStorage
-from fedgen.server.rounds.peer_storage import LocalPeerStorage, PeerStorage
+from fedgen.server.rounds.storage.node_storage import NodePeerStorage
+from fedgen.server.rounds.storage.peer_storage import LocalPeerStorage, PeerStorage
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal
-from fedgen.server.words import round_name
+from fedgen.server.store.logs import Journal
 from fedgen.settings.choice import name_of
 from fedgen.tracking.record import RoundRecord
 

@@ -14,15 +14,15 @@ from fedgen import registry
 from fedgen.basics.notes import Topic
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
-from fedgen.federation.gpu_trial import custom_model_keys
-from fedgen.federation.probe_result import ProbeResult
-from fedgen.federation.resolve import coordinates_on_host, resolve_device
+from fedgen.federation.defaults.resolve_auto import coordinates_on_host, resolve_device
+from fedgen.federation.model.gpu_trial import custom_model_keys
+from fedgen.federation.trials.probe_result import ProbeResult
 from fedgen.files.progress import say
 from fedgen.machine.device import chosen_gpu, gpus, has_gpu
 from fedgen.machine.linux import is_linux
 from fedgen.machine.ray_task import TaskResources, inherited_address, task_resources
+from fedgen.server.formatting import format_count
 from fedgen.server.pools.pool import Interrupt, cores, default_workers, results_or_raise
-from fedgen.server.words import format_count
 from fedgen.settings.experiment import Experiment
 
 
@@ -138,7 +138,7 @@ def uses_cluster(experiment: Experiment) -> bool:
     if runtime.backend not in ("auto", "ray") or runtime.sites is not None or _confining_task(experiment):
         return False
     if _has_joined_ray():
-        from fedgen.server.pools.ray_cluster import is_own_ray
+        from fedgen.server.pools.on_ray.ray_cluster import is_own_ray
 
         return not is_own_ray()
     return (runtime.address or os.environ.get("RAY_ADDRESS") or "local") != "local"
@@ -152,7 +152,7 @@ def coordinator_of(experiment: Experiment) -> Federation:
     may_use_ray = runtime.backend in ("auto", "ray")
     has_cluster = may_use_ray and bool(runtime.address or os.environ.get("RAY_ADDRESS") or _has_joined_ray())
     if has_cluster and experiment.training.device == "auto":
-        from fedgen.server.pools.ray_cluster import cluster_gpus
+        from fedgen.server.pools.on_ray.ray_cluster import cluster_gpus
 
         experiment = resolve_device(experiment, cluster_gpus(runtime.address))
     if has_cluster and custom_model_keys(experiment) and not has_gpu(experiment.training.device):
@@ -168,8 +168,8 @@ def coordinator_of(experiment: Experiment) -> Federation:
 
 def _tried_on_worker(experiment: Experiment) -> Federation:
     """Build the federation of a coordinator without a GPU, with the trials of custom code on a worker's."""
-    from fedgen.server.pools.ray_cluster import cluster_gpus
-    from fedgen.server.pools.ray_pool import RayPool
+    from fedgen.server.pools.on_ray.ray_cluster import cluster_gpus
+    from fedgen.server.pools.on_ray.ray_pool import RayPool
 
     try:
         has_gpus = cluster_gpus(experiment.runtime.address) > 0

@@ -17,6 +17,7 @@ from fedgen.errors import SettingError, suggest
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.federation import Federation
 from fedgen.server.early_stopping import Lead, Stopping, choosers
+from fedgen.server.formatting import leading_metric, metric_words
 from fedgen.server.metric_directions import directions, reported_metrics
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.presence import counted_participants
@@ -24,7 +25,6 @@ from fedgen.server.rounds.session import Session
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.file_names import BEST, MODEL
 from fedgen.server.store.model_file import needs_frozen_weights, write_model
-from fedgen.server.words import leading_metric, metric_words
 from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.result import Best, Result
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from fedgen import registry
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
-from fedgen.diagnostics.order_notes import RETURNED_ORDERS
+from fedgen.federation.notes.order_notes import RETURNED_ORDERS
 from fedgen.federation.samples import load_dataset
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.project.notes import describe_snapshot
 from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.run.backend import uses_cluster
-from fedgen.server.run.given_objects import register_objects
-from fedgen.server.run.loops import check_federation, deployment_of
+from fedgen.server.run.loop_choice import check_federation, deployment_of
+from fedgen.server.run.resuming.given_objects import register_objects
 from fedgen.server.screen.warning_log import log_warning, print_notes
 from fedgen.settings.experiment import Experiment
 

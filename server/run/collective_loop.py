@@ -17,17 +17,17 @@ from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves, restore_leaves, with_leaves
 from fedgen.basics.used_settings import mark_used
-from fedgen.clients.remote import Form, Remote, fetch_remote
-from fedgen.clients.sharded import Sharded, as_sharded, form_of
+from fedgen.clients.remote_tensors import Form, Remote, fetch_remote
+from fedgen.clients.sharded_tables import Sharded, as_sharded, form_of
 from fedgen.errors import FedgenError, StopRequested
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.parameters import Tensors
+from fedgen.server.pools.on_ray.ray_group import RayGroup
 from fedgen.server.pools.pool import Pool, WorkLost
-from fedgen.server.pools.ray_group import RayGroup
-from fedgen.server.rounds import rank_commands, rank_loading
+from fedgen.server.rounds.collective import rank_commands, rank_loading
+from fedgen.server.rounds.collective.rank_records import JournalCalls, RoundReport, TensorPlaceholder
 from fedgen.server.rounds.loop import Loop
-from fedgen.server.rounds.rank_records import JournalCalls, RoundReport, TensorPlaceholder
 from fedgen.server.rounds.session import Session
 from fedgen.server.run.observers import Counted
 from fedgen.server.store.checkpoint import RunState

@@ -12,25 +12,25 @@ from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.basics.notes import Topic
 from fedgen.data.sample_order import packed_lists
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.privacy_setup import check_schema_declared
-from fedgen.federation.sample_checks import check_test_categories
+from fedgen.federation.data.sample_checks import check_test_categories
+from fedgen.federation.notes.collect import notes
+from fedgen.federation.setup.privacy_setup import check_schema_declared
 from fedgen.files.atomic import atomic_path
 from fedgen.machine.compilation import without_compilation
 from fedgen.machine.device import has_gpu
 from fedgen.server.memory_plan.cluster_plan import check_cluster
 from fedgen.server.memory_plan.memory_check import check_room
 from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
-from fedgen.server.rounds.local import LocalLoop
 from fedgen.server.rounds.loop import Loop
 from fedgen.server.rounds.presence import counted_participants
-from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.star.local_only import LocalLoop
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.server.run.backend import Backend, backend_of, coordinator_of, idle_gpu_notes
-from fedgen.server.run.earlier_checks import problems_with_earlier_runs
-from fedgen.server.run.ending import notes_after
-from fedgen.server.run.forecast import round_s
+from fedgen.server.run.notes.after_training import notes_after
+from fedgen.server.run.notes.earlier_run_checks import problems_with_earlier_runs
+from fedgen.server.run.notes.time_estimate import round_s
 from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.settings.choice import traits_of
@@ -53,8 +53,8 @@ class Deployment:
             return loop
         if mode == "star":
             return LocalLoop() if traits is not None and traits.local else StarLoop()
-        from fedgen.server.rounds.gossip import Gossip
-        from fedgen.server.rounds.virtual_time import VirtualTime
+        from fedgen.server.rounds.gossip.asynchronous.loop import VirtualTime
+        from fedgen.server.rounds.gossip.loop import Gossip
 
         return Gossip() if experiment.gossip.clock == "rounds" else VirtualTime()
 

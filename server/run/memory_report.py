@@ -7,20 +7,20 @@ from collections.abc import Sequence
 
 from fedgen.basics.amounts import human_bytes
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.diagnostics.activation_memory import PassMemory, pass_memory
-from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.federation import Federation
+from fedgen.federation.notes.activation_memory import PassMemory, pass_memory
+from fedgen.federation.notes.step_memory import memory_plan
 from fedgen.machine.device import OutOfMemory, gpus
 from fedgen.machine.ray_task import inherited_address
-from fedgen.models.saved import SavedModel
+from fedgen.models.weights_on_demand import SavedModel
+from fedgen.server.formatting import format_count
 from fedgen.server.memory_plan.cluster_plan import needs_from, nodes_of_cluster
 from fedgen.server.memory_plan.round_memory import Parts, Use, WorkerMemory, assumed_broadcast, kept_rows
-from fedgen.server.pools.limits import exhausted_memory, limit_reached
 from fedgen.server.pools.pool import Node, default_workers
+from fedgen.server.pools.system_limits import exhausted_memory, limit_reached
 from fedgen.server.rounds.loop import Loop
-from fedgen.server.run.adjustments import ADJUSTABLE, why_fixed
 from fedgen.server.run.deployment import Deployment
-from fedgen.server.words import format_count
+from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE, why_fixed
 
 SMALLER_MODEL = "choose a smaller model in a new run"
 

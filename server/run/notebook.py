@@ -9,10 +9,10 @@ from html import escape
 from typing import TYPE_CHECKING
 
 from fedgen.evaluation.metric_names import in_words
+from fedgen.server.formatting import after_rounds, format_metric, human_metric, human_seconds
 from fedgen.server.report.card import Card, curves_of
 from fedgen.server.screen.run_view import end_line
 from fedgen.server.screen.view_base import LONG_S, Clock, ProgressView, Tally
-from fedgen.server.words import after_rounds, format_metric, human_metric, human_seconds
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import RoundRecord
 from fedgen.tracking.result import Result

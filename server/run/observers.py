@@ -20,7 +20,7 @@ from fedgen.server.pools.pool import Result as Answer
 from fedgen.server.run.tracebacks import Tracebacks
 from fedgen.server.screen.view_base import ProgressView
 from fedgen.server.screen.warning_log import log_warning
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer, Plan
 from fedgen.tracking.record import Event, RoundRecord

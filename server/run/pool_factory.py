@@ -10,13 +10,13 @@ from pathlib import Path
 from fedgen.basics.debugging import is_debugging
 from fedgen.clients.readers import add_readers
 from fedgen.federation import Federation
+from fedgen.server.formatting import format_count
 from fedgen.server.pools.pool import Interrupt, Node, Pool, SerialPool, Usage, default_workers
 from fedgen.server.pools.project.snapshot import snapshot_for
 from fedgen.server.run.backend import Backend, spare_cores
 from fedgen.server.run.deployment import Deployment
+from fedgen.server.run.notes.utilisation import idle_note, stripe_note
 from fedgen.server.run.observers import Observers
-from fedgen.server.run.utilisation import idle_note, stripe_note
-from fedgen.server.words import format_count
 from fedgen.tracking.record import Event
 
 LogEvent = Callable[..., None]
@@ -64,7 +64,7 @@ class PoolFactory:
         return SerialPool(self.federation, self.interrupt, log_event, self.free_gpu)
 
     def _start_processes(self, backend: Backend, log_event: LogEvent) -> Pool:
-        from fedgen.server.pools.process_pool import ProcessPool
+        from fedgen.server.pools.local.process_pool import ProcessPool
 
         workers = self.federation.experiment.runtime.workers
         if workers != "auto":
@@ -78,8 +78,8 @@ class PoolFactory:
         )
 
     def _start_ray_workers(self, log_event: LogEvent) -> Pool:
-        from fedgen.server.pools.ray_group import RayGroup
-        from fedgen.server.pools.ray_pool import RayPool
+        from fedgen.server.pools.on_ray.ray_group import RayGroup
+        from fedgen.server.pools.on_ray.ray_pool import RayPool
 
         runtime = self.federation.experiment.runtime
         if runtime.workers == "auto":

@@ -13,11 +13,11 @@ from fedgen.files.local_path import local_path
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.honest_clients import honest_participants
-from fedgen.server.run.initial_weights import OTHER_WEIGHTS
-from fedgen.server.run.recorded import Recorded
-from fedgen.server.run.without_gpu import also_without_gpu
+from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS
+from fedgen.server.run.resuming.run_record import Recorded
+from fedgen.server.run.trained.without_gpu import also_without_gpu
 from fedgen.server.store import checkpoint, file_names
-from fedgen.server.store.journal import read_rounds
+from fedgen.server.store.logs import read_rounds
 from fedgen.server.store.model_file import write_model
 from fedgen.server.store.run_folder import read_object
 

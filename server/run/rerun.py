@@ -8,13 +8,13 @@ from pathlib import Path
 from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
-from fedgen.server.run.adjustments import ADJUSTABLE
-from fedgen.server.run.changes import compare_samples
-from fedgen.server.run.given_objects import changes_in, substitutes_for
-from fedgen.server.run.initial_weights import OTHER_WEIGHTS, finished_error
-from fedgen.server.run.loops import deployment_of, loop_of
-from fedgen.server.run.recorded import Recorded
+from fedgen.server.run.loop_choice import deployment_of, loop_of
 from fedgen.server.run.result import Result
+from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
+from fedgen.server.run.resuming.code_changes import compare_samples
+from fedgen.server.run.resuming.given_objects import changes_in, substitutes_for
+from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, finished_error
+from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store.corrections import warnings_for_run
 from fedgen.server.store.stored_run import StoredRun

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedgen.basics.json_types import Json
 from fedgen.errors import FedgenError
+from fedgen.server.formatting import clip_text, format_count
 from fedgen.server.report.card import FolderReader
-from fedgen.server.words import clip_text, format_count
 from fedgen.tracking.predictions import Predictions
 from fedgen.tracking.result import Result as Result
 from fedgen.tracking.result import State as State
@@ -22,12 +22,12 @@ class ResultReader(FolderReader):
     """The reader behind `Result.predict` and `Result.model`. It imports torch and loads the model lazily."""
 
     def predictions(self, folder: Path, data: Any, client: str | int | None, best: bool, skip: bool) -> Predictions:
-        from fedgen.server.run.trained_model import trained_model
+        from fedgen.server.run.trained.trained_model import trained_model
 
         return trained_model(folder, client, best, packed=True).predict(data, skip)
 
     def module(self, folder: Path, client: str | int | None, best: bool, like: nn.Module | None) -> nn.Module:
-        from fedgen.server.run.trained_module import trained_module
+        from fedgen.server.run.trained.trained_module import trained_module
 
         return trained_module(folder, client, best, like)
 

@@ -33,40 +33,40 @@ from fedgen.machine.device import GpuLost, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.machine.memory import free_heap
 from fedgen.machine.process import deterministic_if_possible
+from fedgen.server.formatting import format_metric, leading_metric, members_of, round_name
 from fedgen.server.memory_plan.client_placement import ClientPlacement
 from fedgen.server.memory_plan.cluster_plan import check_needs
-from fedgen.server.pools.limits import limit_reached
+from fedgen.server.pools.local.shared_memory import ReusableBuffers
 from fedgen.server.pools.pool import Interrupt, Pool, StopRequested, TaskFailed, WorkLost
-from fedgen.server.pools.shared_memory import ReusableBuffers
+from fedgen.server.pools.system_limits import limit_reached
 from fedgen.server.pools.worker_output import append_output, copying_output
-from fedgen.server.rounds.collect_exhibits import note_exhibits
 from fedgen.server.rounds.loop import Control
+from fedgen.server.rounds.metrics.collect_exhibits import note_exhibits
+from fedgen.server.rounds.privacy_budget import draws_noise, explain_overspending
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.spending import draws_noise, explain_overspending
-from fedgen.server.run import guard
+from fedgen.server.run import signals
 from fedgen.server.run.backend import Backend
+from fedgen.server.run.checkpointing import Recovery
 from fedgen.server.run.deployment import Deployment
-from fedgen.server.run.ending import note_end
-from fedgen.server.run.exclusions import exclusion_note
-from fedgen.server.run.finish import finish, finish_without_gpu
-from fedgen.server.run.ignored_loader import ignored_loader_note
+from fedgen.server.run.final_writes import finish, finish_without_gpu
 from fedgen.server.run.memory_report import with_memory_advice
+from fedgen.server.run.notes.after_training import note_end
+from fedgen.server.run.notes.excluded_clients import exclusion_note
+from fedgen.server.run.notes.ignored_loader import ignored_loader_note
+from fedgen.server.run.notes.unused_settings import UnusedSettings
+from fedgen.server.run.notes.utilisation import OBSERVED_S, ReadingNotes, transport_note, write_usage
 from fedgen.server.run.observers import Counted, Observers
-from fedgen.server.run.opening import Opening
+from fedgen.server.run.opening_events import Opening
 from fedgen.server.run.pool_factory import PoolFactory
-from fedgen.server.run.recorded import record_of, tries_before, write_privacy
-from fedgen.server.run.recovery import Recovery
 from fedgen.server.run.result import BUDGET_SPENT, Result, RunFailed, RunStopped, State, verdict
-from fedgen.server.run.scoring import INITIAL_METRICS, Scorer, read_initial_metrics, score_initial_weights
+from fedgen.server.run.resuming.run_record import record_of, tries_before, write_privacy
 from fedgen.server.run.tracebacks import Tracebacks
-from fedgen.server.run.unused_settings import UnusedSettings
-from fedgen.server.run.utilisation import OBSERVED_S, ReadingNotes, transport_note, write_usage
+from fedgen.server.run.trained.scoring import INITIAL_METRICS, Scorer, read_initial_metrics, score_initial_weights
 from fedgen.server.store import file_names
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.client_store import Unreadable
-from fedgen.server.store.guarantee import with_epsilon
-from fedgen.server.store.journal import Journal, read_events, read_rounds
-from fedgen.server.words import format_metric, leading_metric, members_of, round_name
+from fedgen.server.store.logs import Journal, read_events, read_rounds
+from fedgen.server.store.privacy_guarantee import with_epsilon
 from fedgen.tracking.record import Event, RoundRecord, final_metrics, strict
 
 MAX_ROUND_RETRIES = 5
@@ -161,7 +161,7 @@ class Runner:
 
     def run(self, run_state: RunState) -> Result:
         """Run the remaining rounds. End as completed, degraded, failed or stopped, with a complete run folder."""
-        guard.begin(self.folder)
+        signals.begin(self.folder)
         self.startup_events.add_notes()
         backend = self._choose_backend(run_state)
         journal = Journal(self.folder, self.observers.event, self.federation.owners)

@@ -16,37 +16,43 @@ from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.auto_rule import describe_auto
+from fedgen.federation.defaults.auto_rule import describe_auto
 from fedgen.files.atomic import Unwritable, write_json, write_text
 from fedgen.files.local_path import local_path
 from fedgen.machine.cores import cores_used_by
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.old_names import with_old_names
 from fedgen.server import experiment_file
-from fedgen.server.pools.fork_server import keep_fork_server
+from fedgen.server.pools.local.fork_server import keep_fork_server
+from fedgen.server.pools.local.parallel_map import spread
 from fedgen.server.pools.pool import Interrupt
 from fedgen.server.pools.project.snapshot import project_of_run
-from fedgen.server.pools.spread import spread
 from fedgen.server.report.topology import network_record
-from fedgen.server.run import guard, initial_weights
-from fedgen.server.run.adjustments import ADJUSTABLE, adjusted_settings, describe_adjustment, with_settings_of
+from fedgen.server.run import signals
 from fedgen.server.run.backend import uses_cluster
-from fedgen.server.run.changes import CurrentCode, compare_samples
 from fedgen.server.run.debug import DEBUG_NOTE, for_debugging
 from fedgen.server.run.deployment import Builder, Deployment
-from fedgen.server.run.given_objects import changes_in, register_objects, substitutes_for
-from fedgen.server.run.loops import check_federation, deployment_of
+from fedgen.server.run.loop_choice import check_federation, deployment_of
 from fedgen.server.run.observers import Observers, build_observers
-from fedgen.server.run.recorded import (
+from fedgen.server.run.rerun import finished_result
+from fedgen.server.run.result import Result as Result
+from fedgen.server.run.result import RunFailed as RunFailed
+from fedgen.server.run.result import RunStopped as RunStopped
+from fedgen.server.run.resuming import initial_weights
+from fedgen.server.run.resuming.allowed_changes import (
+    ADJUSTABLE,
+    adjusted_settings,
+    describe_adjustment,
+    with_settings_of,
+)
+from fedgen.server.run.resuming.code_changes import CurrentCode, compare_samples
+from fedgen.server.run.resuming.given_objects import changes_in, register_objects, substitutes_for
+from fedgen.server.run.resuming.run_record import (
     Recorded,
     describe_environment,
     noting_unstable_variables,
     partition_record,
 )
-from fedgen.server.run.rerun import finished_result
-from fedgen.server.run.result import Result as Result
-from fedgen.server.run.result import RunFailed as RunFailed
-from fedgen.server.run.result import RunStopped as RunStopped
 from fedgen.server.run.runner import Runner
 from fedgen.server.run.views import with_view
 from fedgen.server.screen.view_base import show_progress
@@ -66,7 +72,7 @@ def _run_context() -> Iterator[None]:
     with (
         restoring_torch_settings(),  # restores torch's global settings
         cores_used_by(spread),  # lets long preparations use all cores
-        guard.ending_at_once(),  # treats SIGTERM like Ctrl-C
+        signals.ending_at_once(),  # treats SIGTERM like Ctrl-C
         stop_on_quit(KeyboardInterrupt),  # and also quitting the debugger
         showing_user_frames(),  # adds the user's frames to an error
     ):
@@ -185,7 +191,7 @@ def _run_in_new_folder(
         experiment, build_federation = deployment.begin(given_experiment, check=_check_new_federation)
         federation = _check_new_federation(experiment, build_federation)
     folder = run_folder.make(folder, named=is_folder_named)
-    with run_folder.lock_folder(folder), guard.stop_on_signal(interrupt, all_observers.interrupted):
+    with run_folder.lock_folder(folder), signals.stop_on_signal(interrupt, all_observers.interrupted):
         run_folder.choose(folder, experiment.experiment.name)  # another job may have used it while this one was loading
         code = current_code.with_input_files(current_code.identity(experiment, folder), experiment)
         environment = describe_environment(folder, federation, search_path, code.record())
@@ -320,7 +326,7 @@ def _continue_run(
 
         # 4. The remaining rounds.
         with (
-            guard.stop_on_signal(interrupt, all_observers.interrupted),
+            signals.stop_on_signal(interrupt, all_observers.interrupted),
             runner.tracebacks.storing(),
             noting_unstable_variables(folder, resumed_experiment, environment),
         ):

@@ -13,7 +13,7 @@ from PIL import Image
 
 from fedgen import registry
 from fedgen.basics.amounts import format_count
-from fedgen.basics.file_form import Format
+from fedgen.basics.table_file_format import Format
 from fedgen.contracts.table import Where
 from fedgen.errors import SettingError
 from fedgen.exhibits import Pixels
@@ -23,7 +23,7 @@ from fedgen.files.table_file import check_library
 from fedgen.generative.gan import is_image, pixels_of, range_of
 from fedgen.generative.labels import Labels
 from fedgen.server.drawing.canvas import mosaic, png
-from fedgen.server.run.without_gpu import also_without_gpu
+from fedgen.server.run.trained.without_gpu import also_without_gpu
 from fedgen.server.samples.exported import is_exported, load_generator
 from fedgen.server.samples.trained import UNLABELLED, GeneratedSamples, TrainedGenerator, generators_of_run
 from fedgen.tracking.result import Result

@@ -20,14 +20,14 @@ from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Generators, Sampler
 from fedgen.server.exports.adapter import export_adapter
 from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
+from fedgen.server.exports.model_card import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.private_card import public_origin
-from fedgen.server.exports.readme import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.verify import compare, verifying
-from fedgen.server.run.given_modules import with_given_modules
 from fedgen.server.run.result import Result
-from fedgen.server.run.trained_model import trains_generator
-from fedgen.server.run.without_gpu import also_without_gpu
-from fedgen.server.samples import alone, networks
+from fedgen.server.run.trained.given_modules import with_given_modules
+from fedgen.server.run.trained.trained_model import trains_generator
+from fedgen.server.run.trained.without_gpu import also_without_gpu
+from fedgen.server.samples import networks, standalone
 from fedgen.server.samples.exported import (
     DISCRIMINATOR,
     FIRST_OF_ROWS,
@@ -40,7 +40,7 @@ from fedgen.server.samples.exported import (
 from fedgen.server.samples.networks import CODE, PROGRAMS, programs_of
 from fedgen.server.samples.trained import UNLABELLED, RunGenerators, generators_of_run
 from fedgen.server.store.file_names import CARD, README
-from fedgen.server.store.guarantee import model_guarantee
+from fedgen.server.store.privacy_guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.version import __version__
 
@@ -223,7 +223,7 @@ def _verify(folder: Path, original: StandaloneGenerator, classes: int, has_progr
     expected = original.draw_values(y, 0)
     compare("the samples of fedgen.load_generator", loaded.draw_values(y, 0), expected)
     if has_programs:
-        program = alone.load(folder)
+        program = standalone.load(folder)
         program.programs.pop("jury", None)
         compare(f"the samples of {CODE}", program.draw(y, 0), expected)
 
@@ -234,7 +234,7 @@ def _alone(source: RunGenerators, sampler: StandaloneGenerator) -> tuple[dict[st
     if programs is None:
         return {}, None
     files, described = programs
-    return {**files, CODE: Path(__file__).with_name("alone.py").read_bytes()}, described
+    return {**files, CODE: Path(__file__).with_name("standalone.py").read_bytes()}, described
 
 
 def _parts(source: RunGenerators, sampler: StandaloneGenerator) -> tuple[dict[str, bytes], dict[str, Json]]:

@@ -33,7 +33,7 @@ from fedgen.generative.module_tensors import load_into
 from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Sampler
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import isolated_rng
+from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
 from fedgen.server.samples.trained import TrainedGenerator, generators_of_run, notice_of_rows

@@ -10,9 +10,9 @@ from torch import nn
 from fedgen.errors import SettingError
 from fedgen.generative.sampling import Sampler
 from fedgen.server.run.best_round import generators_of
-from fedgen.server.run.generator_module import generator_module
-from fedgen.server.run.trained_model import ONE_BEST, client_number
-from fedgen.server.run.without_gpu import also_without_gpu
+from fedgen.server.run.trained.generator_module import generator_module
+from fedgen.server.run.trained.trained_model import ONE_BEST, client_number
+from fedgen.server.run.trained.without_gpu import also_without_gpu
 from fedgen.server.samples.trained import generators_of_run
 
 

@@ -7,14 +7,14 @@ import torch
 from torch import Tensor
 
 from fedgen.basics.amounts import human_bytes
-from fedgen.basics.lazy_samples import memory_bytes
 from fedgen.basics.leaves import extract_leaves
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.errors import SettingError
-from fedgen.federation.synthetic import SyntheticPool
+from fedgen.federation.data.synthetic import SyntheticPool
 from fedgen.generative.sampling import Sampler
-from fedgen.server.run.earlier_run import opening_other_runs
+from fedgen.lazy_samples import memory_bytes
+from fedgen.server.run.notes.earlier_run import opening_other_runs
 from fedgen.server.samples.exported import load_generator
 from fedgen.server.samples.trained import TrainedGenerator
 from fedgen.server.store.own_sources import generator_file

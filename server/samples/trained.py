@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgen import registry
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json
-from fedgen.basics.lazy import lazy_property
 from fedgen.contracts.generators import GeneratorState, StandaloneGenerator
 from fedgen.contracts.table import RowCondition, TableSchema, Where
 from fedgen.errors import FedgenError, SettingError
@@ -30,10 +30,10 @@ from fedgen.machine.process import one_thread, restoring_torch_settings
 from fedgen.old_names import with_old_members
 from fedgen.parameters import Array, Tensors
 from fedgen.server.run.best_round import generators_of
-from fedgen.server.run.recorded import Recorded
+from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import checkpoint, file_names
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.guarantee import model_guarantee
+from fedgen.server.store.privacy_guarantee import model_guarantee
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.tracking.predictions import frame_of
 

@@ -11,10 +11,7 @@ from typing import TYPE_CHECKING, Self, TextIO
 
 from fedgen.evaluation.metric_names import in_words
 from fedgen.evaluation.units import Units
-from fedgen.server.screen.panels import OpenPanel, command_panel
-from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
-from fedgen.server.screen.view_base import Clock, ProgressView, Tally, say
-from fedgen.server.words import (
+from fedgen.server.formatting import (
     OUTCOMES,
     STATE_MARKS,
     after_rounds,
@@ -32,6 +29,9 @@ from fedgen.server.words import (
     sparkline,
     without_warnings,
 )
+from fedgen.server.screen.panels import OpenPanel, command_panel
+from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
+from fedgen.server.screen.view_base import Clock, ProgressView, Tally, say
 from fedgen.tracking.as_fractions import result_with_fractions
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import Event, RoundRecord

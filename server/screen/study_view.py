@@ -7,10 +7,10 @@ from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Protocol, Self, TextIO
 
 from fedgen.basics.notes import WarningNote
+from fedgen.server.formatting import STATE_MARKS, format_count, human_seconds, printable
 from fedgen.server.screen.panels import OpenPanel, command_panel
 from fedgen.server.screen.view_base import Clock, say
 from fedgen.server.screen.warning_log import log_warning
-from fedgen.server.words import STATE_MARKS, format_count, human_seconds, printable
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType

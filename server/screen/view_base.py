@@ -13,7 +13,7 @@ from typing import ClassVar, TextIO
 from fedgen.evaluation.units import Units
 from fedgen.files.progress import reporting_to
 from fedgen.server.early_stopping import Directions, Points, SelectedRound, select_round
-from fedgen.server.words import (
+from fedgen.server.formatting import (
     OUTCOMES,
     format_count,
     human_seconds,

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from fedgen.basics.notes import WarningNote, reworded, send_to_logger
+from fedgen.server.formatting import printable
 from fedgen.server.screen.view_base import say
-from fedgen.server.words import printable
 
 LOGGER = logging.getLogger("fedgen")
 

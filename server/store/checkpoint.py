@@ -15,9 +15,9 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from fedgen.basics.leaves import extract_leaves
-from fedgen.clients.merge_records import Memories
-from fedgen.clients.remote import Remote, move_tensor
-from fedgen.clients.sharded import Sharded
+from fedgen.clients.gossip.merge_records import Memories
+from fedgen.clients.remote_tensors import Remote, move_tensor
+from fedgen.clients.sharded_tables import Sharded
 from fedgen.errors import FedgenError, SettingError
 from fedgen.files.atomic import writing
 from fedgen.machine.device import HOST

@@ -12,8 +12,8 @@ from urllib.parse import quote
 import torch
 from torch import Tensor
 
-from fedgen.clients.remote import fetch_remote
-from fedgen.clients.sharded import Sharded, as_sharded, write_rows
+from fedgen.clients.remote_tensors import fetch_remote
+from fedgen.clients.sharded_tables import Sharded, as_sharded, write_rows
 from fedgen.errors import FedgenError
 from fedgen.files.atomic import sync, writing
 from fedgen.machine.device import on_host, place_rows

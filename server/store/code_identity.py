@@ -1,7 +1,7 @@
 """The code, variables and input files of a run, as hashes, and the comparison of two such records.
 
 With its settings and its data, this is the identity of a run. `resume`, studies and `compare` all compare by it.
-`server/run/changes.py` computes the record of the current code. This module needs no torch.
+`server/run/resuming/code_changes.py` computes the record of the current code. This module needs no torch.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from fedgen.basics.notes import Topic, WarningNote
-from fedgen.custom.job_environment import describes_job
+from fedgen.custom.analysis.job_environment import describes_job
+from fedgen.server.formatting import clip_text, join_words
 from fedgen.server.store.file_names import MAIN
-from fedgen.server.store.moved import FOLDER, recorded_sources
-from fedgen.server.words import clip_text, join_words
+from fedgen.server.store.moved_project import FOLDER, recorded_sources
 
 MAIN_MODULE = "__main__"
 
@@ -42,7 +42,7 @@ ACCEPTED, CHANGED = "accepted_code", "changed_code"
 """In environment.json: later code for which a study keeps the run, and what has changed while the run was resumed."""
 
 PATCHED = "the patch of "
-"""In `Hashes`: precedes the name of a library's attribute that the user has patched (`patches.py`)."""
+"""In `Hashes`: precedes the name of a library's attribute that the user has patched (`library_patches.py`)."""
 
 ENVIRONMENT_VARIABLE = re.compile(r"os\.environ\['(.*)'\]")
 
@@ -82,7 +82,7 @@ class CodeIdentity:
 
     Attributes:
         files: The user's modules and input files, each as a whole.
-        variables: The values that the code reads (`fedgen/custom/variables.py`), and its patches of libraries.
+        variables: The values that the code reads (`variable_hashes.py`), and its patches of libraries.
         portable_variables: Their second hashes, which are equal in other jobs and folders.
         definitions: The statements that the run may use (`used_code.py`); None if an earlier version has made the
             record. A module without an entry is compared as a whole.

@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike, NDArray
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.server.early_stopping import Points
-from fedgen.server.words import human_metric, is_share, metric_words
+from fedgen.server.formatting import human_metric, is_share, metric_words
 from fedgen.tracking.record import RoundRecord
 
 COSTS = {

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedgen.federation.components import Components
 from fedgen.models.model import DeferredTensor, Model
-from fedgen.models.saved import SavedModel
+from fedgen.models.weights_on_demand import SavedModel
 from fedgen.server.store.tensor_file import Pieces, save_tensors
 
 

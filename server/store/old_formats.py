@@ -20,7 +20,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.files.keys import drop, get, put
 from fedgen.old_names import RENAMED_KEYS
-from fedgen.server.store.guarantee import COMMON, OWN, total_epsilon
+from fedgen.server.store.privacy_guarantee import COMMON, OWN, total_epsilon
 
 FORMAT = 2
 """The format of run folders and checkpoints. It rises when a file changes meaning or loses content, not for additions.

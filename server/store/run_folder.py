@@ -21,7 +21,7 @@ from fedgen.errors import SettingError
 from fedgen.files.atomic import writing
 from fedgen.files.local_path import local_path
 from fedgen.server.store import file_names
-from fedgen.server.store.journal import remedy
+from fedgen.server.store.logs import remedy
 
 PREFIX = "fedgen-"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.evaluation.units import Units
 from fedgen.server.store.stored_run import Record, StoredRun
 from fedgen.tracking.as_fractions import record_with_fractions

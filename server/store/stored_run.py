@@ -11,14 +11,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Json, Table
-from fedgen.basics.lazy import lazy_property
 from fedgen.basics.notes import WarningNote
 from fedgen.errors import SettingError
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.files.atomic import write_json
 from fedgen.files.keys import get
 from fedgen.server.early_stopping import Directions, Points, SelectedRound, best, select_round, unlearns
+from fedgen.server.formatting import measures, members_of, numbers, printable
 from fedgen.server.store import old_formats
 from fedgen.server.store.code_identity import CodeIdentity
 from fedgen.server.store.file_names import (
@@ -32,18 +33,17 @@ from fedgen.server.store.file_names import (
     RUNS,
     STUDY,
 )
-from fedgen.server.store.guarantee import WITHHELD, with_epsilon, withhold
-from fedgen.server.store.journal import OF_LAST_ROUND, read_lines, read_rounds
+from fedgen.server.store.logs import OF_LAST_ROUND, read_lines, read_rounds
+from fedgen.server.store.privacy_guarantee import WITHHELD, with_epsilon, withhold
 from fedgen.server.store.run_folder import read_object, state_without_result
 from fedgen.server.store.stored_warnings import events_with, stored_warnings
-from fedgen.server.words import measures, members_of, numbers, printable
 from fedgen.tracking.record import RoundRecord, final_metrics, strict
 
 Record: TypeAlias = Table
 """An object of a file, parsed."""
 
 CHANGED_DEFAULTS = "changed_defaults"
-"""In environment.json: the changes of defaults that preceded the run (`fedgen.settings.completion`)."""
+"""In environment.json: the changes of defaults that preceded the run (`fedgen.settings.apply_history`)."""
 
 AUTOMATIC = "automatic"
 """In environment.json: the settings whose value in resolved.toml is a default that follows from other settings."""

@@ -7,7 +7,7 @@ Where it cannot tell what is used, it takes more:
 - All of a module counts if code passes it on, as in `getattr(rules, name)`, or looks up names as `globals()` does.
 
 What only an assignment leads to is listed apart. `CONFIG = {"lr": 0.1, "seeds": 3}` is better compared by the values
-that the run reads of it (`fedgen/custom/variables.py`), and its text matters only if these cannot be compared.
+that the run reads of it (`variable_hashes.py`), and its text matters only if these cannot be compared.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from pathlib import Path
 from symtable import symtable
 
 from fedgen.clients.project.imports import import_folder_of
-from fedgen.custom.reach import modules_with_computable_names
+from fedgen.custom.analysis.reachable_code import modules_with_computable_names
 from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import EFFECTS, MAIN_MODULE, NAMES, StatementHashes
+from fedgen.server.store.library_patches import script_file
 from fedgen.server.store.module_source import (
     Definition,
     ModuleSource,
@@ -36,7 +37,6 @@ from fedgen.server.store.module_source import (
     loaded_modules,
     read_source,
 )
-from fedgen.server.store.patches import script_file
 
 LOOKUPS_IN_MODULE = {"globals", "eval", "exec"}
 LOOKUPS_ANYWHERE = re.compile(r"sys\.modules\b.*|.*\b(__globals__|__subclasses__|f_globals)\b.*")

@@ -12,11 +12,11 @@ from fedgen.server.pools.project.notes import changed_file_warnings
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import file_names, run_folder
-from fedgen.server.store.guarantee import SEARCH, privacy_cost_of_search
+from fedgen.server.store.privacy_guarantee import SEARCH, privacy_cost_of_search
 from fedgen.server.store.stored_run import Index
 from fedgen.server.store.superseded import superseded_privacy
-from fedgen.server.study.measurements import MEASURED_AFTER_RUNS, measure_runs
-from fedgen.server.study.project import StudyProject
+from fedgen.server.study.execution.project import StudyProject
+from fedgen.server.study.extra_metrics import MEASURED_AFTER_RUNS, measure_runs
 from fedgen.server.study.study import Study
 
 

@@ -10,32 +10,38 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.json_types import Table
-from fedgen.basics.lazy import lazy_property
 from fedgen.files.reading_day import reading_day
 from fedgen.machine.device import chosen_gpu, device_name
+from fedgen.server.pools.on_ray.ray_cluster import JoinedCluster
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.ray_cluster import JoinedCluster
 from fedgen.server.run.backend import uses_cluster
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.code_identity import CodeIdentity
 from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.concurrency import AtOnce, count_concurrent_runs, gpus_to_divide, names_cluster, size_of_job
-from fedgen.server.study.earlier_runs import begun_folders, is_done, was_continued, with_rounds
-from fedgen.server.study.hub_revisions import HubRevisions
-from fedgen.server.study.index import with_final_runs
+from fedgen.server.study.execution.concurrency import (
+    AtOnce,
+    count_concurrent_runs,
+    gpus_to_divide,
+    names_cluster,
+    size_of_job,
+)
+from fedgen.server.study.execution.messages import Ended, RunMessage, RunWarning
+from fedgen.server.study.execution.preloading import importing_in_background
+from fedgen.server.study.execution.process_loop import RunJob
+from fedgen.server.study.execution.project import StudyProject
+from fedgen.server.study.execution.run_pool import RunPool
 from fedgen.server.study.live_warnings import IsExpected, LiveWarnings, without_expected
-from fedgen.server.study.messages import Ended, RunMessage, RunWarning
-from fedgen.server.study.plan import PlannedRun
-from fedgen.server.study.preloading import importing_in_background
-from fedgen.server.study.processes import RunJob
-from fedgen.server.study.project import StudyProject
-from fedgen.server.study.run_pool import RunPool
+from fedgen.server.study.planning.plan import PlannedRun
+from fedgen.server.study.planning.sweep_settings import SelectSection
+from fedgen.server.study.progress import show_message
+from fedgen.server.study.reuse.earlier_runs import begun_folders, is_done, was_continued, with_rounds
+from fedgen.server.study.reuse.hub_revisions import HubRevisions
+from fedgen.server.study.reuse.index import with_final_runs
 from fedgen.server.study.study import Study
-from fedgen.server.study.table import SelectSection
-from fedgen.server.study.views import show_message
 from fedgen.settings.experiment import with_reading_day
 
 
@@ -47,7 +53,7 @@ class StudyOptions:
         runs_at_once, accept_code, rerun_changed: As in `fedgen.sweep`.
         search_path: The folders of the user's modules.
         part: (k, n) executes only the k-th of n shares of the runs.
-        keeps_parameters: The name of the experiment's own component keeps its parameters (`swept_names.py`).
+        keeps_parameters: The name of the experiment's own component keeps its parameters (`planning/swept_names.py`).
         earlier_tables: The tables into which versions up to 0.5 converted an `Experiment`.
         names_runs_by_label: Name runs by label and seed alone.
         hides_test_metrics: Show no test metric, and write no comparison.

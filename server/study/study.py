@@ -17,30 +17,30 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedgen.basics.lazy import lazy_property
+from fedgen.basics.cached_property import lazy_property
 from fedgen.errors import SettingError
-from fedgen.server.compare.choose import RunSelection, select_on_validation
+from fedgen.server.compare.cost_to_target import with_cost_columns
 from fedgen.server.compare.differences import UNSET
-from fedgen.server.compare.expanded import with_expanded_settings
-from fedgen.server.compare.figures import summary
-from fedgen.server.compare.formats import as_text, cells, heads
 from fedgen.server.compare.last_evaluations import with_means_of_last
-from fedgen.server.compare.metric_curves import MetricCurve, curve_of
-from fedgen.server.compare.notes import automatic_value_notes, describe_run_counts, left_out
 from fedgen.server.compare.page import PAGE, write_comparison
+from fedgen.server.compare.plots.figures import summary
+from fedgen.server.compare.plots.metric_curves import MetricCurve, curve_of
+from fedgen.server.compare.plots.scales import Sides
 from fedgen.server.compare.reading import read_runs
+from fedgen.server.compare.resolved_settings import with_expanded_settings
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run, in_reported_units, without_dropped_runs
-from fedgen.server.compare.scales import Sides
+from fedgen.server.compare.selection.choose import RunSelection, select_on_validation
 from fedgen.server.compare.table import At, RunTable, Spread, table_in_reported_units, table_of, with_client_columns
-from fedgen.server.compare.targets import with_cost_columns
+from fedgen.server.compare.table_formats import as_text, cells, heads
+from fedgen.server.compare.table_notes import automatic_value_notes, describe_run_counts, left_out
+from fedgen.server.formatting import format_count
 from fedgen.server.report.card import Card
 from fedgen.server.run.result import Stopped
 from fedgen.server.store.file_names import RESOLVED, STUDY
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.measurements import MEASURED_AFTER_RUNS
-from fedgen.server.words import format_count
+from fedgen.server.study.extra_metrics import MEASURED_AFTER_RUNS
 from fedgen.tracking.predictions import frame_of
 from fedgen.tracking.result import EXIT_CODES
 

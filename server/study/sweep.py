@@ -14,28 +14,33 @@ from pathlib import Path
 from typing import Any, Never
 
 from fedgen import registry
-from fedgen.custom.naming import replace_objects_by_names
+from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.machine.ray_task import passing_on_task_resources
-from fedgen.server.pools.fork_server import keep_fork_server
+from fedgen.server.pools.local.fork_server import keep_fork_server
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.run import guard as signals
+from fedgen.server.run import signals
 from fedgen.server.screen.study_view import StudyView
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import run_folder
 from fedgen.server.store.superseded import supersede
-from fedgen.server.study.command_plan import CommandPlan, plan_command
-from fedgen.server.study.concurrency import AtOnce
-from fedgen.server.study.earlier_runs import legacy_notes
+from fedgen.server.study.execution.concurrency import AtOnce
 from fedgen.server.study.finish import add_measurements, warn_of_changed_files, write_results
-from fedgen.server.study.index import check_index_unchanged
-from fedgen.server.study.inputs import as_plain_list, read_tables, replace_objects_in_value_lists, written_tables
+from fedgen.server.study.planning.inputs import (
+    as_plain_list,
+    read_tables,
+    replace_objects_in_value_lists,
+    written_tables,
+)
+from fedgen.server.study.planning.sweep_settings import parse_sweep
+from fedgen.server.study.progress import study_view
+from fedgen.server.study.reuse.changed_code import RunComparison, announce_repeats, privacy_warnings
+from fedgen.server.study.reuse.command_plan import CommandPlan, plan_command
+from fedgen.server.study.reuse.earlier_runs import legacy_notes
+from fedgen.server.study.reuse.index import check_index_unchanged
 from fedgen.server.study.runner import StudyOptions, StudyRunner
 from fedgen.server.study.study import Study, StudyStopped
-from fedgen.server.study.table import parse_sweep
-from fedgen.server.study.unchanged import RunComparison, announce_repeats, privacy_warnings
-from fedgen.server.study.views import study_view
 from fedgen.settings.experiment import Experiment, Keys
 
 FROM_FILE: Any = ...

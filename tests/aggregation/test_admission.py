@@ -18,7 +18,6 @@ from fedgen.aggregation.admission import admit, as_sent, check_update
 from fedgen.attacks.base import BaseAttack, Replace
 from fedgen.attacks.forged import Forged
 from fedgen.attacks.garbage import NUMBERS, WEIGHTS, Garbage
-from fedgen.basics.wire import METADATA, unpack_message
 from fedgen.clients.cohort import BlockClients, ExchangeInputs, train_block
 from fedgen.clients.reduction import Float64Sum, KeepRows
 from fedgen.contracts import AttackContext, Broadcast, Columns, Rows, Update
@@ -27,16 +26,17 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.parameters import Layout, Tensors
 from fedgen.registry import members, parameters
+from fedgen.server.formatting import format_count
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.report.page import write_report
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.server.run.result import Result
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal, read_lines
-from fedgen.server.words import format_count
+from fedgen.server.store.logs import Journal, read_lines
 from fedgen.settings.experiment import Experiment
+from fedgen.wire import METADATA, unpack_message
 
 
 @dataclass(frozen=True)

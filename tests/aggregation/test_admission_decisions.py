@@ -21,7 +21,7 @@ from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
 from fedgen.server.run.start import Result
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 
 

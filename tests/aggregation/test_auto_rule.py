@@ -12,9 +12,9 @@ from messages import missing
 from fedgen import Experiment, SettingError, aggregate, load_experiment, registry, resume, run, sweep
 from fedgen.aggregation.history import History
 from fedgen.aggregation.mean import Mean
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.federation.auto_rule import expand_auto_rule
+from fedgen.federation.defaults.auto_rule import expand_auto_rule
+from fedgen.federation.notes.collect import notes
 from fedgen.settings.names import check_names
 
 MOMENTUM = {"name": "worker_momentum", "beta": 0.7}

@@ -10,9 +10,9 @@ from tracer import Tracer
 from fedgen import registry
 from fedgen.aggregation.flag import Flag
 from fedgen.aggregation.voices import Voices
-from fedgen.clients import inbox_attacks, merging
+from fedgen.clients.gossip import inbox_attacks, merging
 from fedgen.contracts import Context
-from fedgen.server.rounds import merge_workers
+from fedgen.server.rounds.gossip import merge_workers
 
 RULES = [
     ("voices", {}),

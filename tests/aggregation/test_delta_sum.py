@@ -14,17 +14,17 @@ from torch import Tensor
 from fedgen import Experiment, Result
 from fedgen.aggregation.delta_sum import DeltaSum, with_delta
 from fedgen.aggregation.mean import Mean
-from fedgen.clients.merge_records import BlockInboxes, Memories, MergeInputs
-from fedgen.clients.merging import merge_peers
-from fedgen.clients.peers import Messages, observe
+from fedgen.clients.gossip.merge_records import BlockInboxes, Memories, MergeInputs
+from fedgen.clients.gossip.merging import merge_peers
+from fedgen.clients.gossip.training import Messages, observe
 from fedgen.contracts import Broadcast, Context, Inboxes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
-from fedgen.server.run.loops import check_federation
+from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.store.checkpoint import load_newest
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 PEERS = 12
 SCALE = 0.5

@@ -6,7 +6,7 @@ import torch
 
 from fedgen.aggregation.history import History, scores_of
 from fedgen.aggregation.mean import Mean
-from fedgen.aggregation.mixing import AdaptiveClipping
+from fedgen.aggregation.pre_aggregation import AdaptiveClipping
 from fedgen.aggregation.sketches import WIDTH, CountSketch
 from fedgen.aggregation.voices import Voices
 from fedgen.contracts import Context

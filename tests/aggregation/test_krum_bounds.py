@@ -20,7 +20,7 @@ from fedgen.aggregation.base import GramRule, finite_gram, squared_distances
 from fedgen.aggregation.distance_bounds import PIECE, Rough, bound_distances, plain
 from fedgen.aggregation.krum import Krum, MultiKrum, best_rows, krum_order
 from fedgen.contracts import Context
-from fedgen.native.library import products
+from fedgen.machine.native.library import products
 from fedgen.parameters import Array
 from fedgen.rows import LocalRows
 

@@ -15,12 +15,12 @@ from fedgen.attacks.diluted_backdoor import DilutedBackdoor
 from fedgen.attacks.neuron_backdoor import NeuronBackdoor
 from fedgen.contracts import AttackContext, Context, RunInfo
 from fedgen.contracts.targets import Targets
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows, columns_of
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.streams import Streams
 
 N, CLASSES, SIDE = 11, 4, 6

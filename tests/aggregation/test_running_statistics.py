@@ -25,7 +25,7 @@ from fedgen.rows import LocalRows, columns_of
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.pools.sliced_rows import SlicedRows
 from fedgen.server.run.start import Result
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 from fedgen.training.batches import draw_batches
 

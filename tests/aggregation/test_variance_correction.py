@@ -23,11 +23,11 @@ from fedgen.aggregation.weight_variances import measure_variances, measure_varia
 from fedgen.contracts import BatchedMerge, Context, Inboxes, Rule
 from fedgen.federation import Federation
 from fedgen.models.tensor_kinds import running_statistics, scale_free
+from fedgen.network.topology.graph import UniformMixing, normalise_rows
+from fedgen.network.topology.round_graphs import GossipNetwork, network_of
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
-from fedgen.server.store.journal import read_lines
-from fedgen.topology.graph import UniformMixing, normalise_rows
-from fedgen.topology.network import GossipNetwork, network_of
+from fedgen.server.store.logs import read_lines
 
 LAYOUT = Layout({"a.weight": (64, 64), "a.bias": (64,), "b.weight": (10, 64)})
 PEERS = 64

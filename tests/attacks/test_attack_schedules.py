@@ -7,9 +7,9 @@ import re
 import pytest
 import torch
 
-from fedgen.diagnostics.bound_notes import low_f_note
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.bound_notes import low_f_note
 from fedgen.server.rounds.honest_clients import honest_participants
 
 FLIP = {"attack": {"name": "sign_flip", "scale": 20.0}, "clients": 2}

@@ -21,9 +21,9 @@ from fedgen.attacks.constrained_backdoor import ConstrainedBackdoor
 from fedgen.attacks.poisoned_fl import PoisonedFL
 from fedgen.attacks.projected_backdoor import Neurotoxin, ProjectedBackdoor
 from fedgen.contracts import AttackContext, Context
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
 

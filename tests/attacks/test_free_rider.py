@@ -11,12 +11,12 @@ from fedgen import Experiment
 from fedgen.attacks.free_rider import FreeRider
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds.gossip import Gossip
-from fedgen.server.rounds.peer_storage import LocalPeerStorage
-from fedgen.server.rounds.peer_training import train_and_send
-from fedgen.server.rounds.rejoin import refresh_models
+from fedgen.server.rounds.gossip.asynchronous.loop import VirtualTime
+from fedgen.server.rounds.gossip.loop import Gossip
+from fedgen.server.rounds.gossip.peer_training import train_and_send
+from fedgen.server.rounds.gossip.rejoin import refresh_models
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.virtual_time import VirtualTime
+from fedgen.server.rounds.storage.peer_storage import LocalPeerStorage
 from fedgen.server.store.checkpoint import RunState
 
 PEERS = 8

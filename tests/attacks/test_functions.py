@@ -17,13 +17,13 @@ from torch import nn
 import fedgen
 from fedgen import FedgenError, SettingError, registry
 from fedgen.aggregation.mean import Mean
-from fedgen.attacks.function import FunctionAttack
+from fedgen.attacks.custom_attack import FunctionAttack
 from fedgen.contracts import AttackContext, Context
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
-from fedgen.server.study.stress_cases import plan_cases
+from fedgen.server.study.stress_test.cases import plan_cases
 
 MINE = """
 import numpy as np

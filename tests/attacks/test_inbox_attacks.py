@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from fedgen import Experiment, Result, registry, resume, run
-from fedgen.clients.inbox_attacks import attack_inboxes
-from fedgen.clients.merge_records import BlockInboxes, Memories, MergeInputs, Receivers
-from fedgen.clients.merging import merge_peers
-from fedgen.clients.peers import Mail, Messages, observe
+from fedgen.clients.gossip.inbox_attacks import attack_inboxes
+from fedgen.clients.gossip.merge_records import BlockInboxes, Memories, MergeInputs, Receivers
+from fedgen.clients.gossip.merging import merge_peers
+from fedgen.clients.gossip.training import Mail, Messages, observe
 from fedgen.contracts import AttackContext, Context
 from fedgen.errors import SettingError
 from fedgen.federation import Federation

@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedgen
 from fedgen.attacks.flipped_pairs import ReverseLabels
-from fedgen.data.custom_samples import have_same_contents
+from fedgen.data.torch_sets.custom_samples import have_same_contents
 from fedgen.federation import Federation
 
 

@@ -7,8 +7,8 @@ import pytest
 from paired import experiment_of, keys_of
 
 from fedgen import Experiment, Result, SettingError
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 

@@ -34,7 +34,7 @@ from fedgen.evaluation.measure import finish_metric, is_mean
 from fedgen.federation import Federation
 from fedgen.parameters import Layout, Tensors
 from fedgen.rows import LocalRows, columns_of
-from fedgen.server.commands.reference import listing
+from fedgen.server.commands.listing import listing
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.pools.sliced_rows import SlicedRows
 from fedgen.settings.experiment import Experiment
@@ -654,9 +654,9 @@ def test_poison_does_not_depend_on_who_else_is_in_the_block(
 def method_name(request: pytest.FixtureRequest) -> str:
     name: str = request.param
     if name.split()[-1].startswith("flower"):
-        pytest.skip("it needs an app; tests/methods/test_flower_clients.py has some")
+        pytest.skip("it needs an app; tests/plugins/flower/test_flower_clients.py has some")
     if registry.find("method", name.split()[-1]).traits.one_shot:
-        pytest.skip("it has no rounds; tests/tables/synthetic/test_marginals.py plays its exchanges")
+        pytest.skip("it has no rounds; tests/plugins/tables/synthetic/test_marginals.py plays its exchanges")
     if name.startswith("ggeur ") and registry.find("method", name.split()[-1]).traits.alternating:
         pytest.skip("ggeur begins with a linear head; test_fedsyn.py augments features that a generator learns")
     if name.startswith("worker_momentum ") and not registry.declared_class("method", name.split()[-1]).traits.gradients:
@@ -873,7 +873,7 @@ def test_a_server_optimizer_is_pure_over_any_leading_dimensions(name: str, finge
 
 PREDICTORS = sorted({*registry.members("model")} - {"gan", "gpt", "hub", "minilm", "transformers"})
 """Models that map images to outputs; tests/generative/test_generative.py has the pair of generator and discriminator,
-tests/data/test_tokens.py the models of tokens, tests/models/test_hub.py the pretrained ones."""
+tests/data/language/test_tokens.py the models of tokens, tests/models/hub/test_hub.py the pretrained ones."""
 
 
 @pytest.mark.parametrize("name", PREDICTORS)

@@ -16,10 +16,10 @@ from fedgen.contracts import Aggregation, AttackContext, Broadcast, Context, Eva
 from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.contracts.table import TableInfo, Tables, question_of
 from fedgen.data.partition import Iid
-from fedgen.diagnostics.notes import notes
 from fedgen.evaluation.measure import Measure, declared_traits
 from fedgen.federation import Federation
-from fedgen.federation.checks import target_types
+from fedgen.federation.notes.collect import notes
+from fedgen.federation.target_checks import target_types
 from fedgen.methods.sgd import LocalSgd
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.rows import LocalRows

@@ -27,7 +27,7 @@ from fedgen.server.drawing.page import TEMPLATES
 from fedgen.server.report.exhibits import Shown, draw_exhibit, sections
 from fedgen.server.report.page import write_report
 from fedgen.server.run.start import Result
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 UserModule = Callable[[str, str], Path]
 
@@ -311,7 +311,7 @@ def test_a_run_that_was_stopped_holds_the_same_exhibits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Broken off between the exhibits of round 2 and its line of metrics, then resumed from the newest checkpoint."""
-    from fedgen.server.store.journal import Journal
+    from fedgen.server.store.logs import Journal
 
     chosen = tiny(
         training={"method": "own:Shown"},

@@ -21,8 +21,8 @@ from pydantic import ValidationError
 from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.server.cli import parser
+from fedgen.settings.apply_history import with_equivalent_defaults
 from fedgen.settings.choice import Choice
-from fedgen.settings.completion import with_equivalent_defaults
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.old_keys import MOVED
 

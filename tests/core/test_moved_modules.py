@@ -1,12 +1,18 @@
-"""Modules that documents of released states showed are found by their old names."""
+"""Modules of released versions are found by their old paths, and keep these in hashes and stored settings."""
 
+import pickle
 import sys
 import warnings
 from importlib import import_module
 from pkgutil import resolve_name
 
 import pytest
+from paths import ROOT
 
+from fedgen import Experiment
+from fedgen.custom.analysis.fingerprint import fingerprint
+from fedgen.moved_modules import CURRENT_PATHS
+from fedgen.network.topology import lattices
 from fedgen.old_names import OLD, OldName
 
 
@@ -26,3 +32,28 @@ def test_the_old_name_gives_the_renamed_function(row: OldName) -> None:
     with pytest.warns(FutureWarning, match=f"{row.old} is now {row.new}"):
         assert getattr(module, row.old) is resolve_name(row.new if "." in row.new else f"{row.of}:{row.new}")
     assert not hasattr(module, "no_such_function")
+
+
+def test_every_old_path_leads_to_one_module_and_hides_none():
+    def source_of(module):
+        path = ROOT.joinpath(*module.split("."))
+        return next((file for file in (path.with_suffix(".py"), path / "__init__.py") if file.exists()), None)
+
+    assert len(set(CURRENT_PATHS.values())) == len(CURRENT_PATHS)
+    for old, current in CURRENT_PATHS.items():
+        assert source_of(current), current
+        assert not source_of(old) or current.startswith(f"{old}."), old
+
+
+@pytest.mark.parametrize(
+    ("old", "name"),
+    [("fedgen.topology.lattices", "Ring"), ("fedgen.models.resnet", "ResNet"), ("fedgen.tables.draft", "Draft")],
+)
+def test_a_pickle_with_an_old_path_loads_without_a_warning(old, name):
+    assert pickle.loads(f"c{old}\n{name}\n.".encode()) is getattr(import_module(CURRENT_PATHS[old]), name)
+
+
+def test_a_moved_class_keeps_the_hash_and_the_name_that_version_0_5_stored():
+    assert fingerprint([lattices, lattices.Ring])[0][:16] == "153217ad49d4e4de"
+    experiment = Experiment(federation={"mode": "gossip"}, gossip={"topology": lattices.Ring})
+    assert experiment.gossip.topology.name == "fedgen.topology.lattices:Ring"

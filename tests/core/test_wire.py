@@ -12,9 +12,9 @@ from paths import ROOT
 from safetensors.torch import load
 
 from fedgen.attacks.forged import Forged
-from fedgen.basics.wire import DTYPES, Malformed, decode, encode, pack_message, unpack_message
 from fedgen.parameters import Layout
 from fedgen.registry import parameters
+from fedgen.wire import DTYPES, Malformed, decode, encode, pack_message, unpack_message
 
 LAYOUT = Layout({"weight": (2, 3), "bias": (2,), "steps": ()})
 MESSAGE = encode(torch.arange(9.0), 20.0, LAYOUT, round=3, client=7)
@@ -129,6 +129,6 @@ def test_a_changed_byte_is_found_or_is_a_number(place: int, change: int) -> None
 
 def test_nothing_is_executed_by_reading() -> None:
     """No pickle in the file that strangers' bytes pass through."""
-    source = (ROOT / "fedgen/basics/wire.py").read_text()
+    source = (ROOT / "fedgen/wire.py").read_text()
     assert "pickle" not in source
     assert "torch.load" not in source

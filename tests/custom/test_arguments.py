@@ -13,16 +13,16 @@ from torch import nn
 
 import fedgen
 from fedgen import FedgenError, SettingError
-from fedgen.aggregation.function import FunctionRule
+from fedgen.aggregation.custom_rule import FunctionRule
 from fedgen.aggregation.side_channels import cap_weights
 from fedgen.contracts import AttackContext
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.parameters import Layout
 from fedgen.rows import LocalRows
-from fedgen.server.compare.notes import outnumbered_notes
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.table import table_of
+from fedgen.server.compare.table_notes import outnumbered_notes
 from fedgen.server.report.header import state_words
 from fedgen.server.report.run_record import RunFolder
 from fedgen.settings.experiment import parse_experiment

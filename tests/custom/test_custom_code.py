@@ -17,7 +17,7 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.server.report.page import write_report
 from fedgen.server.run.result import RunFailed
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 
 PARTS = """import torch

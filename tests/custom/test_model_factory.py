@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import fedgen
-from fedgen.server.exports.alone import load
+from fedgen.server.exports.standalone import load
 
 
 def perceptron(width=8, activation=nn.ReLU):

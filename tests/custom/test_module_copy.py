@@ -3,8 +3,8 @@
 import torch
 from torch import nn
 
+from fedgen.custom.device_transfer import to_device
 from fedgen.custom.module_copy import deep_copy
-from fedgen.custom.moving import to_device
 
 
 def test_hooks_still_share_a_variable_that_one_of_them_assigns():

@@ -11,12 +11,12 @@ from pretended import GPU, PretendedGpu
 from torch import nn
 
 from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
-from fedgen.custom.moving import criterion_on, to_device
+from fedgen.custom.device_transfer import criterion_on, to_device
 from fedgen.custom.state_tree import decode_tree, encode_tree, read_tree, write_trees
 from fedgen.custom.tracebacks import describe_exception
 from fedgen.evaluation.losses import cross_entropy
-from fedgen.server.pools.ray_cluster import _deserialise, _to_array
-from fedgen.training.kept_buffers import as_client_state, from_client_state
+from fedgen.server.pools.on_ray.ray_cluster import _deserialise, _to_array
+from fedgen.training.client_buffers import as_client_state, from_client_state
 
 META = torch.device("meta")
 

@@ -21,7 +21,7 @@ from fedgen import Experiment, Result, SettingError, export, resume, run, sweep
 from fedgen.custom import objects
 from fedgen.custom.module_copy import describe_dropped_hooks
 from fedgen.models.shared_weights import SharedWeights
-from fedgen.server.pools import process_pool
+from fedgen.server.pools.local import process_pool
 from fedgen.server.report.page import write_report
 from fedgen.server.store.pickled_objects import dumps, pickle_objects
 

@@ -12,7 +12,7 @@ from silent_parts import experiment, named
 
 from fedgen import resume, run
 from fedgen.federation import Federation
-from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 
 METHOD = {"method": named(parts.RandomMethod), "wrappers": [named(parts.RandomWrapper)], "block": 2}
 OTHERS = {

@@ -18,7 +18,7 @@ from fedgen.server.cli import main
 from fedgen.server.report.clients import client_table
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.report.tables import event_rows
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 
 OWNERS = ["=Basel", "Bern", "Universitätsspital Zürich"]

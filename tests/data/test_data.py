@@ -20,11 +20,11 @@ from hypothesis import strategies as st
 
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
-from fedgen.data.banking77 import Banking77
+from fedgen.data.builtin.banking77 import Banking77
+from fedgen.data.builtin.mnist import Mnist
+from fedgen.data.builtin.office_caltech10 import OfficeCaltech10
 from fedgen.data.digits import Digits, small_numbers
 from fedgen.data.label_skew import Domains, LabelSkew
-from fedgen.data.mnist import Mnist
-from fedgen.data.office_caltech10 import OfficeCaltech10
 from fedgen.data.partition import ClassesPerClient, Dirichlet, Few
 from fedgen.errors import SettingError
 from fedgen.federation import Federation

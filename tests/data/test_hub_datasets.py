@@ -12,7 +12,7 @@ from saved_models import save_models
 
 import fedgen
 from fedgen import Experiment, SettingError, registry
-from fedgen.data.hub_images import HubImages
+from fedgen.data.vision.hub_images import HubImages
 from fedgen.federation import Federation
 
 THREE = [0, 1, 2]

@@ -13,10 +13,10 @@ import torch
 from data_files import write
 
 from fedgen.data.dataset import count_duplicates
-from fedgen.data.test_part import draw_test_mask
-from fedgen.diagnostics.notes import notes
+from fedgen.data.holdout import draw_test_mask
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
 

@@ -18,7 +18,7 @@ from fedgen.data.client_dirichlet import ClientDirichlet
 from fedgen.data.feature_skew import Noise, Rotation, apply_feature_skew, rotate
 from fedgen.data.index_lists import IndexLists
 from fedgen.data.partition import Natural, SortedShards
-from fedgen.data.quantity import Quantity
+from fedgen.data.quantity_skew import Quantity
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.report.partition import draw_partition, partition_key

@@ -9,10 +9,10 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.basics.notes import Note, Topic, topic_of
-from fedgen.data.tokenised import Corpus
-from fedgen.diagnostics.notes import notes
-from fedgen.diagnostics.split_notes import pooled_note
+from fedgen.data.language.tokenised import Corpus
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
+from fedgen.federation.notes.split_notes import pooled_note
 
 SAMPLES = TensorDataset(torch.linspace(0, 1, 80).view(40, 2), torch.arange(40) % 2)
 OWNERS = {"train": "aabbcc" * 5, "test": "cxac"}

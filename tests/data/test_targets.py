@@ -19,13 +19,13 @@ from fedgen import registry
 from fedgen.contracts import Attack, Method
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED, KINDS, TargetKind
-from fedgen.data.features import Features
+from fedgen.data.embedded.feature_file import Features
 from fedgen.data.partition import Partition, Quantiles
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.evaluation.measure import Measure
 from fedgen.federation import Federation
-from fedgen.federation.holdings import Holdings
+from fedgen.federation.data.label_counts import Holdings
+from fedgen.federation.notes.collect import notes
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.run.start import Result
 from fedgen.settings.experiment import Experiment

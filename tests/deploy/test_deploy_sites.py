@@ -23,8 +23,8 @@ from sockets import listening
 
 from benchmarks.helpers.superlink import Study, wait
 from fedgen import Experiment, run
+from fedgen.plugins.sites.server.sites_file import begin_study
 from fedgen.server.cli import parser
-from fedgen.sites.server.sites_file import begin_study
 
 DEGRADED = 3
 SERVICES = ("fedgen-superlink.service", "fedgen-site@.service")

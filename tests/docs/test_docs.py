@@ -24,17 +24,17 @@ import fedgen
 from fedgen import registry
 from fedgen.contracts.targets import ORDINARY
 from fedgen.errors import SettingError
-from fedgen.federation.checks import target_types
+from fedgen.federation.target_checks import target_types
+from fedgen.plugins.tables.declared.schema_file import declaration_of
 from fedgen.server.cli import parser
-from fedgen.server.commands.reference import historical_table, key_table, listing
+from fedgen.server.commands.listing import historical_table, key_table, listing
 from fedgen.server.commands.starters import STARTERS, STORED, written_for
 from fedgen.server.run.result import Result
-from fedgen.server.study.plan import plan_runs
-from fedgen.server.study.table import parse_sweep
+from fedgen.server.study.planning.plan import plan_runs
+from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.settings import combinations
 from fedgen.settings.experiment import parse_experiment, parse_values, tables_of
 from fedgen.settings.stored_parts import read_parts
-from fedgen.tables.schema_file import declaration_of
 
 DOCUMENTS = sorted(
     path for folder in (".", "docs/**", "benchmarks", "deploy/**", "examples") for path in ROOT.glob(f"{folder}/*.md")

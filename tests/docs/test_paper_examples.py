@@ -10,11 +10,11 @@ from saved_models import TEXTS, save_models
 from torch.nn.utils import parameters_to_vector
 
 import fedgen
-from fedgen.server.run.loops import check_federation
-from fedgen.server.study.plan import plan_runs
+from fedgen.server.run.loop_choice import check_federation
+from fedgen.server.study.planning.plan import plan_runs
+from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.sweep import run_sweep
-from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import experiment_of, set_in
 
 PAPERS = ROOT / "examples" / "papers"

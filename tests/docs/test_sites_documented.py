@@ -16,9 +16,9 @@ from site_tables import write_table
 from sites import NAMES
 
 from benchmarks.helpers.superlink import Study, wait
+from fedgen.plugins.sites.server.agreement import own_samples
+from fedgen.plugins.sites.server.sites_file import SitesFile
 from fedgen.server.experiment_file import load_experiment
-from fedgen.sites.server.agreement import own_samples
-from fedgen.sites.server.sites_file import SitesFile
 
 pytestmark = [pytest.mark.slow, pytest.mark.participants]
 

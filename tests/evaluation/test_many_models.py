@@ -8,7 +8,7 @@ from torch import nn
 
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.evaluation.measure import finish_metric, finish_metrics
-from fedgen.models.changing import StatePolicy
+from fedgen.models.changing_buffers import StatePolicy
 from fedgen.models.functional import takes
 from fedgen.models.model import Model
 

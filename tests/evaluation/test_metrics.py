@@ -25,7 +25,7 @@ from fedgen.federation import Federation
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.run.start import Result, RunFailed
 from fedgen.server.store.checkpoint import load_newest
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 
 Array = np.ndarray[Any, Any]

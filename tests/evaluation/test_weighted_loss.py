@@ -9,11 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.nn import CrossEntropyLoss
 
-from fedgen.engines.objectives import objective_of
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, balanced_weights
 from fedgen.federation import Federation
 from fedgen.settings.experiment import Experiment
+from fedgen.training.engines.stacked_losses import objective_of
 
 
 @given(

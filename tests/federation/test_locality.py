@@ -14,20 +14,20 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.clients.evaluate import StateToEvaluate
-from fedgen.clients.merge_records import MergeInputs
-from fedgen.clients.peers import Mail
+from fedgen.clients.gossip.merge_records import MergeInputs
+from fedgen.clients.gossip.training import Mail
 from fedgen.contracts import Block, Broadcast, Update
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.federation.client_split import ClientSplit
+from fedgen.federation.data.client_split import ClientSplit
 from fedgen.federation.samples import Loaded
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.session import Session
-from fedgen.server.run.loops import loop_of
+from fedgen.server.run.loop_choice import loop_of
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 from fedgen.settings.experiment import Experiment
 
 pytestmark = pytest.mark.usefixtures("brief_features")

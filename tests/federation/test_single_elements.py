@@ -12,7 +12,7 @@ from cases import quick
 
 from fedgen.server.report.page import write_report
 from fedgen.server.run.result import Result
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 LOOPS: dict[str, dict[str, dict[str, Any]]] = {
     "star": {"federation": {"cohort": 1.0}},

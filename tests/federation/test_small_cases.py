@@ -11,13 +11,13 @@ import pytest
 from messages import missing
 
 from fedgen import Experiment, resume, run
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.federation.samples import load_dataset
+from fedgen.plugins.tables.inference.column_roles import is_identifier
 from fedgen.server.compare.differences import differing
 from fedgen.server.run.result import Result
-from fedgen.tables.roles import is_identifier
 
 
 def table(folder: Path, text: str, **dataset: Any) -> Experiment:
@@ -88,7 +88,7 @@ def test_noise_that_protects_nothing_is_named(tiny: Callable[..., Experiment]) -
 
 
 def test_gossip_that_learns_nothing_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgen.server.run.ending.LONG", 3)
+    monkeypatch.setattr("fedgen.server.run.notes.after_training.LONG", 3)
     tables: dict[str, Any] = {"runtime": {"backend": "serial"}, "tracking": {"report": False}, "data": {"clients": 20}}
     result = run(Experiment(federation={"mode": "gossip", "rounds": 3}, **tables), tmp_path / "run")
     assert result.state == "degraded"
@@ -106,7 +106,7 @@ def test_a_short_asynchronous_run_is_not_flagged_for_lack_of_learning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A tick is no round of training: as many of them as rounds say nothing yet."""
-    monkeypatch.setattr("fedgen.server.run.ending.LONG", 3)
+    monkeypatch.setattr("fedgen.server.run.notes.after_training.LONG", 3)
     tables: dict[str, Any] = {"runtime": {"backend": "serial"}, "tracking": {"report": False}, "data": {"clients": 20}}
     federation = {"mode": "gossip", "rounds": 12}
     result = run(Experiment(federation=federation, gossip={"clock": "events"}, **tables), tmp_path / "run")

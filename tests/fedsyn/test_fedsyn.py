@@ -35,7 +35,7 @@ from fedgen.generative.sampling import Generators
 from fedgen.parameters import Layout, Tensors
 from fedgen.privacy.release import MechanismContext, PrivacyMechanism
 from fedgen.rows import LocalRows
-from fedgen.server.rounds.derived import RowDerivation, TooFewRows
+from fedgen.server.rounds.exchange.derived_rows import RowDerivation, TooFewRows
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.streams import Streams

@@ -10,7 +10,7 @@ import pytest
 from killed import killed_run, marked_after
 
 from fedgen import Experiment, Result, resume, run
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 ROUNDS, KILLED_AFTER = 14, 3
 METHODS = {"servergen": {"name": "servergen", "keep": 0.5}, "fedsyn": {"name": "fedsyn", "sync": "generator"}}

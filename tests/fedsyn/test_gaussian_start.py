@@ -24,7 +24,7 @@ from fedgen.geometry import shapes
 from fedgen.geometry.statistics import statistics_of
 from fedgen.geometry.uploads import size_bytes
 from fedgen.server.cli import main
-from fedgen.server.samples import alone
+from fedgen.server.samples import standalone
 from fedgen.server.samples.trained import generators_of_run
 
 pytestmark = pytest.mark.usefixtures("brief_features")
@@ -160,7 +160,7 @@ def test_a_run_exports_its_statistics_once(gan, run_in, tmp_path, method, mode, 
         assert f"AUC of {membership['auc']:.2f}" in page.read_text()
     expected = fedgen.sample(whole.folder, 20, "balanced").x
     np.testing.assert_allclose(fedgen.load_generator(folder).sample(20, "balanced").x, expected, atol=1e-5)
-    np.testing.assert_allclose(alone.load(folder).sample(20, "balanced")[0], expected, atol=1e-5)
+    np.testing.assert_allclose(standalone.load(folder).sample(20, "balanced")[0], expected, atol=1e-5)
 
 
 @pytest.mark.extra

@@ -14,13 +14,13 @@ import torch
 
 from fedgen import Experiment, run
 from fedgen.contracts import ReportContext
-from fedgen.diagnostics.notes import notes
 from fedgen.exhibits import Images, Table, Text, read
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
+from fedgen.server.formatting import human_bytes, leading_metric
 from fedgen.server.metric_directions import directions
 from fedgen.server.report.exhibits import MOST_FRAMES, read_exhibits
 from fedgen.server.report.page import write_report
-from fedgen.server.words import human_bytes, leading_metric
 
 
 def experiment(method: str | dict[str, Any], mode: str = "star", **tables: dict[str, Any]) -> Experiment:

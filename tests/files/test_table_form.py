@@ -11,10 +11,10 @@ import pytest
 
 import fedgen
 from fedgen import Experiment, run
-from fedgen.basics.file_form import FileForm
+from fedgen.basics.table_file_format import FileForm
 from fedgen.files.table_file import TableFile, lines_of
+from fedgen.plugins.tables.table_source import OwnTable
 from fedgen.server.cli import main
-from fedgen.tables.own_table import OwnTable
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 

@@ -16,9 +16,9 @@ from messages import missing
 from fedgen.errors import SettingError
 from fedgen.files import workbook
 from fedgen.files.table import read_columns, read_table
+from fedgen.plugins.tables.drafting.draft import draft_schema
+from fedgen.plugins.tables.table_source import OwnTable
 from fedgen.server.cli import main
-from fedgen.tables.draft import draft_schema
-from fedgen.tables.own_table import OwnTable
 
 openpyxl = pytest.importorskip("openpyxl")
 

@@ -13,16 +13,16 @@ from torch.nn.utils.parametrizations import spectral_norm
 
 import fedgen
 from fedgen.custom import objects
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.generative.bounds import output_range
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator
 from fedgen.judging import judge
 from fedgen.judging.cache import ResultCache
 from fedgen.judging.classifiers import NetworkClassifier
-from fedgen.server.run import generator_module
-from fedgen.server.samples.alone import load
-from fedgen.settings.completion import complete
+from fedgen.server.run.trained import generator_module
+from fedgen.server.samples.standalone import load
+from fedgen.settings.apply_history import complete
 
 
 @pytest.fixture(autouse=True)

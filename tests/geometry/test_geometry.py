@@ -21,7 +21,7 @@ from fedgen.geometry.sampler import augment, draw
 from fedgen.geometry.shapes import geometry_of, shape_of, similarity
 from fedgen.geometry.statistics import Scatter, Statistics, merge, pooled, statistics_of
 from fedgen.geometry.uploads import LowRank, PackedUpload, SumsUpload, Upload, dense_bytes, size_bytes
-from fedgen.machine.generator import DeviceNoise
+from fedgen.machine.random_generator import DeviceNoise
 from fedgen.parameters import Layout
 
 EXACT = {"rtol": 1e-10, "atol": 1e-10}

@@ -27,9 +27,9 @@ from fedgen.geometry.statistics import pooled, statistics_of
 from fedgen.geometry.uploads import size_bytes
 from fedgen.ggeur.method import COUNTS, MEANS, PROTOTYPES, ROOTS, TRUSTED, Ggeur
 from fedgen.server.report.page import write_report
-from fedgen.server.run.loops import check_federation
+from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.store.checkpoint import load_newest
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.idle import without_effect
 
 ROUNDS = 3
@@ -54,7 +54,7 @@ def state_after_setup(federation: Federation) -> dict[str, Tensor]:
     """Return the server's state after the setup exchange, without starting a run."""
     from fedgen.server.pools.pool import Interrupt, SerialPool
     from fedgen.server.rounds.session import Session
-    from fedgen.server.rounds.star import StarLoop
+    from fedgen.server.rounds.star.loop import StarLoop
     from fedgen.server.store.checkpoint import RunState
 
     state = federation.method.initial_state(0)

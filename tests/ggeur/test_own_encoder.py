@@ -13,9 +13,9 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.custom import objects
-from fedgen.data.embeddings import EncodedInputReader
+from fedgen.data.embedded.embeddings import EncodedInputReader
 from fedgen.federation import Federation
-from fedgen.federation.reading import read_dataset
+from fedgen.federation.data.reading import read_dataset
 from fedgen.models.hub.images import ImageEmbeddings, ImageFormat
 
 OPTIONS = {"power": 1}

@@ -52,8 +52,8 @@ def on_head():
     address = f"127.0.0.2:{port}"
 
     def keep_workers():  # as in a sweep, since a new worker costs more than all of its runs
-        from fedgen.server.pools.ray_cluster import connect
-        from fedgen.server.pools.ray_workers import workers_kept
+        from fedgen.server.pools.on_ray.ray_cluster import connect
+        from fedgen.server.pools.on_ray.ray_workers import workers_kept
 
         sys.kept = ExitStack()
         sys.kept.callback(connect(address, 0).leave)

@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedgen
-from fedgen.machine.generator import drawing_on_host
+from fedgen.machine.random_generator import drawing_on_host
 from fedgen.server.doctor.gpu import distance
 
 CASES = {}

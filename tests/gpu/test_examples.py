@@ -18,10 +18,10 @@ from paths import HELPERS, ROOT
 
 import fedgen
 from fedgen.files.keys import ABSENT, get
-from fedgen.server.study.plan import plan_runs
+from fedgen.server.study.planning.plan import plan_runs
+from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.sweep import run_sweep
-from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import set_in
 
 EXAMPLES = ROOT / "examples"

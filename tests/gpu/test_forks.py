@@ -90,7 +90,7 @@ QUICK_START = """
 
     platform.platform()  # which starts uname the first time
     with patch("subprocess.Popen", side_effect=AssertionError("a new Python was started")):
-        from fedgen.server.run import recorded
+        from fedgen.server.run.resuming import run_record as recorded
 
         recorded.checkout = lambda root: None  # which would start git
         run("first", workers=2)

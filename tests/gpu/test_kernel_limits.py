@@ -6,10 +6,10 @@ from on_gpus import X, Y, completed, custom, data, needs_emulator, notes, python
 from torch import nn
 from torch.nn.functional import binary_cross_entropy
 
-from fedgen.engines import vmap_on_gpu
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.machine.device import device_of
+from fedgen.training.engines import cuda_graphs
 
 BF16 = {"precision": "bf16"}
 BINARY = data(X, Y[:, None].float())
@@ -122,11 +122,11 @@ def test_a_pinned_buffer_of_custom_code_may_be_refilled_at_once(tmp_path, monkey
 
 
 def test_older_versions_of_torch_never_begin_a_capture_that_would_fail(monkeypatch):
-    monkeypatch.setattr(vmap_on_gpu, "RECOVERS_FROM_CAPTURE", "99")
+    monkeypatch.setattr(cuda_graphs, "RECOVERS_FROM_CAPTURE", "99")
     ones = torch.ones(2, device="cuda")
     with pytest.raises(RuntimeError, match="synchronizing"):
-        vmap_on_gpu.capture_graph(lambda: ones * ones.sum().item(), None)
-    captured = vmap_on_gpu.capture_graph(lambda: ones * 2, None)
+        cuda_graphs.capture_graph(lambda: ones * ones.sum().item(), None)
+    captured = cuda_graphs.capture_graph(lambda: ones * 2, None)
     captured.launch()
     assert captured.returned.tolist() == [2, 2]
 

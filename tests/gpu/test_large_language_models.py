@@ -12,8 +12,8 @@ from on_gpus import completed
 from peft_models import TOKENS, compute_loss, emulate_kernels, load_with_lora, tiny_7b_example, with_own_loss
 
 import fedgen
-from fedgen.diagnostics.step_memory import memory_plan
 from fedgen.federation import Federation
+from fedgen.federation.notes.step_memory import memory_plan
 from fedgen.models.quantised import is_packed, quantised_layers
 from fedgen.server.exports.folder import open_model
 

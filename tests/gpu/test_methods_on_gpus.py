@@ -94,7 +94,9 @@ def test_spsa_needs_little_more_memory_than_a_forward_pass(tmp_path):
 
 @pytest.mark.parametrize("compute_loss", [None, lambda model, batch: cross_entropy(model(batch[0]), batch[1])])
 def test_spsa_holds_the_weights_at_most_twice(compute_loss, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgen.spsa.by_torch.CHUNK_SIZE", 1 << 17)  # so that scratch is small beside the weights
+    monkeypatch.setattr(
+        "fedgen.spsa.kernels.by_torch.CHUNK_SIZE", 1 << 17
+    )  # so that scratch is small beside the weights
     monkeypatch.setattr("fedgen.spsa.replica.CHUNK_SIZE", 1 << 16)
     net = nn.Sequential(nn.Linear(4, 256), *(nn.Linear(256, 256) for _ in range(12)), nn.Linear(256, 3))
     training = {"method": "spsa", "optimizer": {"lr": 1e-4}, "compute_loss": compute_loss}

@@ -14,9 +14,9 @@ from fedgen.federation import Federation
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 
 pytestmark = [needs_emulator, pytest.mark.usefixtures("one_gpu")]
 

@@ -12,9 +12,9 @@ from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.rounds.session import Session
-from fedgen.server.run.loops import loop_of
+from fedgen.server.run.loop_choice import loop_of
 from fedgen.server.store.checkpoint import RunState
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 
 SETTINGS = {
     "server-1-of-10": ("star", 1, 10),

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fedgen import registry
-from fedgen.native.library import missing
+from fedgen.machine.native.library import missing
 
 needs_kernels = pytest.mark.skipif(bool(missing()), reason=f"{missing()} (make setup)")
 

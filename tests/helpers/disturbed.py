@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.traffic.cases import experiment_of
 from fedgen import run
-from fedgen.server.pools.ray_pool import RayPool
+from fedgen.server.pools.on_ray.ray_pool import RayPool
 
 
 def kill(namespace, program):

@@ -18,12 +18,12 @@ from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost
 from fedgen.server.doctor import transfer as transfer_doctor
-from fedgen.server.pools import process_groups
-from fedgen.server.pools.group_failures import RankFailure, group_error
+from fedgen.server.pools.collective import process_groups
+from fedgen.server.pools.collective.group_failures import RankFailure, group_error
+from fedgen.server.pools.collective.process_groups import Membership
+from fedgen.server.pools.collective.rank import Command, Rank, RankReply
+from fedgen.server.pools.on_ray.ray_group import confirm_connection
 from fedgen.server.pools.pool import Usage
-from fedgen.server.pools.process_groups import Membership
-from fedgen.server.pools.rank import Command, Rank, RankReply
-from fedgen.server.pools.ray_group import confirm_connection
 from fedgen.server.pools.worker_output import show_output
 from fedgen.server.run.pool_factory import PoolFactory
 

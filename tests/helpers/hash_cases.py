@@ -6,7 +6,7 @@ from itertools import product
 import networkx as nx
 
 from fedgen import Experiment, registry
-from fedgen.native.library import missing
+from fedgen.machine.native.library import missing
 
 DEFAULT = object()
 """Removes a key of `BASE["training"]`."""

@@ -13,15 +13,14 @@ import sites
 import torch
 from sites import NAMES
 
-from fedgen.basics.wire import bundle, decode, unbundle
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.contracts import Broadcast
-from fedgen.sites.client.check import try_offer
-from fedgen.sites.client.consent import describe_offer
-from fedgen.sites.client.ledger import composed_epsilon, total_costs
-from fedgen.sites.client.masks import unmask_sum
-from fedgen.sites.client.offer import Offer, RunManifest
-from fedgen.sites.client.request import (
+from fedgen.plugins.sites.client.check import try_offer
+from fedgen.plugins.sites.client.consent import describe_offer
+from fedgen.plugins.sites.client.ledger import composed_epsilon, total_costs
+from fedgen.plugins.sites.client.masks import unmask_sum
+from fedgen.plugins.sites.client.offer import Offer, RunManifest
+from fedgen.plugins.sites.client.request import (
     ADVERTISE_KEYS,
     CONSISTENCY_CHECK,
     SHARE_KEYS,
@@ -30,8 +29,9 @@ from fedgen.sites.client.request import (
     sum_request,
     training_request,
 )
-from fedgen.sites.client.secure_aggregation import MASKED, NUMBERS, sum_parameters
-from fedgen.sites.client.site import Site
+from fedgen.plugins.sites.client.secure_aggregation import MASKED, NUMBERS, sum_parameters
+from fedgen.plugins.sites.client.site import Site
+from fedgen.wire import bundle, decode, unbundle
 
 Patient = tuple[object, object, object, object]
 

@@ -16,10 +16,10 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import TensorDataset
 
 import fedgen
-from fedgen.engines import sequential
 from fedgen.federation import Federation
 from fedgen.ggeur.method import Ggeur
 from fedgen.spsa.replica import Replica
+from fedgen.training.engines import sequential
 
 ROUNDS, CLASSES = 2, 3
 

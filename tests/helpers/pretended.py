@@ -19,9 +19,10 @@ import torch.utils._device
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode, return_and_correct_aliasing
 
-from fedgen.engines import vmap_on_gpu
-from fedgen.machine import device, generator
-from fedgen.spsa import by_torch, directions
+from fedgen.machine import device, random_generator
+from fedgen.spsa import directions
+from fedgen.spsa.kernels import by_torch
+from fedgen.training.engines import cuda_graphs
 
 torch.utils._device._device_constructors()  # cached: it must see torch.tensor before the mock replaces it
 
@@ -287,11 +288,11 @@ class PretendedGpu(TorchDispatchMode):
         for name in ("tensor", "as_tensor"):
             stack.enter_context(patch.object(torch, name, _via_the_host(getattr(torch, name))))
         stack.enter_context(patch.object(Tensor, "new_tensor", _new_tensor))
-        stack.enter_context(patch.object(generator, "_generator_of", lambda device: torch.Generator()))
+        stack.enter_context(patch.object(random_generator, "_generator_of", lambda device: torch.Generator()))
         if not self.triton:
             stack.enter_context(patch.object(directions, "choose_gpu_kernel", lambda device: by_torch))
         if self.graphs:
-            stack.enter_context(patch.multiple(vmap_on_gpu, DEVICES=(GPU.type,), capture_graph=self._captured))
+            stack.enter_context(patch.multiple(cuda_graphs, DEVICES=(GPU.type,), capture_graph=self._captured))
         self._patches.append(stack)
         return super().__enter__()
 
@@ -325,7 +326,7 @@ class PretendedGpu(TorchDispatchMode):
     def launched(self) -> None:
         """Called for each launch of a graph or of a custom kernel."""
 
-    def _captured(self, work: Callable[[], Tensor], memory: Any) -> vmap_on_gpu.Captured:
+    def _captured(self, work: Callable[[], Tensor], memory: Any) -> cuda_graphs.Captured:
         """Like a CUDA graph, a launch repeats the kernels on the same memory and runs no Python code of `work`."""
         self._recording = operations = []
         try:
@@ -341,7 +342,7 @@ class PretendedGpu(TorchDispatchMode):
                         if old.data_ptr() != new.data_ptr():
                             old.copy_(new)
 
-        return vmap_on_gpu.Captured(returned, launch)
+        return cuda_graphs.Captured(returned, launch)
 
 
 def _same_memory(tensor: OnGpu) -> Tensor:
@@ -366,7 +367,7 @@ def _via_the_host(create: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
 def in_ray(ray: Any) -> None:
     """Let tensors of the mock GPU cross to other processes of Ray as those of a real one do."""
-    from fedgen.server.pools.ray_cluster import _deserialise, _to_array
+    from fedgen.server.pools.on_ray.ray_cluster import _deserialise, _to_array
 
     ray.util.register_serializer(OnGpu, serializer=_to_array, deserializer=_deserialise)
 
@@ -375,7 +376,7 @@ IN_WORKERS = """
 import ray, torch
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
-import fedgen.server.pools.ray_cluster, pretended
+import fedgen.server.pools.on_ray.ray_cluster, pretended
 from fedgen.data.digits import Digits
 
 if not _get_current_dispatch_mode_stack():  # in a worker; the test itself has one

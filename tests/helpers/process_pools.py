@@ -14,8 +14,8 @@ import pytest
 from fedgen import Experiment
 from fedgen.federation import Federation
 from fedgen.server.pools import forks
+from fedgen.server.pools.local.process_pool import ProcessPool
 from fedgen.server.pools.pool import Interrupt
-from fedgen.server.pools.process_pool import ProcessPool
 
 
 @pytest.fixture

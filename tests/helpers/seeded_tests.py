@@ -7,7 +7,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from fedgen.machine import generator
+from fedgen.machine import random_generator
 
 
 @contextmanager
@@ -21,6 +21,6 @@ def seeded_randomness(seed):
     def token_bytes(count):
         return stream.randbytes(count) if os.getpid() == pid else secrets.token_bytes(count)
 
-    generator.seed_global_generators(seed)
-    with patch.object(generator, "secrets", SimpleNamespace(token_bytes=token_bytes)):
+    random_generator.seed_global_generators(seed)
+    with patch.object(random_generator, "secrets", SimpleNamespace(token_bytes=token_bytes)):
         yield

@@ -8,13 +8,13 @@ import torch
 from torch import nn
 
 from fedgen import Experiment
-from fedgen.compression.base import Compressor, floats
 from fedgen.contracts import Aggregation, Attack, Rule, Update
 from fedgen.contracts.samples import Samples
 from fedgen.data.dataset import Dataset
 from fedgen.evaluation.measure import Measure
 from fedgen.methods.sgd import LocalSgd
 from fedgen.methods.wrapper import MethodWrapper
+from fedgen.network.compression.base import Compressor, floats
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.training.optimizers import Sgd
 

@@ -9,13 +9,13 @@ from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from fedgen.basics.leaves import RemoteRef, extract_leaves, with_leaves
-from fedgen.clients.remote import portable
+from fedgen.clients.remote_tensors import portable
 from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
 from fedgen.machine.device import on_host
 from fedgen.parameters import canonical
+from fedgen.server.pools.on_ray.ray_broadcast import INLINE_BYTES
 from fedgen.server.pools.pool import TaskItems, WorkLost
-from fedgen.server.pools.ray_broadcast import INLINE_BYTES
 from fedgen.server.run.pool_factory import PoolFactory
 
 COORDINATOR = "coordinator"

@@ -11,7 +11,7 @@ import pytest
 from sites import MemoryTransport
 
 from fedgen import Experiment, Result, run
-from fedgen.sites.server import participation
+from fedgen.plugins.sites.server import participation
 
 Joining = Callable[[MemoryTransport], MemoryTransport]
 

@@ -9,19 +9,19 @@ from typing import Any
 
 import numpy as np
 
-from fedgen.basics.wire import bundle
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
+from fedgen.plugins.sites.client.keys import write_keys
+from fedgen.plugins.sites.client.offer import Offer, RunManifest
+from fedgen.plugins.sites.client.request import Answer, Request, training_request
+from fedgen.plugins.sites.client.site import Site
+from fedgen.plugins.sites.client.site_file import SiteFile
+from fedgen.plugins.sites.client.states import CommonModel
+from fedgen.plugins.sites.server.agreement import for_sites, offer_of, own_samples
+from fedgen.plugins.sites.server.sites_file import SitesFile, SitesKeys
 from fedgen.settings.experiment import Experiment
-from fedgen.sites.client.keys import write_keys
-from fedgen.sites.client.offer import Offer, RunManifest
-from fedgen.sites.client.request import Answer, Request, training_request
-from fedgen.sites.client.site import Site
-from fedgen.sites.client.site_file import SiteFile
-from fedgen.sites.client.states import CommonModel
-from fedgen.sites.server.agreement import for_sites, offer_of, own_samples
-from fedgen.sites.server.sites_file import SitesFile, SitesKeys
+from fedgen.wire import bundle
 
 NAMES = ("basel", "bern", "chur")
 

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.server.store.checkpoint import load_newest
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.streams import Streams
 
 SEED, ROUNDS, COHORT, LR = 5, 4, 4, 0.3

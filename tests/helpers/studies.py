@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from fedgen.server.compare.runs import Run
-from fedgen.server.study.processes import RunJob, run_job
+from fedgen.server.study.execution.process_loop import RunJob, run_job
 
 
 def run_of(lr: float, seed: int, validated: float | None, state: str = "completed", method: str = "sgd") -> Run:
@@ -61,5 +61,7 @@ class Here:
 def play_here(patch: pytest.MonkeyPatch) -> None:
     """Libraries are not loaded beside the runs, which may import the same ones."""
     patch.setattr("fedgen.server.study.runner.RunPool", Here)
-    patch.setattr("fedgen.server.study.processes._prepare", lambda job: None)  # this process has the project
+    patch.setattr(
+        "fedgen.server.study.execution.process_loop._prepare", lambda job: None
+    )  # this process has the project
     patch.setattr("fedgen.server.study.runner.importing_in_background", nullcontext)

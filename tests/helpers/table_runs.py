@@ -10,12 +10,12 @@ from torch import nn
 
 from fedgen.basics.json_types import Json
 from fedgen.data.preparation import Preparation
+from fedgen.plugins.tables.schema import Missing
+from fedgen.plugins.tables.table_source import OwnTable
 from fedgen.server.exports.folder import write_model
 from fedgen.server.exports.program import layers_of
-from fedgen.server.run.trained_model import TrainedModel
+from fedgen.server.run.trained.trained_model import TrainedModel
 from fedgen.server.store.file_names import WEIGHTS
-from fedgen.tables.own_table import OwnTable
-from fedgen.tables.schema import Missing
 
 
 def trained_on(path: Path, missing: Missing = "refuse", categorical: tuple[str, ...] = ()) -> TrainedModel:

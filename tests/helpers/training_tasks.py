@@ -14,8 +14,8 @@ from fedgen.evaluation.losses import cross_entropy
 from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
+from fedgen.training.engine_interface import Task, Trained, optimizer_steps_of
 from fedgen.training.optimizers import Adjustment, Optimizer
-from fedgen.training.task import Task, Trained, optimizer_steps_of
 
 TOLERANCE = 1e-4
 """Most that an engine's rows may be off the reference engine's, relative to how far the client has moved (float32)."""

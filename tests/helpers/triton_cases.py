@@ -17,8 +17,9 @@ from tracer import Tracer
 from fedgen.machine.gpu_notes import take_gpu_notes
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
-from fedgen.spsa import by_numpy, by_torch, by_triton, directions
+from fedgen.spsa import directions
 from fedgen.spsa.directions import DirectionStreams, choose_gpu_kernel
+from fedgen.spsa.kernels import by_numpy, by_torch, by_triton
 
 WORDS = st.integers(0, 2**32 - 1)
 STREAMS = st.builds(DirectionStreams, st.integers(0, 2**64 - 1), WORDS, st.lists(WORDS, min_size=1, max_size=8))

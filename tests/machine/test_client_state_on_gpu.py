@@ -7,9 +7,9 @@ import torch
 from tracer import Tracer
 
 from fedgen import Observer, resume, run
-from fedgen.engines.sequential import Sequential
 from fedgen.server.memory_plan import client_placement
 from fedgen.server.store import client_store
+from fedgen.training.engines.sequential import Sequential
 
 pytestmark = pytest.mark.extra
 

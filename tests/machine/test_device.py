@@ -13,7 +13,7 @@ import torch
 from cases import quick
 from torch import Tensor
 
-import fedgen.server.pools.ray_cluster
+import fedgen.server.pools.on_ray.ray_cluster
 import fedgen.server.run.backend
 from fedgen import registry
 from fedgen.aggregation.base import BaseRule

@@ -12,10 +12,10 @@ from torch import Tensor
 from tracer import Tracer
 
 from fedgen import Result, registry
-from fedgen.compression.base import Coding, Compressor
-from fedgen.compression.channel import Channel
-from fedgen.compression.sparse import TopK
 from fedgen.machine.device import HOST
+from fedgen.network.compression.base import Coding, Compressor
+from fedgen.network.compression.channel import Channel
+from fedgen.network.compression.sparse import TopK
 from fedgen.parameters import Layout
 from fedgen.streams import Streams
 

@@ -20,15 +20,15 @@ from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.weight_variances import measure_variances
 from fedgen.contracts import Aggregation, BatchedMerge, Context, Inboxes, MergeResult, Rows
 from fedgen.machine.device import HOST, on_host
+from fedgen.network.topology.graph import weighted_sums
 from fedgen.parameters import Layout, Tensors
-from fedgen.server.rounds.gossip import Gossip
+from fedgen.server.rounds.gossip.asynchronous.loop import VirtualTime
+from fedgen.server.rounds.gossip.loop import Gossip
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.virtual_time import VirtualTime
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import resume
 from fedgen.server.store.checkpoint import load_newest
 from fedgen.settings.experiment import Experiment
-from fedgen.topology.graph import weighted_sums
 from fedgen.tracking.record import RoundRecord
 
 RunIn = Callable[..., Result]

@@ -15,7 +15,7 @@ from scipy.stats import skellam as skellam_law
 
 from fedgen.machine import exact_noise
 from fedgen.machine.exact_noise import add_noise, discrete_normal, skellam
-from fedgen.machine.generator import system_words
+from fedgen.machine.random_generator import system_words
 
 
 @pytest.mark.parametrize("deviation", [0.3, 1.0, 63.9, 4096.5, 2.0**28, 1.999 * 2.0**28])

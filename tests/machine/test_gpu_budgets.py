@@ -13,15 +13,15 @@ from tracer import Counts, Tracer
 
 from fedgen import Experiment, resume, run
 from fedgen.basics.leaves import RemoteRef, with_leaves
-from fedgen.clients.remote import portable
+from fedgen.clients.remote_tensors import portable
 from fedgen.clients.worker import Worker
 from fedgen.federation import Federation
 from fedgen.machine.device import on_host
 from fedgen.rows import SLICE
 from fedgen.server.pools.pool import TaskItems
-from fedgen.server.rounds.gossip import Gossip
-from fedgen.server.rounds.star import StarLoop
-from fedgen.server.run.recovery import Recovery
+from fedgen.server.rounds.gossip.loop import Gossip
+from fedgen.server.rounds.star.loop import StarLoop
+from fedgen.server.run.checkpointing import Recovery
 from fedgen.server.run.runner import Runner
 from fedgen.spsa import replica
 

@@ -8,7 +8,7 @@ import torch
 
 from fedgen.errors import FedgenError
 from fedgen.machine import device
-from fedgen.server.pools.ray_cluster import use_assigned_gpu
+from fedgen.server.pools.on_ray.ray_cluster import use_assigned_gpu
 
 
 @pytest.fixture

@@ -17,9 +17,10 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.losses import WeighedCrossEntropy, cross_entropy, token_cross_entropy
 from fedgen.evaluation.measure import BLOCK
 from fedgen.federation import Federation
-from fedgen.federation.resolve import coordinates_on_host, resolve_device
+from fedgen.federation.defaults.resolve_auto import coordinates_on_host, resolve_device
 from fedgen.machine.device import HOST, OutOfMemory
-from fedgen.models import find_frozen, in_parts
+from fedgen.models import chunked_evaluation
+from fedgen.models.inspection import find_frozen
 from fedgen.models.model import Model
 
 Tiny = Callable[..., Experiment]
@@ -54,7 +55,7 @@ def evaluated(capacity: int) -> tuple[Tensor, int]:
 
 
 def test_evaluation_holds_the_outputs_of_one_part_and_halves_it_on_a_full_gpu() -> None:
-    part_bytes = 4 * VOCABULARY * in_parts.TOKENS
+    part_bytes = 4 * VOCABULARY * chunked_evaluation.TOKENS
     losses, peak = evaluated(1 << 30)
     assert peak < 3 * part_bytes < 4 * VOCABULARY * LENGTH * BLOCK
     in_smaller_parts, _ = evaluated(part_bytes)
@@ -69,12 +70,12 @@ def test_a_sample_that_does_not_fit_ends_the_evaluation() -> None:
         raise torch.OutOfMemoryError
 
     with pytest.raises(OutOfMemory):
-        in_parts.measured_in_parts(forward, lambda outputs, y: {}, torch.zeros(5), torch.zeros(5), 64)
+        chunked_evaluation.measured_in_parts(forward, lambda outputs, y: {}, torch.zeros(5), torch.zeros(5), 64)
     assert sizes == [5, 2, 1]
 
 
 def test_a_gpu_evaluates_images_in_parts(gpu: torch.device, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(in_parts, "PIXELS_ON_GPU", 40 * 64)
+    monkeypatch.setattr(chunked_evaluation, "PIXELS_ON_GPU", 40 * 64)
     model = Model(lambda: nn.Sequential(nn.Conv2d(1, 3, 8), nn.Flatten()), cross_entropy, {}, device=gpu)
     sizes: list[int] = []
     model.module.register_forward_pre_hook(lambda module, inputs: sizes.append(len(inputs[0])))

@@ -14,10 +14,9 @@ from pretended import GPU, PretendedGpu
 from torch import Tensor
 from tracer import Tracer
 
-from fedgen.diagnostics.notes import notes
-from fedgen.engines.vmap_on_gpu import Recordings
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.generative.augmentations.affine import Affine
 from fedgen.machine.device import Nondeterministic, constant, gpu_errors
 from fedgen.machine.gpu_notes import take_gpu_notes
@@ -28,6 +27,7 @@ from fedgen.machine.process import (
     restoring_torch_settings,
 )
 from fedgen.settings.experiment import Experiment
+from fedgen.training.engines.cuda_graphs import Recordings
 
 Tiny = Callable[..., Experiment]
 

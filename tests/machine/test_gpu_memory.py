@@ -18,24 +18,24 @@ import torch
 from messages import missing
 from tracer import Tracer
 
-import fedgen.server.pools.ray_cluster
-import fedgen.server.pools.ray_workers
+import fedgen.server.pools.on_ray.ray_cluster
+import fedgen.server.pools.on_ray.ray_workers
 from fedgen.clients.worker import WorkerStartup
-from fedgen.engines.stacked import Stacked
-from fedgen.engines.vmap import Vmap
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory, Stack
+from fedgen.server.pools.on_ray.ray_broadcast import SharedInput
+from fedgen.server.pools.on_ray.ray_pool import RayPool
+from fedgen.server.pools.on_ray.ray_supervisor import SentBlock, WorkerSlot
+from fedgen.server.pools.on_ray.ray_workers import CpuProgress, WorkerPlaces, fitting_workers
 from fedgen.server.pools.pool import Interrupt, Usage
-from fedgen.server.pools.ray_broadcast import SharedInput
-from fedgen.server.pools.ray_pool import RayPool
-from fedgen.server.pools.ray_supervisor import SentBlock, WorkerSlot
-from fedgen.server.pools.ray_workers import CpuProgress, WorkerPlaces, fitting_workers
 from fedgen.server.pools.worker_records import MapJob
 from fedgen.server.run.result import Result, RunFailed
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment
-from fedgen.training.task import Task, Trained
+from fedgen.training.engine_interface import Task, Trained
+from fedgen.training.engines.stacked import Stacked
+from fedgen.training.engines.vmap import Vmap
 
 RunIn = Callable[..., Result]
 Tiny = Callable[..., Experiment]
@@ -165,13 +165,13 @@ def test_workers_per_gpu_follow_from_the_memory_of_the_method(
         tracer.cuda.capacity = capacity
         with tracer.counting() as counts:
             assert fitting_workers(federation, None, None) == workers
-    trained = any(line.startswith("fedgen.engines.vmap") for line in counts.lines["launches"])
+    trained = any(line.startswith("fedgen.training.engines.vmap") for line in counts.lines["launches"])
     assert trained == (method == "sgd" and capacity > 700_000)
 
 
 def test_the_progress_counter_stops_while_the_gpu_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """The process spins meanwhile, so that its CPU time goes on."""
-    monkeypatch.setattr(fedgen.server.pools.ray_workers, "process_time", count(1).__next__)
+    monkeypatch.setattr(fedgen.server.pools.on_ray.ray_workers, "process_time", count(1).__next__)
     pulse = CpuProgress()
     with pretended.PretendedGpu() as mock:
         assert [pulse.worked_s() for _ in range(2)] == [1, 2]
@@ -211,7 +211,7 @@ def test_blocks_of_replaced_workers_are_requeued_once(monkeypatch: pytest.Monkey
 LACKING = """
 import torch
 
-from fedgen.engines.vmap import Vmap
+from fedgen.training.engines.vmap import Vmap
 
 def limited(self, task, train=Vmap.train):
     if len(task.start) > 1:

@@ -19,7 +19,7 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine import chacha, exact_noise
 from fedgen.machine.device import HOST
-from fedgen.machine.generator import DeviceNoise, drawing_on_host
+from fedgen.machine.random_generator import DeviceNoise, drawing_on_host
 from fedgen.settings.experiment import Experiment
 
 

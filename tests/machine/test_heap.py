@@ -53,11 +53,11 @@ def test_memory_is_not_returned_while_the_process_grows_by_its_data(monkeypatch:
 ROWS = """
 import numpy as np
 import torch
-from fedgen.clients.sharded import Sharded
-from fedgen.clients.remote import Remote
+from fedgen.clients.sharded_tables import Sharded
+from fedgen.clients.remote_tensors import Remote
 from fedgen.machine.linux import resident_bytes
 from fedgen.machine.memory import free_heap, keep_heap
-from fedgen.server.rounds.peer_statistics import mean_of
+from fedgen.server.rounds.gossip.peer_statistics import mean_of
 
 PEERS, WEIGHTS = 40, 1_000_000
 stored, sizes, small = torch.ones(1, 1 + WEIGHTS)[:, 1:], [], []  # not aligned, as in Ray's object store

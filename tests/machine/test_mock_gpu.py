@@ -8,8 +8,8 @@ from pretended import GPU, IN_WORKERS, OnGpu, PretendedGpu
 from torch import Tensor
 from tracer import Tracer
 
-from fedgen.engines.vmap_on_gpu import AsProducts, Recordings, convolving_on
 from fedgen.machine.device import OutOfMemory, device_name, device_of, gpu_errors, gpus, peak_gpu_bytes
+from fedgen.training.engines.cuda_graphs import AsProducts, Recordings, convolving_on
 
 
 def test_every_module_finds_the_mock_without_a_patch_of_its_own() -> None:

@@ -22,7 +22,7 @@ from fedgen.machine import linux
 from fedgen.server.doctor import machine as doctor
 from fedgen.server.run import backend
 from fedgen.server.run.chaos import descendants
-from fedgen.server.study import concurrency
+from fedgen.server.study.execution import concurrency
 
 NAMES = (
     *(name for names in ATTRIBUTES.values() for name in names),

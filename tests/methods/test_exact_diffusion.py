@@ -12,8 +12,8 @@ from torch.utils.data import TensorDataset
 from fedgen import Experiment, SettingError
 from fedgen.basics.notes import WarningNote
 from fedgen.federation import Federation
-from fedgen.federation.diffusion import DISTURBED, RELIABLE, ROBUST
-from fedgen.federation.gossip_notes import gossip_notes
+from fedgen.federation.defaults.exact_diffusion import DISTURBED, RELIABLE, ROBUST
+from fedgen.federation.notes.gossip_notes import gossip_notes
 from fedgen.methods.exact_diffusion import DRIFT
 
 PEERS, STEPS, LR = 5, 3, 0.05

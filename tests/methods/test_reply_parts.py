@@ -5,8 +5,8 @@ import torch
 
 from fedgen.basics.notes import WarningNote
 from fedgen.clients.client_failures import train_survivors
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.server.store import checkpoint
 
 MLP = {"name": "mlp", "hidden": [8], "norm": "layer"}

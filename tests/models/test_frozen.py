@@ -15,14 +15,14 @@ from messages import missing
 from torch import Tensor, nn
 
 from fedgen import Experiment, run
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.files.disk_cache import DiskCache
 from fedgen.files.overflow import Overflow
-from fedgen.models import find_frozen
-from fedgen.models.find_frozen import find_cacheable_layers
-from fedgen.models.stand_ins import copy_module
-from fedgen.server.pools import process_pool
+from fedgen.models.inspection import find_frozen
+from fedgen.models.inspection.find_frozen import find_cacheable_layers
+from fedgen.models.weightless_copies import copy_module
+from fedgen.server.pools.local import process_pool
 
 
 @pytest.fixture(autouse=True)
@@ -269,7 +269,7 @@ def test_runs_with_and_without_the_cache_reach_the_same_metrics(
 def test_a_note_reports_how_much_memory_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     (note,) = [note for note in notes(Federation(small())) if "not trained" in note]
     assert not missing(note, "once for each sample", "115 kB")
-    monkeypatch.setattr("fedgen.diagnostics.training_notes.MAX_BYTES_IN_MEMORY", 50_000)
+    monkeypatch.setattr("fedgen.federation.notes.training_notes.MAX_BYTES_IN_MEMORY", 50_000)
     assert any(not missing(note, "115 kB in each worker", "50.0 kB in memory") for note in notes(Federation(small())))
 
 

@@ -10,8 +10,8 @@ from torch import nn
 import fedgen
 from fedgen.methods.sgd import LocalSgd
 from fedgen.models.frozen_guard import FrozenChecksums
-from fedgen.models.stand_ins import copy_module
-from fedgen.server.run.loops import check_federation
+from fedgen.models.weightless_copies import copy_module
+from fedgen.server.run.loop_choice import check_federation
 
 HEAD = {"name": "mlp", "trained": "head"}
 WRITES = {

@@ -8,9 +8,9 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import fedgen
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
-from fedgen.models.resnet import ResNet
+from fedgen.federation.notes.collect import notes
+from fedgen.models.builtin.resnet import ResNet
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def test_a_run_from_before_the_setting_resumes_with_moving_statistics(weights, t
     whole = run_in(tiny(model={**model, "frozen_statistics": False}, federation={"rounds": 3}), "whole")
     assert len(moved(load_file(weights), load_file(whole.folder / "model.safetensors"))) == 9
     with monkeypatch.context() as patch:
-        patch.setattr("fedgen.federation.module_factory.freeze_statistics", lambda module: None)
+        patch.setattr("fedgen.federation.model.module_factory.freeze_statistics", lambda module: None)
         folder = run_in(tiny(model=model), "old").folder
     resolved = folder / "resolved.toml"
     resolved.write_text(re.sub(r"frozen_statistics = true\n", "", resolved.read_text()))

@@ -11,10 +11,10 @@ from messages import missing
 from safetensors.torch import load_file
 
 import fedgen
-from fedgen.data.hub import without_loading_large_models
-from fedgen.diagnostics.step_memory import memory_plan
+from fedgen.data.hub_models import without_loading_large_models
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.step_memory import memory_plan
 from fedgen.models.quantised import is_packed, quantised_layers
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump

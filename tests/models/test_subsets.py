@@ -13,9 +13,9 @@ from torch import nn
 from fedgen import registry
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.models.last_layer import LastLayer, made_last
-from fedgen.models.low_rank import Lora, LowRankUpdate, merge_adapters
-from fedgen.models.stand_ins import copy_module
+from fedgen.models.inspection.last_layer import LastLayer, made_last
+from fedgen.models.lora import Lora, LowRankUpdate, merge_adapters
+from fedgen.models.weightless_copies import copy_module
 from fedgen.server.run.result import Result
 from fedgen.settings.experiment import Experiment
 

@@ -7,8 +7,8 @@ import torch
 from safetensors.torch import save_file
 
 from fedgen import Experiment, SettingError
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 
 
 @pytest.mark.parametrize("prefix", ["", "module.", "_orig_mod.module."])

@@ -16,14 +16,14 @@ import fedgen
 from fedgen import Experiment, Result, SettingError, registry
 from fedgen.attacks.base import BaseAttack
 from fedgen.contracts import PrivacyCost
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.machine.exact_noise import MORE, clipping_factors
 from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import clip_rows
 from fedgen.server.report.page import write_report
-from fedgen.server.run.loops import check_federation
-from fedgen.server.store.guarantee import total_epsilon
+from fedgen.server.run.loop_choice import check_federation
+from fedgen.server.store.privacy_guarantee import total_epsilon
 from fedgen.settings import allowlist
 
 pytestmark = pytest.mark.usefixtures("brief_features")

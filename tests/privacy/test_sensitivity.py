@@ -1,6 +1,6 @@
 """What each mechanism releases before its noise changes by at most the sensitivity, for extreme neighbours.
 
-The sums of synthetic tables are in tests/tables/synthetic/test_tabular.py.
+The sums of synthetic tables are in tests/plugins/tables/synthetic/test_tabular.py.
 """
 
 from dataclasses import replace

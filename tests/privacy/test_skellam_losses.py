@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from scipy.special import ive
 
+from fedgen.plugins.tables.schema import Column
+from fedgen.plugins.tables.synthetic.counts import Budget, Counting, SumRelease
+from fedgen.plugins.tables.synthetic.grid import ColumnGrid
 from fedgen.privacy.accountant import epsilon, multiplier_for
-from fedgen.tables.schema import Column
-from fedgen.tables.synthetic.counts import Budget, Counting, SumRelease
-from fedgen.tables.synthetic.grid import ColumnGrid
 
 FINE, SIZE = 1e-4, 1 << 19
 """Steps of the grid of losses, as parts of epsilon, and how many there are."""

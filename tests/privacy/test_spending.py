@@ -17,9 +17,9 @@ from fedgen.geometry.uploads import SumsUpload
 from fedgen.privacy.accountant import epsilon
 from fedgen.privacy.ledger import Ledger, epsilon_of
 from fedgen.privacy.noise import NoisySums
-from fedgen.server.rounds import star
+from fedgen.server.rounds.metrics.training_metrics import average_training_metrics
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.training_metrics import average_training_metrics
+from fedgen.server.rounds.star import loop
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint
 from fedgen.tracking.result import Result
@@ -119,7 +119,7 @@ def test_a_round_that_fails_after_its_noise_counts_twice(
         return average_training_metrics(session, *given, **named)
 
     with monkeypatch.context() as patched:
-        patched.setattr(star, "average_training_metrics", failing)
+        patched.setattr(loop, "average_training_metrics", failing)
         with pytest.raises((RunFailed, OSError)):
             run_in(tiny(privacy=CENTRAL, federation={"rounds": 3, "cohort": 12}), "failing")
     (paid,) = ledger_of(resume(tmp_path / "failing")).paid.values()

@@ -68,8 +68,8 @@ def follow_the_readme(programs: Path, folder: Path) -> None:
 
 OWN_RAY = """
 from fedgen.errors import FedgenError
-from fedgen.server.pools.ray_cluster import cluster_credentials
-from fedgen.server.pools.ray_cluster import connect
+from fedgen.server.pools.on_ray.ray_cluster import cluster_credentials
+from fedgen.server.pools.on_ray.ray_cluster import connect
 
 connection = connect("local", 1)
 address = connection.ray.get_runtime_context().gcs_address

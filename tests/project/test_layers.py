@@ -31,34 +31,39 @@ LAZY = {
 }
 # The parts of plug-ins that run above the core library -> their layer. The first match counts.
 UPPER_PARTS = {
-    "fedgen.sites.dataset": "fedgen",
-    "fedgen.sites.client": "fedgen.clients",
-    "fedgen.sites": "fedgen.server",
-    "fedgen.tables.audit": "fedgen.server",
-    "fedgen.flower.server": "fedgen.server",
-    **{f"fedgen.spsa.{name}": "fedgen.clients" for name in ("replica_tasks", "rounding_noise", "shared_flooding")},
+    "fedgen.plugins.sites.dataset": "fedgen",
+    "fedgen.plugins.sites.client": "fedgen.clients",
+    "fedgen.plugins.sites": "fedgen.server",
+    "fedgen.plugins.tables.audit": "fedgen.server",
+    "fedgen.plugins.flower.server": "fedgen.server",
+    **{
+        f"fedgen.spsa.{name}": "fedgen.clients"
+        for name in ("replica_tasks", "rounding_noise", "gossip.shared_directions")
+    },
     **{f"fedgen.spsa.{name}": "fedgen.server" for name in ("star_loop", "replica_pool")},
-    **{f"fedgen.spsa.flooding_{name}": "fedgen.server" for name in ("loop", "network", "report")},
+    **{f"fedgen.spsa.gossip.{name}": "fedgen.server" for name in ("loop", "network", "report")},
 }
 # They read days that files name, and only `reading_day` reads the clock.
-DAYS = {(f"fedgen.{name}", "datetime") for name in ("tables.dates", "files.workbook", "files.reading_day")}
+DATE_READERS = {
+    (f"fedgen.{name}", "datetime") for name in ("plugins.tables.dates", "files.workbook", "files.reading_day")
+}
 
 # They call a ClientApp in the process, and are imported only when a Flower app runs.
-FLOWER = {(f"fedgen.flower.{name}", "flwr") for name in ("private", "messages", "loading")}
+FLOWER = {(f"fedgen.plugins.flower.{name}", "flwr") for name in ("private", "messages", "loading")}
 
 # It reads the kernel's files, and creates the local sockets of the process pool.
 SYSTEM = "fedgen.machine.linux"
 
 # Observers tell others of a run, and no part that computes may import them.
-OUTWARD = "fedgen.tracking."
-REACHED = {"socket", "time", "datetime"}
+OBSERVERS = "fedgen.tracking."
+ALLOWED_FOR_OBSERVERS = {"socket", "time", "datetime"}
 
 # It appends to a log, and only under test.
 BUGS = "fedgen.custom.bugs"
 
-READERS = ("fedgen.registry", "fedgen.files.", "fedgen.tables.", "fedgen.data.", OUTWARD, SYSTEM, BUGS)
+READERS = ("fedgen.registry", "fedgen.files.", "fedgen.plugins.tables.", "fedgen.data.", OBSERVERS, SYSTEM, BUGS)
 
-OPENERS = re.compile(
+FILE_CALLS = re.compile(
     r"(np|numpy|torch)\.(load|save)|(.*\.)?(open|read_text|read_bytes|write_text|write_bytes|fromfile|tofile|memmap"
     r"|loadtxt|savetxt|genfromtxt|savez|savez_compressed|load_file|save_file|safe_open)"
 )
@@ -93,14 +98,17 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
         target = layer_of(name)
         if target and LAYERS.index(target) > LAYERS.index(layer) and module != FACADE and (module, name) not in LAZY:
             found.append(f"{module}:{line} {layer} must not import {name}, which lies above it")
-        allowed = REACHED if module.startswith(OUTWARD) else {"socket"} if module == SYSTEM else set()
-        if name.split(".")[0] in FORBIDDEN[layer] - allowed and (module, name.split(".")[0]) not in DAYS | FLOWER:
+        allowed = ALLOWED_FOR_OBSERVERS if module.startswith(OBSERVERS) else {"socket"} if module == SYSTEM else set()
+        if (
+            name.split(".")[0] in FORBIDDEN[layer] - allowed
+            and (module, name.split(".")[0]) not in DATE_READERS | FLOWER
+        ):
             found.append(f"{module}:{line} {layer} must not import {name}")
         if name.split(".")[0] in ("clients", "server"):
             found.append(f"{module}:{line} {name} is imported as fedgen.{name}")
     if layer == "fedgen" and not module.startswith(READERS):
         for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
-            if OPENERS.fullmatch(name := ast.unparse(call.func)):
+            if FILE_CALLS.fullmatch(name := ast.unparse(call.func)):
                 found.append(f"{module}:{call.lineno} {name} opens a file outside fedgen.files, data and tracking")
     return found
 
@@ -127,99 +135,126 @@ def test_imports_point_downwards_and_fedgen_is_pure() -> None:
     assert [*chain(*found)] == []
 
 
-ROOMS: dict[str, set[str]] = {
+CORE_PACKAGES: dict[str, set[str]] = {
     "machine": set(),
-    "native": set(),
-    "basics": {"machine"},
+    "machine.native": set(),
+    "basics": set(),
+    "network": set(),
+    "plugins": set(),
     "custom": {"machine"},
     "contracts": set(),
     "files": set(),
-    "compression": {"machine"},
+    "network.compression": {"machine"},
     "geometry": {"machine"},
     "settings": {"files"},
     "data": {"files", "machine", "settings"},
     "evaluation": {"machine"},
     "tracking": {"files", "machine", "settings", "evaluation"},
     "models": {"files", "machine", "settings", "data"},
-    "topology": {"files", "machine", "settings"},
+    "network.topology": {"files", "machine", "settings"},
     "generative": {"files", "machine", "settings", "models"},
     "training": {"machine", "settings", "models", "generative"},
-    "engines": {"machine", "native", "evaluation", "models", "generative", "training"},
-    "scheduling": {"files", "settings", "data"},
+    "training.engines": {"machine", "machine.native", "evaluation", "models", "generative", "training"},
+    "network.scheduling": {"files", "settings", "data"},
     "privacy": {"geometry", "machine", "models", "training"},
-    "aggregation": {"machine", "native", "settings", "topology"},
+    "aggregation": {"machine", "machine.native", "settings", "network.topology"},
     "attacks": {"machine", "settings", "data", "aggregation"},
     "judging": {"machine", "settings", "geometry", "data", "models", "training"},
     "methods": {"machine", "models", "settings", "training"},
     "federation": {
-        *("files", "machine", "settings", "data", "evaluation", "models", "topology"),
-        *("training", "engines", "privacy", "aggregation", "compression", "scheduling"),
+        *("files", "machine", "settings", "data", "evaluation", "models", "network.topology"),
+        *("training", "training.engines", "privacy", "aggregation", "network.compression", "network.scheduling"),
     },
-    "diagnostics": {
-        *("aggregation", "data", "engines", "evaluation", "federation", "machine", "models", "privacy", "settings"),
-        *("topology", "training"),
+    "federation.notes": {
+        *(
+            "aggregation",
+            "data",
+            "training.engines",
+            "evaluation",
+            "federation",
+            "machine",
+            "models",
+            "privacy",
+            "settings",
+        ),
+        *("network.topology", "training"),
     },
-    "flower": {"data", "machine", "methods", "training"},
+    "plugins.flower": {"data", "machine", "methods", "training"},
     "ggeur": {"aggregation", "geometry", "machine", "methods", "privacy", "settings", "training"},
     "fedsyn": {
         *("evaluation", "generative", "geometry", "ggeur", "judging", "machine", "methods", "models", "settings"),
         "training",
     },
-    "spsa": {"engines", "machine", "models", "settings", "topology", "training"},
-    "tables": {"data", "files", "generative", "ggeur", "judging", "machine", "models", "privacy", "settings"},
-    "sites": {"data"},
+    "spsa": {"training.engines", "machine", "models", "settings", "network.topology", "training"},
+    "plugins.tables": {"data", "files", "generative", "ggeur", "judging", "machine", "models", "privacy", "settings"},
+    "plugins.sites": {"data"},
 }
-"""Package of the core library -> packages it may import, besides `BASE` and the modules at the top of `fedgen/`."""
+"""Package of the core library -> packages it may import, besides `BASE` and the modules at the top of `fedgen/`.
+
+A package that is not listed counts as part of the one that contains it.
+"""
 
 BASE = {"basics", "contracts", "custom"}
 
-BELOW: dict[str, set[str]] = {
+TOP_MODULES: dict[str, set[str]] = {
+    "lazy_samples": {"machine"},
     "rows": {"machine"},
-    "streams": {"native"},
+    "wire": {"machine"},
+    "streams": {"machine.native"},
 }
 """Module at the top of `fedgen/` -> packages it may import; all others import none."""
 
 
-def room_of(module: str) -> str:
-    """The package of the core that a module is in, or the module itself at the top of `fedgen/`."""
-    return module.partition(".")[2].partition(".")[0]
+def package_of(module: str) -> str:
+    """The innermost package of `CORE_PACKAGES` that contains a module, or the module itself at the top of `fedgen/`."""
+    parts = module.split(".")[1:]
+    inner = ".".join(parts[:2])
+    return inner if inner in CORE_PACKAGES else "".join(parts[:1])
 
 
-def trespasses(source: str, module: str) -> list[str]:
+def forbidden_core_imports(source: str, module: str) -> list[str]:
     """What a module of the core imports of a package of the core although its own package may not."""
-    room = room_of(module)
-    allowed = ROOMS.get(room, BELOW.get(room, set())) | {room} | BASE
+    package = package_of(module)
+    allowed = CORE_PACKAGES.get(package, TOP_MODULES.get(package, set())) | {package} | BASE
     names = imports(parse(source), module.rpartition(".")[0])
     return [
-        f"{module}:{line} {room} must not import {name}"
+        f"{module}:{line} {package} must not import {name}"
         for line, name in names
-        if name.startswith("fedgen.") and room_of(name) in ROOMS.keys() - allowed
+        if name.startswith("fedgen.") and package_of(name) in CORE_PACKAGES.keys() - allowed
     ]
 
 
-def core() -> list[str]:
+def core_modules() -> list[str]:
     return [name for name in modules() if layer_of(name) == "fedgen" and name != FACADE]
 
 
 def test_core_packages_import_only_lower_packages() -> None:
-    assert [*chain(*(trespasses(modules()[module].read_text(), module) for module in core()))] == []
+    assert [*chain(*(forbidden_core_imports(modules()[module].read_text(), module) for module in core_modules()))] == []
 
 
-def test_the_contracts_import_only_basic_modules() -> None:
-    basic = {"contracts", "basics", "errors", "exhibits", "old_names", "parameters", "streams"}
-    for module in (name for name in modules() if room_of(name) == "contracts"):
-        names = [name for _, name in imports(parse(modules()[module].read_text()), "fedgen.contracts")]
-        assert {room_of(name) for name in names if name.startswith("fedgen.")} <= basic, module
+@pytest.mark.parametrize(
+    ("package", "allowed"),
+    [
+        ("basics", {"old_names"}),
+        ("contracts", {"basics", "errors", "exhibits", "lazy_samples", "old_names", "parameters", "streams", "wire"}),
+    ],
+)
+def test_the_lowest_packages_import_only_basic_modules(package: str, allowed: set[str]) -> None:
+    for module in (name for name in modules() if package_of(name) == package):
+        names = [name for _, name in imports(parse(modules()[module].read_text()), f"fedgen.{package}")]
+        assert {package_of(name) for name in names if name.startswith("fedgen.")} <= {package, *allowed}, module
 
 
 def test_every_package_of_the_core_is_in_the_table() -> None:
-    folders = {path.parent.name for path in (ROOT / "fedgen").glob("*/__init__.py")}
-    assert folders - {"clients", "server"} == set(ROOMS)
+    packages = {name for name, path in modules().items() if path.name == "__init__.py" and name != FACADE}
+    assert {package_of(name) for name in packages} - {"clients", "server"} == set(CORE_PACKAGES)
+    grouped = (name for name in modules() if name.startswith(("fedgen.network.", "fedgen.plugins.")))
+    assert not {package_of(name) for name in grouped} & {"network", "plugins"}
 
 
 def test_core_import_rules_have_no_cycle() -> None:
-    graph = {room: allowed & ROOMS.keys() for room, allowed in (ROOMS | BELOW).items()}
-    assert circles(graph) == []
+    graph = {package: allowed & CORE_PACKAGES.keys() for package, allowed in (CORE_PACKAGES | TOP_MODULES).items()}
+    assert cycles(graph) == []
 
 
 @pytest.mark.parametrize(
@@ -232,10 +267,10 @@ def test_core_import_rules_have_no_cycle() -> None:
     ],
 )
 def test_forbidden_core_imports_are_found(module: str, source: str) -> None:
-    assert len(trespasses(source, module)) == 1
+    assert len(forbidden_core_imports(source, module)) == 1
 
 
-PACKAGES: dict[str, set[str]] = {
+SERVER_PACKAGES: dict[str, set[str]] = {
     "store": set(),
     "pools": {"store"},
     "rounds": {"store", "pools"},
@@ -253,15 +288,15 @@ PACKAGES: dict[str, set[str]] = {
 }
 """Package of the server -> packages it may import."""
 
-BESIDE = {"words", "metric_directions", "early_stopping"}
+SHARED_SERVER_MODULES = {"formatting", "metric_directions", "early_stopping"}
 """Modules of the server that every package may import; `run` may import them all."""
 
 
-def strangers(source: str, module: str) -> list[str]:
+def forbidden_server_imports(source: str, module: str) -> list[str]:
     """What a module of a package of the server imports of the server although its package may not."""
     package = module.removeprefix("fedgen.server.").partition(".")[0]
     files = {"experiment_file"} if package in ("run", "study", "doctor", "commands") else set()
-    allowed = PACKAGES[package] | {package} | BESIDE | files
+    allowed = SERVER_PACKAGES[package] | {package} | SHARED_SERVER_MODULES | files
     found = []
     for line, name in imports(parse(source), module.rpartition(".")[0]):
         part = name.removeprefix("fedgen.server.").partition(".")[0]
@@ -270,33 +305,35 @@ def strangers(source: str, module: str) -> list[str]:
     return found
 
 
-def packaged() -> list[str]:
-    return [name for name in modules() if name.startswith("fedgen.server.") and name.split(".")[2] in PACKAGES]
+def server_modules() -> list[str]:
+    return [name for name in modules() if name.startswith("fedgen.server.") and name.split(".")[2] in SERVER_PACKAGES]
 
 
 def test_server_packages_import_only_lower_packages() -> None:
-    assert [*chain(*(strangers(modules()[module].read_text(), module) for module in packaged()))] == []
+    assert [
+        *chain(*(forbidden_server_imports(modules()[module].read_text(), module) for module in server_modules()))
+    ] == []
 
 
 def test_every_package_of_the_server_has_import_rules() -> None:
     folders = {path.name for path in (ROOT / "server").iterdir() if (path / "__init__.py").exists()}
-    assert folders == set(PACKAGES)
+    assert folders == set(SERVER_PACKAGES)
 
 
 @pytest.mark.parametrize(
     "source",
     [
         "from fedgen.server.run import runner",
-        "from fedgen.server.rounds.star import StarLoop",
+        "from fedgen.server.rounds.star.loop import StarLoop",
         "def late():\n    from fedgen.server.report.page import write_report",
-        "from ..cli import main",
+        "from ...cli import main",
     ],
 )
 def test_forbidden_server_imports_are_found(source: str) -> None:
-    assert len(strangers(source, "fedgen.server.pools.ray_pool")) == 1
+    assert len(forbidden_server_imports(source, "fedgen.server.pools.on_ray.ray_pool")) == 1
 
 
-def arrows(source: str, module: str, known: Collection[str], is_package: bool = False) -> set[str]:
+def imported_modules(source: str, module: str, known: Collection[str], is_package: bool = False) -> set[str]:
     """Which of the known modules `source`, read as the code of ``module``, imports at any depth of it.
 
     A package's ``__init__`` counts where a name of it is imported, not where a module below it is.
@@ -313,7 +350,7 @@ def arrows(source: str, module: str, known: Collection[str], is_package: bool = 
     return (found & set(known)) - {module}
 
 
-def circles(graph: dict[str, set[str]]) -> list[list[str]]:
+def cycles(graph: dict[str, set[str]]) -> list[list[str]]:
     """Groups of modules that import one another, each in alphabetical order."""
     groups = nx.strongly_connected_components(nx.DiGraph(graph))
     return sorted(sorted(group) for group in groups if len(group) > 1)
@@ -322,11 +359,11 @@ def circles(graph: dict[str, set[str]]) -> list[list[str]]:
 def test_no_modules_import_one_another() -> None:
     known = modules()
     graph = {
-        module: arrows(path.read_text(), module, known, is_package=path.name == "__init__.py")
+        module: imported_modules(path.read_text(), module, known, is_package=path.name == "__init__.py")
         for module, path in known.items()
     }
     assert "fedgen.contracts" in graph["fedgen.federation.federation"]
-    assert circles(graph) == []
+    assert cycles(graph) == []
 
 
 @pytest.mark.parametrize(
@@ -341,8 +378,11 @@ def test_no_modules_import_one_another() -> None:
     ],
 )
 def test_import_cycles_are_found(sources: dict[str, str], expected: list[list[str]]) -> None:
-    graph = {module: arrows(source, module, sources, is_package=module == "p") for module, source in sources.items()}
-    assert circles(graph) == expected
+    graph = {
+        module: imported_modules(source, module, sources, is_package=module == "p")
+        for module, source in sources.items()
+    }
+    assert cycles(graph) == expected
 
 
 def test_every_layer_is_looked_at() -> None:
@@ -390,7 +430,7 @@ def test_violations_are_found(module: str, source: str) -> None:
     [
         ("fedgen", "from fedgen.server.run.start import run"),
         ("fedgen.rows", "import torch\nfrom .parameters import Layout\n'ray is fine in prose'"),
-        ("fedgen.data.mnist", "with np.load(path) as arrays: pass"),
+        ("fedgen.data.builtin.mnist", "with np.load(path) as arrays: pass"),
         ("fedgen.settings.experiment", "settings = tomllib.loads(text)"),
         ("fedgen.clients.worker", "import ray, time\nfrom ..rows import Rows\nopen(path)"),
         ("fedgen.server.flower", "import flwr.app, grpc\nfrom ..clients import worker\nfrom fedgen import rows"),
@@ -407,17 +447,18 @@ def test_relative_imports_of_a_package_resolve_against_the_package() -> None:
 
 def importers(plugin: str) -> set[str]:
     """Return the modules outside the plug-ins that name a module of one, in an import or a string."""
-    pattern = re.compile(rf"""(?:from |import |")fedgen\.{plugin}\b""")
-    outside = {name: path for name, path in modules().items() if room_of(name) not in ("tables", "sites", plugin)}
+    pattern = re.compile(rf"""(?:from |import |")fedgen\.{re.escape(plugin)}\b""")
+    inside = ("plugins.tables", "plugins.sites", plugin)
+    outside = {name: path for name, path in modules().items() if package_of(name) not in inside}
     return {name for name, path in outside.items() if pattern.search(path.read_text())}
 
 
 def test_only_the_registry_the_command_line_and_the_facade_name_a_plugin() -> None:
-    assert importers("tables") == {"fedgen", "fedgen.registry", "fedgen.server.commands.single_run"}
-    assert importers("sites") == {"fedgen.registry", "fedgen.server.cli"}
+    assert importers("plugins.tables") == {"fedgen", "fedgen.registry", "fedgen.server.commands.single_run"}
+    assert importers("plugins.sites") == {"fedgen.registry", "fedgen.server.cli"}
     assert importers("spsa") == {"fedgen.registry"}
     assert importers("fedsyn") == set()
-    assert importers("flower") == {"fedgen.registry", "fedgen.server.flower"}
+    assert importers("plugins.flower") == {"fedgen.registry", "fedgen.server.flower"}
     assert importers("ggeur") <= {"fedgen.fedsyn.gaussian_setup", "fedgen.server.store.old_formats"}
 
 
@@ -427,9 +468,9 @@ def test_a_run_on_digits_loads_no_plugin(tmp_path: Path) -> None:
         "print(*sys.modules, file=sys.stderr)"
     )
     ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
-    loaded = {room_of(name) for name in ended.stderr.split() if name.startswith("fedgen.")}
+    loaded = {package_of(name) for name in ended.stderr.split() if name.startswith("fedgen.")}
     assert "federation" in loaded
-    assert not loaded & {"tables", "sites", "spsa", "fedsyn", "ggeur", "flower"}
+    assert not loaded & {"plugins", "spsa", "fedsyn", "ggeur"}
 
 
 def test_no_two_classes_share_a_name():
@@ -440,3 +481,20 @@ def test_no_two_classes_share_a_name():
         if isinstance(node, ast.ClassDef)
     )
     assert [name for name, count in names.items() if count > 1] == []
+
+
+CATALOGUES = {"fedgen/aggregation", "fedgen/attacks"}
+
+MAX_FILES = 27
+
+
+def test_folders_stay_small_unless_they_are_catalogues() -> None:
+    tests = (path for path in (ROOT / "tests").rglob("test_*.py"))
+    sizes = Counter(str(path.parent.relative_to(ROOT)) for path in [*modules().values(), *tests])
+    assert {folder for folder, size in sizes.items() if size > MAX_FILES} == CATALOGUES
+
+
+def test_the_files_that_the_docstring_of_a_package_names_exist() -> None:
+    for path in (path for path in modules().values() if path.name == "__init__.py"):
+        for name in re.findall(r"`([\w/]+(?:\.py|/))`", ast.get_docstring(parse(path.read_text())) or ""):
+            assert any((folder / name).exists() for folder in (*path.parents, ROOT / "server")), f"{path} names {name}"

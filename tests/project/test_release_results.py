@@ -14,7 +14,7 @@ import pytest
 from paths import HELPERS, ROOT
 from release_cases import CASES
 
-from fedgen.native.library import library
+from fedgen.machine.native.library import library
 
 RELEASE = "746f9cfd5888849cee488b066da2de025180a5fb"
 
@@ -29,7 +29,7 @@ def call(*command, **options):
 
 
 def kernel_sources(code):
-    return {path.name: path.read_bytes() for path in [code / "setup.py", *code.glob("fedgen/native/*.[ch]")]}
+    return {path.name: path.read_bytes() for path in code.glob("fedgen/**/native/*.[ch]")}
 
 
 @pytest.fixture(scope="module")
@@ -42,8 +42,8 @@ def released_code(tmp_path_factory):
     call("tar", "-x", "-C", code, input=call(*git, "archive", RELEASE, "fedgen", "clients", "server", "setup.py"))
     if library() is not None:
         if kernel_sources(code) == kernel_sources(ROOT):
-            for path in ROOT.glob("fedgen/native/*.so"):
-                shutil.copy(path, code / "fedgen" / "native")
+            for path in ROOT.glob("fedgen/machine/native/*.so"):
+                shutil.copy(path, next(code.glob("fedgen/**/native")))
         else:
             call(sys.executable, "setup.py", "build_ext", "--build-lib", code, cwd=code)
     return code

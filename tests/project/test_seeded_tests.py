@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from seeded_tests import seeded_randomness
 
-from fedgen.machine.generator import secret_bytes
+from fedgen.machine.random_generator import secret_bytes
 
 
 def draw():

@@ -17,20 +17,20 @@ from fedgen.federation import Federation
 GUARDS = {"raise_if_bug", "raise_unless_custom"}
 
 EXEMPT = {
-    "fedgen/compression/channel.py": "it raises, unless an attacker has tampered with the message",
+    "fedgen/network/compression/channel.py": "it raises, unless an attacker has tampered with the message",
     "fedgen/custom/tracebacks.py": "it tries to pickle an error, which it then passes on",
     "fedgen/files/measurements.py": "it reads a cache that may be damaged in any way",
     "fedgen/machine/process.py": "it raises all errors but those about deterministic kernels",
-    "fedgen/data/single_opening.py": "it raises all errors but those about a file in use",
+    "fedgen/data/torch_sets/single_opening.py": "it raises all errors but those about a file in use",
     "fedgen/spsa/probe.py": "it raises the error once the perturbation is undone",
     "server/cli.py": "the command fails",
     "server/drawing/page.py": "it reads a cache that may be damaged in any way",
     "server/pools/forks.py": "the process fails",
-    "server/pools/process_groups.py": "it passes the error on",
-    "server/pools/process_worker.py": "it passes the error on",
-    "server/pools/rank.py": "it passes the error on",
-    "server/pools/rank_pool.py": "it passes the error on",
-    "server/pools/ray_cluster.py": "it passes the error on",
+    "server/pools/collective/process_groups.py": "it passes the error on",
+    "server/pools/local/process_worker.py": "it passes the error on",
+    "server/pools/collective/rank.py": "it passes the error on",
+    "server/pools/collective/rank_pool.py": "it passes the error on",
+    "server/pools/on_ray/ray_cluster.py": "it passes the error on",
     "server/pools/verification/isolation.py": "it passes the error on",
     "server/ray_start.py": "it raises the error, or shows it and starts Ray again",
     "server/run/runner.py": "the run fails, and raises a bug",
@@ -134,7 +134,7 @@ def test_a_bug_in_scoring_the_saved_model_is_raised(tiny, run_in, bug_log):
 
 def test_a_key_error_in_the_trial_of_an_engine_is_raised(tiny, bug_log):
     planted = as_own_code("def fail(*arguments): {}['planted']")
-    with patch("fedgen.engines.stacked.network_of", planted), pytest.raises(KeyError):
+    with patch("fedgen.training.engines.stacked.network_of", planted), pytest.raises(KeyError):
         Federation(tiny())
     assert "planted" in bug_log.take()
 
@@ -143,7 +143,7 @@ def test_a_type_error_in_probing_a_data_set_is_raised(bug_log):
     samples = Subset(TensorDataset(torch.rand(8, 2), torch.arange(8) % 2), range(8))
     experiment = Experiment(data={"train": samples, "test": samples, "clients": 2, "partition": "iid"})
     planted = as_own_code("def fail(): pass")
-    with patch("fedgen.data.on_demand.DatasetReader.probe", planted), pytest.raises(SettingError):
+    with patch("fedgen.data.torch_sets.on_demand.DatasetReader.probe", planted), pytest.raises(SettingError):
         Federation(experiment)
     assert "TypeError" in bug_log.take()
 

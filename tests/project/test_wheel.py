@@ -160,7 +160,7 @@ def test_editable_installation_needs_no_links(checkout_without_links: Path, tmp_
 def test_wheel_holds_every_file_once(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         packed = [name for name in archive.namelist() if ".dist-info/" not in name]
-    compiled = ["fedgen/native/compiled.abi3.so"] if shutil.which("gcc") else []
+    compiled = ["fedgen/machine/native/compiled.abi3.so"] if shutil.which("gcc") else []
     assert sorted(packed) == sorted([*package_files(), *compiled])
 
 
@@ -168,7 +168,7 @@ def test_wheel_holds_every_file_once(wheel: Path) -> None:
 @pytest.mark.skipif(not shutil.which("gcc"), reason="needs a C compiler")
 def test_wheel_fits_any_python_and_has_kernels(wheel: Path, elsewhere: Path) -> None:
     assert "-abi3-" in wheel.name
-    words = "from fedgen.native.library import missing; print(repr(missing()))"
+    words = "from fedgen.machine.native.library import missing; print(repr(missing()))"
     assert call("venv/bin/python", "-c", words, cwd=elsewhere) == "''\n"
 
 

@@ -18,7 +18,7 @@ from messages import missing
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.digits import Digits
 from fedgen.server import cli
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 TINY = """
 [data]

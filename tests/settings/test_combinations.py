@@ -10,13 +10,13 @@ import pytest
 from fedgen import Experiment
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts.targets import TargetKind
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.methods.feddyn import FedDyn
 from fedgen.methods.sgd import LocalSgd
 from fedgen.server.cli import main
-from fedgen.server.run.loops import check_federation
+from fedgen.server.run.loop_choice import check_federation
 from fedgen.settings.idle import refuse_beside
 
 Tiny = Callable[..., Experiment]

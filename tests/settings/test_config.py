@@ -24,10 +24,10 @@ from fedgen.contracts import Aggregation, Context, Rows, Rule, RunInfo
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.rows import SLICE
-from fedgen.server.commands.reference import key_table, listing
+from fedgen.server.commands.listing import key_table, listing
 from fedgen.server.commands.schema import experiment_schema
 from fedgen.server.experiment_file import dump, load_experiment
-from fedgen.server.run.loops import check_federation
+from fedgen.server.run.loop_choice import check_federation
 from fedgen.settings.experiment import Experiment, parse_experiment, parse_override
 from fedgen.settings.history import is_historical
 from fedgen.training.learner import Learner

@@ -9,12 +9,12 @@ from torch import nn
 import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.basics.notes import WarningNote
-from fedgen.diagnostics.cohort_note import small_cohort_note
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.cohort_note import small_cohort_note
+from fedgen.federation.notes.collect import notes
 from fedgen.server.commands.starters import written_for
-from fedgen.server.study.inputs import read_tables
-from fedgen.server.study.table import Sweep
+from fedgen.server.study.planning.inputs import read_tables
+from fedgen.server.study.planning.sweep_settings import Sweep
 
 
 @pytest.mark.parametrize(

@@ -11,17 +11,17 @@ from compared_runs import run_of
 
 from fedgen import registry
 from fedgen import run as play
-from fedgen.server.compare.formats import as_csv, as_latex, as_markdown, as_text
 from fedgen.server.compare.labels import column_headings
-from fedgen.server.compare.metric_curves import curve_of
 from fedgen.server.compare.page import write_comparison
+from fedgen.server.compare.plots.metric_curves import curve_of
+from fedgen.server.compare.plots.scales import scales
 from fedgen.server.compare.runs import with_settings
-from fedgen.server.compare.scales import scales
 from fedgen.server.compare.table import RunTable, table_of
+from fedgen.server.compare.table_formats import as_csv, as_latex, as_markdown, as_text
+from fedgen.server.formatting import graph_rows
 from fedgen.server.report.header import subtitle
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.report.tables import chosen_words
-from fedgen.server.words import graph_rows
 from fedgen.settings.display_names import KINDS, SETTINGS, part_in_words
 from fedgen.settings.experiment import Experiment
 

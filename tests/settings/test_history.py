@@ -8,15 +8,15 @@ import pytest
 import fedgen
 from fedgen import Experiment, SettingError
 from fedgen.files.keys import put
-from fedgen.server.commands.reference import historical_table, key_table, listing
+from fedgen.server.commands.listing import historical_table, key_table, listing
 from fedgen.server.experiment_file import dump
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS
-from fedgen.server.study.command_plan import plan_command
-from fedgen.server.study.plan import short_id
+from fedgen.server.study.planning.plan import short_id
+from fedgen.server.study.planning.sweep_settings import parse_sweep
+from fedgen.server.study.reuse.command_plan import plan_command
 from fedgen.server.study.runner import StudyOptions
-from fedgen.server.study.table import parse_sweep
 from fedgen.settings import frozen_hash
-from fedgen.settings.completion import historical_notes, with_equivalent_defaults
+from fedgen.settings.apply_history import historical_notes, with_equivalent_defaults
 
 BOOST = "byzantine.attack.boost_model"
 BACKDOOR = {"federation": {"mode": "gossip"}, "byzantine": {"clients": 1, "attack": {"name": "backdoor"}}}

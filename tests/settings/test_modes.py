@@ -15,13 +15,13 @@ from paths import ROOT
 
 from fedgen.aggregation.krum import MultiKrum
 from fedgen.basics.notes import Topic, topic_of
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.methods.sgd import LocalSgd
 from fedgen.server.experiment_file import load_experiment
 from fedgen.server.run.start import Result
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.idle import HOW, IN_SECONDS, OF_MODE
 from fedgen.settings.sections import FaultsSection, FederationSection, GossipSection, VirtualTimeSection

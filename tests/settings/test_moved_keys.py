@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 from messages import missing
 
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.server.cli import main
 from fedgen.server.run.start import Result, resume
-from fedgen.server.store.journal import read_lines
-from fedgen.server.study.inputs import _explicit_tables
-from fedgen.server.study.overrides import keys_named_in_sweep, override_sweep
-from fedgen.server.study.plan import plan_runs
-from fedgen.server.study.table import parse_sweep
+from fedgen.server.store.logs import read_lines
+from fedgen.server.study.planning.inputs import _explicit_tables
+from fedgen.server.study.planning.overrides import keys_named_in_sweep, override_sweep
+from fedgen.server.study.planning.plan import plan_runs
+from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.settings.experiment import Experiment, parse_experiment
 from fedgen.settings.old_keys import MOVED, old_keys
 from fedgen.settings.sections import FederationSection

@@ -12,7 +12,7 @@ from torch import nn
 
 import fedgen
 from fedgen import registry
-from fedgen.custom.naming import replace_objects_by_names
+from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.files.keys import get, put
 from fedgen.settings.choice import Choice
 from fedgen.settings.sections import DataSection, ModelSection, SyntheticSection

@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from fedgen.errors import SettingError
-from fedgen.spsa import by_numba, by_numpy, by_torch, directions
+from fedgen.spsa import directions
 from fedgen.spsa.directions import add_bytes, add_signs
+from fedgen.spsa.kernels import by_numba, by_numpy, by_torch
 from fedgen.streams import Streams
 
 IMPLEMENTATIONS = pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.federation import Federation
-from fedgen.server.store.journal import read_events, read_rounds
-from fedgen.spsa.commutative import normalise
+from fedgen.server.store.logs import read_events, read_rounds
 from fedgen.spsa.default_rate import MeasuredRate
+from fedgen.spsa.gossip.commutative_step import normalise
 from fedgen.spsa.radius import RadiusRequest, find_radius, report_radius
 from fedgen.spsa.replica import Replica, SpsaMessages
 

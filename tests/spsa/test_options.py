@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from fedgen.federation import Federation
-from fedgen.spsa.flooding_network import FloodingNetwork
+from fedgen.spsa.gossip.network import FloodingNetwork
 from fedgen.spsa.replica import Replica, SpsaMessages
 
 pytestmark = pytest.mark.quick

@@ -9,7 +9,7 @@ from torch import nn
 
 import fedgen
 from fedgen.federation import Federation
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.spsa.rounding_noise import NoiseEstimate, estimate_noise
 
 MLP = {"name": "mlp", "hidden": [64, 64, 64]}

@@ -20,10 +20,10 @@ from small_runs import (
 )
 
 from fedgen.federation import Federation
-from fedgen.spsa.codes import CODES
-from fedgen.spsa.log import read_records
+from fedgen.spsa.audits import Trust
+from fedgen.spsa.byte_codes import CODES
 from fedgen.spsa.replica import Replica, SpsaMessages
-from fedgen.spsa.trust import Trust
+from fedgen.spsa.update_log import read_records
 
 LR, EPS, SAMPLES = 0.07, 0.125, 2
 SCALES = np.array([mantissa * 2.0**octave for octave in range(-20, 20) for mantissa in (1, 1.25, 1.5, 1.75)])

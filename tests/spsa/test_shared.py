@@ -13,18 +13,18 @@ from simulated_cluster import simulate
 
 from fedgen import Experiment, registry, replay, resume, stress
 from fedgen.aggregation.median import Median
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.server.store import checkpoint
-from fedgen.server.store.journal import read_lines
-from fedgen.spsa.commutative import add_units
-from fedgen.spsa.flooding import Flood, Hop
-from fedgen.spsa.log import read_records
+from fedgen.server.store.logs import read_lines
+from fedgen.spsa.gossip.commutative_step import add_units
+from fedgen.spsa.gossip.flooding import Flood, Hop
+from fedgen.spsa.gossip.shared_directions import build_round_message, decide_round, find_moves_with_rule
 from fedgen.spsa.probe import GroupedProbe, ModuleProbe
 from fedgen.spsa.replica import Replica
-from fedgen.spsa.shared import decode, encode, read_derivatives
-from fedgen.spsa.shared_flooding import build_round_message, decide_round, find_moves_with_rule
+from fedgen.spsa.shared_directions import decode, encode, read_derivatives
+from fedgen.spsa.update_log import read_records
 from fedgen.training.batches import draw_batches
 
 PEERS, SAMPLES = 7, 8

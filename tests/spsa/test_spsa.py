@@ -17,10 +17,10 @@ from fedgen import Experiment, Result, resume, run
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
 from fedgen.server.run.result import RunFailed
-from fedgen.server.store.journal import read_lines, read_rounds
+from fedgen.server.store.logs import read_lines, read_rounds
 from fedgen.spsa.exhibits import tabulate_last_step
-from fedgen.spsa.log import LogFormat, LogRecord, read_records
 from fedgen.spsa.replica import Replica, SpsaMessages
+from fedgen.spsa.update_log import LogFormat, LogRecord, read_records
 
 ROUNDS = 12
 FIXED_RATE = {"optimizer": {"lr": 0.006}}

@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgen.parameters import Array
-from fedgen.spsa.codes import CODES, compute_scale, find_level
-from fedgen.spsa.grid import Grid
-from fedgen.spsa.log import DamagedLog, LogFormat, LogRecord, read_records
+from fedgen.spsa.byte_codes import CODES, compute_scale, find_level
 from fedgen.spsa.recipe import NORMAL_VALUES, Recipe
 from fedgen.spsa.replica import Replica, SpsaMessages
+from fedgen.spsa.update_log import DamagedLog, LogFormat, LogRecord, read_records
+from fedgen.spsa.weight_grid import Grid
 from fedgen.streams import Streams
 
 WEIGHT_COUNT = 150

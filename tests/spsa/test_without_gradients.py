@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 
 import fedgen
 from fedgen.federation import Federation
-from fedgen.models.last_layer import LastLayer
+from fedgen.models.inspection.last_layer import LastLayer
 
 
 def spsa(net, lr=0.01, samples=None, rounds=2, **training):

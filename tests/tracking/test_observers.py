@@ -21,10 +21,10 @@ from fedgen import Experiment, Observer, Plan, Result, RoundRecord, load_experim
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
-from fedgen.server.run import guard as signals
+from fedgen.server.run import signals
 from fedgen.server.run.result import RunFailed, RunStopped
 from fedgen.server.screen.view_base import ProgressView
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 EXAMPLES = ROOT / "examples"
 CALLS = ["start", "doing", "round", "note", "end"]

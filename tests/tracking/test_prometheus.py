@@ -19,7 +19,7 @@ from fedgen import Observer, Plan, RoundRecord, run
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
 from fedgen.server.run.observers import Backlog, Counted
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.prometheus import Exporter, PrometheusMetrics
 

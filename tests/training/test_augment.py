@@ -15,15 +15,15 @@ from tracer import Tracer
 
 import fedgen
 from fedgen.contracts import Block
-from fedgen.engines.vmap import Vmap
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.plugins.sites.client.policy import Policy
 from fedgen.server.run.result import Result
 from fedgen.settings.conflicts import combination_notes, find_conflicts
 from fedgen.settings.experiment import Experiment
-from fedgen.sites.client.policy import Policy
+from fedgen.training.engine_interface import Task, Trained
+from fedgen.training.engines.vmap import Vmap
 from fedgen.training.loader import client_batches
-from fedgen.training.task import Task, Trained
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 
@@ -130,7 +130,7 @@ def test_methods_with_their_own_steps_are_augmented(name: str, tiny: Tiny) -> No
 def test_frozen_layers_are_cached_only_in_evaluation(
     tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedgen.models.find_frozen.FEWEST", 1)
+    monkeypatch.setattr("fedgen.models.inspection.find_frozen.FEWEST", 1)
     monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path))
     model = {"name": "mlp", "hidden": [16, 16], "trained": "head"}
     plain, augmented = (Federation(tiny(model=model, data={"augment": each})) for each in ([], ["flip"]))

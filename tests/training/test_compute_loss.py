@@ -15,7 +15,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 
 import fedgen
 from fedgen import Experiment, SettingError
-from fedgen.custom.moving import to_device
+from fedgen.custom.device_transfer import to_device
 from fedgen.federation import Federation
 from fedgen.methods.sgd import LocalSgd
 
@@ -201,8 +201,8 @@ def linear():
 def test_only_the_samples_of_batches_are_read_and_changed_data_are_refused(run_in, monkeypatch):
     data = {"dataset": many_clients, "collate": None, "validation": 0}
     training = {"compute_loss": reconstruction, "steps": 1}
-    monkeypatch.setattr("fedgen.server.run.changes.CHEAP_S", 0)  # as for samples that are slow to read
-    monkeypatch.setattr("fedgen.server.run.changes.TRIAL_S", 0)
+    monkeypatch.setattr("fedgen.server.run.resuming.code_changes.CHEAP_S", 0)  # as for samples that are slow to read
+    monkeypatch.setattr("fedgen.server.run.resuming.code_changes.TRIAL_S", 0)
     READ.clear()
     result = run_in(task(data=data, model={"name": linear}, training=training, federation={"cohort": 2}))
     assert len(READ) < 200

@@ -13,17 +13,17 @@ from torch import Tensor, nn
 
 from fedgen import Experiment, registry, run
 from fedgen.contracts import Block, Samples
-from fedgen.engines import vmap
-from fedgen.engines.choose import choose_engine
-from fedgen.engines.vmap_on_gpu import AsProducts
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.federation import Federation
 from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
+from fedgen.training.engine_interface import Task, optimizer_steps_of
+from fedgen.training.engines import vmap
+from fedgen.training.engines.choose import choose_engine
+from fedgen.training.engines.cuda_graphs import AsProducts
 from fedgen.training.optimizers import Sgd
-from fedgen.training.task import Task, optimizer_steps_of
 
 
 def twice() -> nn.Module:

@@ -16,7 +16,7 @@ from fedgen import Experiment
 from fedgen.contracts import Block
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
-from fedgen.models import find_frozen
+from fedgen.models.inspection import find_frozen
 
 Tiny = Callable[..., Experiment]
 

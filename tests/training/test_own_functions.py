@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn import functional
 
 import fedgen
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 
 CLIENTS, TEST = samples()
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import torch
 
-from fedgen.diagnostics.notes import notes
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.server.run.start import Result, resume
 from fedgen.settings.experiment import Experiment
 from fedgen.training.schedules import Constant

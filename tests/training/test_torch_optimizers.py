@@ -11,8 +11,8 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, SettingError, resume, run
-from fedgen.diagnostics.activation_memory import optimizer_rows
 from fedgen.federation import Federation
+from fedgen.federation.notes.activation_memory import optimizer_rows
 
 with torch.random.fork_rng(devices=[]):
     torch.manual_seed(0)

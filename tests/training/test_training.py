@@ -16,18 +16,18 @@ from training_tasks import CLASSES, COUNTS, MODELS, assert_close, block_of, mode
 
 from fedgen import registry
 from fedgen.contracts import Block, Samples
-from fedgen.engines.choose import choose_engine
-from fedgen.engines.trial import takes_channels_last
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
+from fedgen.machine.native.library import missing
+from fedgen.models.builtin.networks import Cnn
 from fedgen.models.model import Model
-from fedgen.models.networks import Cnn
-from fedgen.native.library import missing
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
+from fedgen.training.engine_interface import Task, optimizer_steps_of
+from fedgen.training.engines.choose import choose_engine
+from fedgen.training.engines.stacking_trial import takes_channels_last
 from fedgen.training.optimizers import Adam, Adjustment, Optimizer, Sgd
 from fedgen.training.server_optimizers import ServerSgd
-from fedgen.training.task import Task, optimizer_steps_of
 from fedgen.training.trainer import Trainer
 
 FAST = [name for name in registry.members("engine") if name != "reference" and not (name == "native" and missing())]

@@ -20,14 +20,14 @@ from fedgen.contracts.outputs import OutputForm
 from fedgen.contracts.targets import Targets
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.machine.generator import DeviceNoise
+from fedgen.machine.random_generator import DeviceNoise
 from fedgen.models.model import Model
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.run.result import RunStopped
-from fedgen.server.run.trained_model import trained_model
+from fedgen.server.run.trained.trained_model import trained_model
 from fedgen.server.screen.run_view import view_for
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.server.study.stress_cases import plan_cases
+from fedgen.server.study.stress_test.cases import plan_cases
 from fedgen.training import unlearning
 from fedgen.training.unlearning import (
     MARGIN,
@@ -139,7 +139,7 @@ def test_no_uncleaned_round_is_named_as_the_best(
     tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(
-        "fedgen.server.rounds.unlearning.unlearn_backdoors", lambda model, row, *arguments: torch.zeros_like(row)
+        "fedgen.server.rounds.star.unlearning.unlearn_backdoors", lambda model, row, *arguments: torch.zeros_like(row)
     )
     experiment = tiny(**ON, training={"steps": 10, "optimizer": {"lr": 0.3}}, tracking={"report": True})
     result = run(experiment, tmp_path / "run", observers=[view_for(sys.stdout)])

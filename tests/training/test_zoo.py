@@ -16,15 +16,15 @@ from torch.nn.utils.parametrizations import spectral_norm
 
 from fedgen import registry
 from fedgen.contracts import Block, Samples
-from fedgen.engines.choose import choose_engine
-from fedgen.engines.trial import probe_training, smallest_batch
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches
+from fedgen.training.engine_interface import Task, optimizer_steps_of
+from fedgen.training.engines.choose import choose_engine
+from fedgen.training.engines.stacking_trial import probe_training, smallest_batch
 from fedgen.training.optimizers import Sgd
-from fedgen.training.task import Task, optimizer_steps_of
 
 FEATURES, TOKENS, LENGTH, CLASSES = 6, 11, 5, 3
 

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from fedgen.errors import SettingError
 from fedgen.generative.base import Shape
-from fedgen.machine.generator import own_global_generators, seed_global_generators
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 
 
 @dataclass(frozen=True)

@@ -11,11 +11,11 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedgen.data.embeddings import LearnedEncoder
-from fedgen.data.hub import HubSnapshot, Revision, display_name, settings_in
+from fedgen.data.embedded.embeddings import LearnedEncoder
+from fedgen.data.hub_models import HubSnapshot, Revision, display_name, settings_in
 from fedgen.errors import SettingError
 from fedgen.machine.device import constant
-from fedgen.models.pretrained import from_folder
+from fedgen.models.hub.pretrained import from_folder
 from fedgen.registry import register
 
 PREPROCESSOR = "preprocessor_config.json"

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedgen.models.frozen import override_members
-from fedgen.models.task_modules import select_positions
+from fedgen.models.frozen_cache import override_members
+from fedgen.models.hub.task_modules import select_positions
 
 
 def narrow_to_mask(model: Any) -> str:

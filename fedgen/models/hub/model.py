@@ -10,12 +10,12 @@ from torch import Tensor, nn
 
 from fedgen.basics.idle import NoEffect
 from fedgen.contracts.targets import Targets
-from fedgen.data.hub import HubSnapshot, Revision
+from fedgen.data.hub_models import HubSnapshot, Revision
 from fedgen.errors import SettingError
 from fedgen.models.hub.images import ImageFormat
+from fedgen.models.hub.pretrained import KeepHead, SavedNetwork, language_model, with_head
 from fedgen.models.hub.prompt import load_prompted_model
-from fedgen.models.pretrained import KeepHead, SavedNetwork, language_model, with_head
-from fedgen.models.task_modules import Pretrained
+from fedgen.models.hub.task_modules import Pretrained
 from fedgen.registry import register
 from fedgen.settings.idle import without
 

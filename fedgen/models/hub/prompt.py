@@ -10,11 +10,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedgen.contracts.targets import Targets
-from fedgen.data.hub import HUGE_MODEL_PARAMETERS
-from fedgen.data.texts import padding_mask
+from fedgen.data.hub_models import HUGE_MODEL_PARAMETERS
+from fedgen.data.language.texts import padding_mask
 from fedgen.errors import SettingError
 from fedgen.models.hub.mask_position import looking_at, narrow_to_mask
-from fedgen.models.pretrained import causal_loader, filler, from_folder
+from fedgen.models.hub.pretrained import causal_loader, filler, from_folder
 
 TEXT, GAP = "{text}", "{gap}"
 

@@ -11,9 +11,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.data.embeddings import TruncatingEncoder
-from fedgen.data.encoder_device import encoded_batches, encoder_device
-from fedgen.data.hub import HubSnapshot, Revision, display_name, package, quiet
+from fedgen.data.embedded.embeddings import TruncatingEncoder
+from fedgen.data.embedded.encoder_device import encoded_batches, encoder_device
+from fedgen.data.hub_models import HubSnapshot, Revision, display_name, package, quiet
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST
 from fedgen.registry import register

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from fedgen.data.hub import HubSnapshot, Revision
-from fedgen.models.pretrained_tokens import SavedTokenizer
+from fedgen.data.hub_models import HubSnapshot, Revision
+from fedgen.models.hub.pretrained_tokens import SavedTokenizer
 from fedgen.registry import register
 
 

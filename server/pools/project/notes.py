@@ -10,8 +10,8 @@ from pathlib import Path
 from fedgen.basics.notes import Note, Topic, WarningNote
 from fedgen.clients.project.files import changed_inputs
 from fedgen.clients.project.snapshot import NOTE_PREFIX, ProjectSnapshot
+from fedgen.server.formatting import clip_text, format_count, join_words
 from fedgen.server.pools.project.files import TOO_LARGE
-from fedgen.server.words import clip_text, format_count, join_words
 
 SENT_FILES = "files that travel"
 

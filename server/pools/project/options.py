@@ -16,8 +16,8 @@ import numpy as np
 import torch
 
 from fedgen.clients.project.variables import members_of
+from fedgen.custom.analysis.variable_hashes import is_user_module
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.custom.variables import is_user_module
 from fedgen.server.pools.project.credentials import is_credential, may_hold_credential
 
 MAX_VALUES = 4096

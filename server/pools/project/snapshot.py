@@ -20,11 +20,12 @@ from fedgen import registry
 from fedgen.clients.project.files import InputFile, ProjectFile, hash_file
 from fedgen.clients.project.imports import has_other_code, import_folder_of
 from fedgen.clients.project.snapshot import ProjectSnapshot
-from fedgen.custom.reach import Reach
+from fedgen.custom.analysis.reachable_code import Reach
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.errors import SettingError
 from fedgen.machine.device import gpus
+from fedgen.network.topology.graph_file import KEY as GRAPH
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.environment import read_variables
 from fedgen.server.pools.project.files import FileSelection
@@ -38,7 +39,6 @@ from fedgen.server.store import own_sources
 from fedgen.server.store.file_names import CARD
 from fedgen.server.store.pickled_objects import pickle_objects
 from fedgen.settings.experiment import Experiment
-from fedgen.topology.file import KEY as GRAPH
 
 INPUT_BYTES_MOST = 2_000_000_000
 """The largest file of start weights that is sent. Nodes need their own copy of a larger one."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from fedgen import registry
 from fedgen.custom import objects
-from fedgen.custom.reach import Reach, find_reach
+from fedgen.custom.analysis.reachable_code import Reach, find_reach
 from fedgen.errors import SettingError
 from fedgen.server.pools.project.mentions import strings_in_settings
 from fedgen.server.pools.project.sources import user_module_files

@@ -20,11 +20,11 @@ from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.machine.device import GpuLost, OutOfMemory, gpu_errors, gpus, release_gpu_memory
 from fedgen.machine.process import restoring_torch_settings
+from fedgen.server.formatting import join_words
 from fedgen.server.pools.pool import BlockFailure, Interrupt
 from fedgen.server.pools.project.usage import custom_names, reach_of
 from fedgen.server.pools.verification.isolation import GivenUp, run_isolated
 from fedgen.server.pools.verification.trial import TrialRequest, TrialResult, compute_trial
-from fedgen.server.words import join_words
 from fedgen.settings.experiment import Experiment
 
 REPEATS = 8

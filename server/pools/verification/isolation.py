@@ -25,8 +25,8 @@ from typing import Any, TypeVar, cast
 
 from fedgen.basics.used_settings import forget_used, mark_used, used_settings
 from fedgen.clients.project import auditing
+from fedgen.custom.analysis.reachable_code import Reach
 from fedgen.custom.origin import is_user_code
-from fedgen.custom.reach import Reach
 from fedgen.custom.tracebacks import sendable
 from fedgen.machine.linux import cpu_time_s, forbid_writing
 from fedgen.server.pools.forks import detach_descriptors, fork, why_no_fork

@@ -26,10 +26,10 @@ from fedgen.basics.sample_loading import Readers
 from fedgen.contracts import Block
 from fedgen.custom.origin import is_user_code
 from fedgen.federation import Federation
-from fedgen.federation.custom_parts import custom_parts
+from fedgen.federation.custom_components import custom_parts
 from fedgen.machine.device import HOST, gpu_model
-from fedgen.machine.generator import own_global_generators, seed_global_generators
 from fedgen.machine.linux import processor_name
+from fedgen.machine.random_generator import own_global_generators, seed_global_generators
 from fedgen.streams import Streams
 from fedgen.training.fit import ClientLoader, Fit, FitContext
 from fedgen.training.trainer import Trainer

@@ -20,8 +20,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedgen.custom.data_generators import GENERATOR_TYPES, RandomStates
-from fedgen.custom.variables import is_user_module
+from fedgen.custom.analysis.data_generators import GENERATOR_TYPES, RandomStates
+from fedgen.custom.analysis.variable_hashes import is_user_module
 
 MAX_ARRAY_BYTES = 32 << 20
 """A larger array is taken for constant data, and is not copied."""

@@ -9,11 +9,11 @@ from studies import SMALL, play_here, run_of
 
 import fedgen
 from fedgen.basics.notes import Topic
-from fedgen.server.compare.formats import as_csv, as_text
 from fedgen.server.compare.page import render
 from fedgen.server.compare.paper_table import as_paper_table
 from fedgen.server.compare.runs import with_settings
 from fedgen.server.compare.table import table_of
+from fedgen.server.compare.table_formats import as_csv, as_text
 
 
 def table_with(tables=None, **changes):

@@ -12,14 +12,14 @@ from compared_runs import run_of
 
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
-from fedgen.server.compare.choose import choice_of
-from fedgen.server.compare.figures import figures
-from fedgen.server.compare.metric_curves import curve_of
 from fedgen.server.compare.page import write_comparison
 from fedgen.server.compare.paper_table import as_paper_table
+from fedgen.server.compare.plots.figures import figures
+from fedgen.server.compare.plots.metric_curves import curve_of
+from fedgen.server.compare.plots.scales import Sides
 from fedgen.server.compare.reading import _merge_repeats
 from fedgen.server.compare.runs import Run, with_settings
-from fedgen.server.compare.scales import Sides
+from fedgen.server.compare.selection.choose import choice_of
 from fedgen.server.compare.table import RunTable, table_of
 from fedgen.server.store.stored_run import Index
 

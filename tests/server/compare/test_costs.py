@@ -12,7 +12,7 @@ from messages import missing
 
 from fedgen import Experiment, Result, run
 from fedgen.server.cli import main
-from fedgen.server.compare.metric_curves import curve_of
+from fedgen.server.compare.plots.metric_curves import curve_of
 from fedgen.server.compare.reading import read_runs
 
 Runs = tuple[Path, dict[str, list[Result]]]

@@ -12,13 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from labelled_runs import run_of
 
-from fedgen.server.compare.choose import choice_of
 from fedgen.server.compare.differences import UNSET, as_hashable, differing
-from fedgen.server.compare.figures import figures
 from fedgen.server.compare.labels import common_settings, format_distinctly
 from fedgen.server.compare.page import write_comparison
+from fedgen.server.compare.plots.figures import figures
+from fedgen.server.compare.plots.scales import scales
 from fedgen.server.compare.runs import with_settings
-from fedgen.server.compare.scales import scales
+from fedgen.server.compare.selection.choose import choice_of
 from fedgen.server.compare.table import table_of
 
 KINDS: dict[str, list[Any]] = {

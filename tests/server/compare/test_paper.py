@@ -20,12 +20,12 @@ from studies import run_of as chosen_run
 
 from fedgen import Study, sweep
 from fedgen.server.cli import main
-from fedgen.server.compare.choose import choice_of
-from fedgen.server.compare.figures import figures
 from fedgen.server.compare.labels import value_name
 from fedgen.server.compare.paper_table import as_paper_table
+from fedgen.server.compare.plots.figures import figures
+from fedgen.server.compare.plots.scales import Sides
 from fedgen.server.compare.runs import with_settings
-from fedgen.server.compare.scales import Sides
+from fedgen.server.compare.selection.choose import choice_of
 from fedgen.server.compare.table import table_of
 from fedgen.server.drawing.canvas import COLOURS
 from fedgen.settings.experiment import Experiment

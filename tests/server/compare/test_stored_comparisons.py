@@ -9,11 +9,11 @@ from studies import play_here
 
 from fedgen import Experiment, SettingError, Study, resume, run, sweep
 from fedgen.server.cli import main
-from fedgen.server.compare.formats import FORMATS, runs_as_csv
-from fedgen.server.compare.notes import remarks
 from fedgen.server.compare.paper_table import as_paper_table
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.table import table_of
+from fedgen.server.compare.table_formats import FORMATS, runs_as_csv
+from fedgen.server.compare.table_notes import remarks
 
 OPTIONS = {"scale": 1.0}
 

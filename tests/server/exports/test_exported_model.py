@@ -28,7 +28,7 @@ from torch import Tensor, nn
 import fedgen
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
-from fedgen.server.exports.alone import load
+from fedgen.server.exports.standalone import load
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment

@@ -21,8 +21,8 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.errors import SettingError
 from fedgen.models.encoders import Patches
-from fedgen.server.exports.alone import load
 from fedgen.server.exports.folder import export_model
+from fedgen.server.exports.standalone import load
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment

@@ -25,14 +25,14 @@ from fedgen.data.preparation import Preparation, read_labelled
 from fedgen.errors import SettingError
 from fedgen.federation.samples import load_dataset
 from fedgen.files.toml_json import toml_key
+from fedgen.plugins.tables.table_intake import TableInputReader
+from fedgen.plugins.tables.table_source import OwnTable
 from fedgen.server.cli import main
-from fedgen.server.exports.alone import load as load_alone
-from fedgen.server.run.recorded import Recorded
+from fedgen.server.exports.standalone import load as load_alone
 from fedgen.server.run.result import Result
+from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.run.start import run
 from fedgen.settings.experiment import Experiment
-from fedgen.tables.own_table import OwnTable
-from fedgen.tables.table_intake import TableInputReader
 
 Tiny = Callable[..., Experiment]
 

@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from saved_models import save_models
 
 import fedgen
-from fedgen.server.exports.alone import ExportedModel
+from fedgen.server.exports.standalone import ExportedModel
 
 transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
 

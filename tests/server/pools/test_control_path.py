@@ -10,7 +10,7 @@ from benchmarks.traffic.control import cost_of
 from fedgen import Observer, run
 from fedgen.server.pools.placement import split_into_plans
 from fedgen.server.pools.pool import BlockFailure
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 
 @pytest.mark.parametrize(("case", "most"), [("mean", 6), ("flag", 6), ("gossip", 6), ("flooding", 6)])

@@ -13,8 +13,9 @@ from process_pools import copying, experiment  # noqa: F401
 
 from fedgen import run
 from fedgen.machine import linux
-from fedgen.server.pools import limits, process_pool
-from fedgen.server.store.journal import read_lines
+from fedgen.server.pools import system_limits
+from fedgen.server.pools.local import process_pool
+from fedgen.server.store.logs import read_lines
 
 
 @pytest.fixture
@@ -62,12 +63,12 @@ def test_a_cpu_quota_limits_the_cores(membership, files, cores, cgroup):
 )
 def test_a_memory_limit_bounds_the_free_memory(membership, files, cgroup):
     cgroup(membership, files)
-    assert limits.free_bytes() == 3000
+    assert system_limits.free_bytes() == 3000
 
 
 def test_the_address_space_bounds_the_free_memory(monkeypatch):
-    monkeypatch.setattr(limits, "soft_limit", lambda kind: 1000 if kind == resource.RLIMIT_AS else None)
-    assert limits.free_bytes() == 0
+    monkeypatch.setattr(system_limits, "soft_limit", lambda kind: 1000 if kind == resource.RLIMIT_AS else None)
+    assert system_limits.free_bytes() == 0
 
 
 MANY_BLOCKS = """

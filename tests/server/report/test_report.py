@@ -21,12 +21,12 @@ from messages import missing
 
 from fedgen.server.drawing.canvas import COLOURS
 from fedgen.server.drawing.page import TEMPLATES
+from fedgen.server.formatting import meaning, metric_words
 from fedgen.server.report import partition as report_partition
 from fedgen.server.report.clients import by_client, common_text
 from fedgen.server.report.page import write_report
 from fedgen.server.store.file_names import METRICS
 from fedgen.server.store.run_folder import lock_folder
-from fedgen.server.words import meaning, metric_words
 from fedgen.tracking.record import NOT_FINITE, OUTCOMES, Outcomes, RoundRecord, Traffic
 
 RESOLVED = """[experiment]

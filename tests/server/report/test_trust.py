@@ -8,7 +8,7 @@ import pytest
 from messages import missing
 
 from fedgen import Experiment, run
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 
 def run_with_rule(folder: Path, rule: str) -> Path:

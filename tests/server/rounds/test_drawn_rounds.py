@@ -13,13 +13,15 @@ from fedgen import run
 from fedgen.basics.notes import Topic
 from fedgen.federation import Federation
 from fedgen.server.pools.pool import Interrupt, SerialPool
-from fedgen.server.rounds import gossip, star, virtual_time
-from fedgen.server.rounds.peer_clock import PeerClock
+from fedgen.server.rounds.gossip import loop as gossip
+from fedgen.server.rounds.gossip.asynchronous import loop as virtual_time
+from fedgen.server.rounds.gossip.asynchronous.state import ARRIVAL_TICK, RECEIVER, SENDER, TickState
+from fedgen.server.rounds.gossip.peer_clock import PeerClock
 from fedgen.server.rounds.session import Session
-from fedgen.server.rounds.tick_state import ARRIVAL_TICK, RECEIVER, SENDER, TickState
-from fedgen.server.run.loops import loop_of
+from fedgen.server.rounds.star import loop as star
+from fedgen.server.run.loop_choice import loop_of
 from fedgen.server.store import checkpoint
-from fedgen.server.store.journal import Journal
+from fedgen.server.store.logs import Journal
 from fedgen.server.store.stored_run import StoredRun
 
 EDGES = np.array(list(product(range(CLIENTS), repeat=2)))

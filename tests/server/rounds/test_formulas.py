@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from fedgen.federation import Federation
-from fedgen.server.rounds.client_summary import _describe_spread
-from fedgen.server.rounds.link_queues import LinkQueues
+from fedgen.server.rounds.gossip.asynchronous.durations import draw_message_delays
+from fedgen.server.rounds.gossip.asynchronous.link_queues import LinkQueues
+from fedgen.server.rounds.metrics.client_summary import _describe_spread
 from fedgen.server.rounds.presence import PeerPresence
-from fedgen.server.rounds.tick_durations import draw_message_delays
 
 pytestmark = pytest.mark.quick
 

@@ -16,7 +16,7 @@ from fedgen.server.run import backend
 from fedgen.server.run.backend import Backend, backend_of, blocks_a_round
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import resume, run
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer
 

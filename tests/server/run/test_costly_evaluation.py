@@ -4,8 +4,8 @@ import pytest
 
 import fedgen
 from fedgen import Experiment
-from fedgen.diagnostics.training_notes import costly_evaluation_note
 from fedgen.federation import Federation
+from fedgen.federation.notes.training_notes import costly_evaluation_note
 from fedgen.server.commands.starters import written_for
 
 pytestmark = pytest.mark.extra

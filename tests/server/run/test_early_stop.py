@@ -20,7 +20,7 @@ from fedgen.data.digits import Digits
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.server.early_stopping import Lead, Stopping
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 LOOPS: dict[str, dict[str, dict[str, Any]]] = {
     "star": {},

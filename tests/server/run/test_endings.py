@@ -7,11 +7,11 @@ import pytest
 
 import fedgen
 from fedgen.server.pools.pool import Interrupt, StopRequested, TaskFailed
-from fedgen.server.rounds import unlearning
-from fedgen.server.rounds.star import StarLoop
-from fedgen.server.run import final_evaluation
+from fedgen.server.rounds.star import unlearning
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.server.run.observers import Observers
 from fedgen.server.run.runner import Runner
+from fedgen.server.run.trained import final_evaluation
 
 NEVER_BETTER = {"on": "train_loss", "patience": 2, "min_delta": 100.0}
 

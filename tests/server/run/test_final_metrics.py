@@ -15,7 +15,7 @@ from messages import missing
 from torch import Tensor
 
 from fedgen.server.run.start import RunStopped, resume, run
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Observer
 from fedgen.tracking.record import Outcomes, RoundRecord, Traffic, final_metrics, strict

@@ -14,12 +14,12 @@ import pytest
 from killed import wait_for_rounds
 
 from fedgen import Experiment, resume, run
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 
 PROGRAM = """
 import os, signal, sys, time
 from pathlib import Path
-from fedgen.server.run import guard
+from fedgen.server.run import signals as guard
 if lost := guard.run_guarded():
     print(lost.folder, lost.reason)
     sys.exit(1)

@@ -5,9 +5,9 @@ import silent_parts as parts
 from silent_parts import experiment, named
 
 from fedgen import resume
-from fedgen.server.compare.notes import remarks
 from fedgen.server.compare.reading import read_runs
 from fedgen.server.compare.table import table_of
+from fedgen.server.compare.table_notes import remarks
 from fedgen.server.report.header import state_words
 from fedgen.server.report.run_record import RunFolder
 from fedgen.server.screen.run_view import end_line

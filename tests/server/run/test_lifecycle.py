@@ -21,12 +21,12 @@ from safetensors.torch import load_file
 
 from fedgen import Experiment, Result, resume, run
 from fedgen.errors import FedgenError, SettingError
-from fedgen.server.run import guard as signals
-from fedgen.server.run import recorded as environment
+from fedgen.server.run import signals
 from fedgen.server.run.result import RunStopped
+from fedgen.server.run.resuming import run_record as environment
 from fedgen.server.screen.run_view import end_line
 from fedgen.server.store import file_names
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.tracking.observer import Observer, Plan
 from fedgen.tracking.record import RoundRecord
 
@@ -400,7 +400,7 @@ def test_the_command_is_recorded_as_it_can_be_typed(arguments: list[str], record
 def test_a_method_with_nothing_set_learns_or_says_why_not(
     method: str, remedy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedgen.server.run.ending.LONG", 5)
+    monkeypatch.setattr("fedgen.server.run.notes.after_training.LONG", 5)
     tables: dict[str, Any] = {"runtime": {"backend": "serial"}, "tracking": {"report": False}}
     result = run(Experiment(training={"method": method}, federation={"rounds": 5}, **tables), tmp_path / "run")
     assert result.state == "degraded"

@@ -26,9 +26,9 @@ from fedgen.server.pools.pool import Interrupt
 from fedgen.server.run.notebook import NotebookView
 from fedgen.server.store.own_sources import by_value, main_code
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.run_pool import RunPool
+from fedgen.server.study.execution.run_pool import RunPool
+from fedgen.server.study.progress import NotebookStudyView
 from fedgen.server.study.study import StudyStopped
-from fedgen.server.study.views import NotebookStudyView
 from fedgen.tracking.observer import Plan
 
 EXAMPLE = ROOT / "examples" / "notebook.ipynb"

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from fedgen import run
-from fedgen.server.run.baseline import beats_constant
-from fedgen.server.run.divergence import describe_divergence
+from fedgen.server.run.notes.baseline import beats_constant
+from fedgen.server.run.notes.divergence import describe_divergence
 
 pytestmark = pytest.mark.quick
 

@@ -6,13 +6,13 @@ import pytest
 import torch
 from torch import nn
 
-from fedgen.diagnostics.notes import notes
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
 from fedgen.server.early_stopping import deciding
+from fedgen.server.formatting import leading_metric
 from fedgen.server.metric_directions import directions
 from fedgen.server.report.attack_outcome import durability_sentence
 from fedgen.server.report.run_record import RunFolder
-from fedgen.server.words import leading_metric
 
 FLIP = {"name": "label_flip", "source": 1, "target": 7}
 

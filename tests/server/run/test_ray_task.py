@@ -3,11 +3,11 @@
 import pytest
 
 from fedgen.federation import Federation
-from fedgen.federation.resolve import coordinates_on_host
+from fedgen.federation.defaults.resolve_auto import coordinates_on_host
 from fedgen.machine import linux
 from fedgen.machine.ray_task import INHERITED
+from fedgen.server.pools.on_ray.ray_cluster import connect
 from fedgen.server.pools.pool import default_workers
-from fedgen.server.pools.ray_cluster import connect
 from fedgen.server.run.backend import backend_of
 from fedgen.server.run.start import run
 

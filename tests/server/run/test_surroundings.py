@@ -21,11 +21,11 @@ from fedgen import Experiment, run
 from fedgen.errors import FedgenError
 from fedgen.machine.process import LIBRARIES, Kernels, prepare_process, restoring_torch_settings
 from fedgen.server.pools.pool import WorkLost
-from fedgen.server.rounds.measures import evaluate_server
-from fedgen.server.rounds.star import StarLoop
+from fedgen.server.rounds.metrics.held_out_evaluation import evaluate_server
+from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.server.run.result import RunFailed
 from fedgen.server.run.runner import MAX_ROUND_RETRIES
-from fedgen.server.store.journal import read_lines
+from fedgen.server.store.logs import read_lines
 from fedgen.tracking.record import RoundRecord
 
 FEDGEN = [sys.executable, "-m", "fedgen.server"]

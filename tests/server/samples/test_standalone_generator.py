@@ -23,7 +23,7 @@ from fedgen import Experiment, run
 from fedgen.generative.gan import pixels_of
 from fedgen.generative.networks.mlp import MlpDiscriminator, MlpGenerator
 from fedgen.server.cli import main
-from fedgen.server.samples.alone import load
+from fedgen.server.samples.standalone import load
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 from rich.console import Console
 
+from fedgen.server.formatting import human_bytes, human_count, human_metric, human_seconds, leading_metric, sparkline
 from fedgen.server.screen.run_view import LiveView, PlainView, end_line, plain_line, view_for
 from fedgen.server.screen.view_base import Tally
-from fedgen.server.words import human_bytes, human_count, human_metric, human_seconds, leading_metric, sparkline
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import Event, Outcomes, RoundRecord, Traffic

@@ -8,7 +8,7 @@ from pathlib import Path
 from paths import ROOT
 
 from fedgen.custom.origin import HOME
-from fedgen.server.run.recorded import checkout
+from fedgen.server.run.resuming.run_record import checkout
 
 
 def git(folder: Path, *words: str) -> str:

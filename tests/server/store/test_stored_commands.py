@@ -13,10 +13,10 @@ from site_runs import Joining, joined  # noqa: F401
 from stored_runs import RUNS, STORED, copied
 
 from fedgen import Study, resume
+from fedgen.plugins.sites.server.sites_file import begin_study
+from fedgen.plugins.tables.audit import releases
 from fedgen.server.cli import main
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.sites.server.sites_file import begin_study
-from fedgen.tables.audit import releases
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 

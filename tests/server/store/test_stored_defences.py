@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedgen import resume
-from fedgen.settings.completion import complete
+from fedgen.settings.apply_history import complete
 
 GGEUR = {
     "model": {"name": "logistic"},

@@ -8,7 +8,7 @@ import pytest
 from fedgen import resume
 from fedgen.aggregation import geometric_median
 from fedgen.attacks.base import BaseAttack
-from fedgen.settings.completion import complete
+from fedgen.settings.apply_history import complete
 
 GOSSIP = {"federation": {"mode": "gossip", "rounds": 1}, "gossip": {"topology": "complete"}}
 

@@ -9,9 +9,9 @@ from types import ModuleType
 import pytest
 
 from fedgen import Experiment, registry
-from fedgen.server.run.changes import CurrentCode
+from fedgen.server.run.resuming.code_changes import CurrentCode
 from fedgen.server.store.code_identity import CodeIdentity
-from fedgen.server.store.patches import patched_values
+from fedgen.server.store.library_patches import patched_values
 
 RULE = "def rule(updates):\n    return "
 DATA = "def data():\n    return "

@@ -17,7 +17,7 @@ from fedgen import Experiment, Observer, Study, resume, sweep
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
 from fedgen.server.run.result import RunStopped
-from fedgen.server.study.table import parse_sweep
+from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.tracking.record import RoundRecord
 
 pytestmark = pytest.mark.usefixtures("empty_pdfs")

@@ -12,10 +12,10 @@ from studies import SMALL, play_here
 
 from fedgen import Experiment, sweep
 from fedgen.server.cli import main
-from fedgen.server.compare.notes import outnumbered_notes
 from fedgen.server.compare.reading import outnumbered_in
 from fedgen.server.compare.runs import Outnumbered, with_settings
 from fedgen.server.compare.table import table_of
+from fedgen.server.compare.table_notes import outnumbered_notes
 
 
 @pytest.mark.extra

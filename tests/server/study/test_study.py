@@ -21,17 +21,17 @@ from hypothesis import strategies as st
 
 from fedgen.aggregation.median import Median
 from fedgen.errors import SettingError
-from fedgen.server.compare.scales import Sides
+from fedgen.server.compare.plots.scales import Sides
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run
 from fedgen.server.store.file_names import REPORT, RUNS
 from fedgen.server.store.stored_run import Index
-from fedgen.server.study.overrides import override_sweep
-from fedgen.server.study.plan import plan_runs
-from fedgen.server.study.points import _quantile_value, enumerate_points
+from fedgen.server.study.planning.overrides import override_sweep
+from fedgen.server.study.planning.plan import plan_runs
+from fedgen.server.study.planning.points import _quantile_value, enumerate_points
+from fedgen.server.study.planning.sweep_settings import dotted_items, parse_sweep
 from fedgen.server.study.study import Study
 from fedgen.server.study.sweep import sweep
-from fedgen.server.study.table import dotted_items, parse_sweep
 from fedgen.settings.experiment import Experiment, parse_experiment
 
 pytestmark = pytest.mark.usefixtures("empty_pdfs")

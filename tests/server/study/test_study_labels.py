@@ -16,15 +16,15 @@ from studies import play_here
 from fedgen import Study, sweep
 from fedgen.errors import SettingError
 from fedgen.server.cli import main
-from fedgen.server.compare.choose import choice_of
-from fedgen.server.compare.figures import figures
-from fedgen.server.compare.formats import as_text
 from fedgen.server.compare.labels import Labels
+from fedgen.server.compare.plots.figures import figures
 from fedgen.server.compare.runs import with_settings
+from fedgen.server.compare.selection.choose import choice_of
 from fedgen.server.compare.table import table_of
-from fedgen.server.study.plan import plan_runs
+from fedgen.server.compare.table_formats import as_text
+from fedgen.server.study.planning.plan import plan_runs
+from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.study import Study as Opened
-from fedgen.server.study.table import parse_sweep
 from fedgen.settings.experiment import Experiment, tables_of
 
 SMALL = Experiment(

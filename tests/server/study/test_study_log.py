@@ -10,8 +10,8 @@ from rich.console import Console
 from studies import SMALL
 
 from fedgen.server.screen.study_view import LiveStudyView, PlainStudyView, StudyView
-from fedgen.server.study.messages import MessageSender, Progress, RunEvent
-from fedgen.server.study.views import show_message
+from fedgen.server.study.execution.messages import MessageSender, Progress, RunEvent
+from fedgen.server.study.progress import show_message
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.observer import Plan
 

@@ -16,12 +16,12 @@ from scipy import stats
 from studies import SMALL, play_here, run_of
 
 from fedgen.server.cli import main
-from fedgen.server.compare.choose import choice_of
-from fedgen.server.compare.figures import figures
-from fedgen.server.compare.formats import FORMATS, runs_as_csv
 from fedgen.server.compare.page import write_comparison
+from fedgen.server.compare.plots.figures import figures
 from fedgen.server.compare.runs import Run, with_settings
+from fedgen.server.compare.selection.choose import choice_of
 from fedgen.server.compare.table import estimate, table_of
+from fedgen.server.compare.table_formats import FORMATS, runs_as_csv
 from fedgen.server.store.file_names import RUNS
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.study import Study

@@ -311,7 +311,7 @@ def test_the_graph_file_reaches_the_ranks_of_the_collective_transport(transfer):
         "runtime": {"transport": "collective"},
     }
     transfer.take({"mine.py": "def fit(*_): pass", ".graph": "0 1\n1 2\n"}, f"tables = {tables}")
-    before = "from fedgen.topology.file import File"
+    before = "from fedgen.network.topology.graph_file import File"
     assert transfer.install("File(path='.graph').file.read_text()", before=before) == ["0 1\n1 2\n", []]
 
 

@@ -1,0 +1,44 @@
+"""Lists the objects to which a Python object refers, without reading arrays or samples."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from fedgen.custom.analysis.fingerprint import globals_read_by
+from fedgen.custom.analysis.variable_hashes import VariableReader
+
+
+class ObjectGraph(VariableReader):
+    """Breaks objects into the parts by which `VariableReader` would hash them, but hashes nothing."""
+
+    def __init__(self) -> None:
+        super().__init__(roots={})
+
+    def children_of(self, value: object) -> Iterable[object]:
+        """Return the objects that are one reference away. The names of variables and fields are left out."""
+        if isinstance(value, CodeType):
+            return value.co_consts
+        if isinstance(value, dict):
+            keys = [key for key in value if not (isinstance(key, str) and key.isidentifier())]
+            return type(value), *keys, *value.values()
+        if isinstance(value, (set, frozenset)):
+            return value
+        return () if isinstance(value, ModuleType) else self._parts(value)
+
+    def is_from_library(self, function: FunctionType) -> bool:
+        """Return whether a library offers this function by name, in which case its code is not among its children."""
+        return self._is_hashed_by_name(function)
+
+    # The remaining methods override steps of `_parts`.
+
+    def _array_parts(self, value: Any) -> Iterator[object]:
+        return iter(())
+
+    def _data_set_parts(self, data: Any) -> Iterator[object]:
+        return iter((type(data), getattr(data, "__dict__", None)))
+
+    def _visit_function(self, function: FunctionType) -> object:
+        """Include the globals, as each unpickled function may have its own copy of them."""
+        return vars(function), globals_read_by(function)

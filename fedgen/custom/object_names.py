@@ -1,0 +1,175 @@
+"""Replaces the Python objects in the tables of an experiment by import paths and references, and paths by text.
+
+Settings must be storable as TOML. A class or function that can be imported becomes "module:name". Any other object is
+*held* in this process, and the settings get a *reference* to it, such as "object:Net-3fa9c1d2e4b5".
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from copy import deepcopy
+from functools import partial
+from typing import Any
+from weakref import WeakValueDictionary
+
+from fedgen import registry
+from fedgen.custom.objects import HeldObject, is_module, lookup, references_in
+from fedgen.custom.origin import is_function, is_importable
+from fedgen.custom.short_forms import (
+    are_index_lists,
+    expand_short_form,
+    is_data_object,
+    is_graph_or_matrix,
+    plain_index_lists,
+)
+from fedgen.errors import SettingError
+from fedgen.moved_modules import stable_path
+
+DATA_KEYS = ("data.dataset", "data.dataset.name", "data.dataset.dataset", "data.dataset.dataset.name")
+"""The keys that take data objects. A data set may wrap another one, which it has as its parameter `dataset`."""
+
+TOPOLOGY_KEYS = ("gossip.topology", "gossip.topology.name")
+
+NAME_KEYS = ("model", "name", "dataset", "encoder", "tokenizer")
+"""The endings of the keys that take either a component's name, such as "digits", or a folder, such as "./digits"."""
+
+HASH_DIGITS = 12
+
+_ORIGINAL_MODULES = WeakValueDictionary[str, Any]()
+"""The user's own torch modules by the references of their copies, for as long as the user has them."""
+
+
+def replace_objects_by_names(value: Any, held: list[HeldObject], key: str = "") -> Any:
+    """Replace the objects in nested tables and lists, and add those that cannot be imported to `held`.
+
+    `key` is the dotted key of `value`.
+
+    >>> replace_objects_by_names({"model": partial}, [])
+    {'model': {'name': 'functools:partial'}}
+    """
+    if isinstance(value, os.PathLike):
+        return _path_text(key, value)
+    value = expand_short_form(key, value)
+    if key in DATA_KEYS and is_data_object(value):
+        return _hold(_copy_containers(value), held, is_data=True)
+    if key in TOPOLOGY_KEYS and is_graph_or_matrix(value):
+        return _hold(deepcopy(value), held)
+    if key == "data.partition" and are_index_lists(value):
+        return {"name": "indices", "lists": _hold(plain_index_lists(value), held, is_data=True)}
+    if isinstance(value, Mapping):
+        return {
+            name: replace_objects_by_names(item, held, f"{key}.{name}" if key else name) for name, item in value.items()
+        }
+    if isinstance(value, list | tuple):
+        items = [replace_objects_by_names(item, held, key) for item in value]
+        return items if isinstance(value, list) else tuple(items)
+    if (isinstance(value, type) or is_function(value)) and is_importable(value):
+        return f"{stable_path(value.__module__)}:{value.__qualname__}"
+    if is_module(value):
+        return _hold_copy_of_module(value, held)
+    if callable(value) and not _is_rule_or_attack_instance(value):
+        return _hold(value, held, may_change=True)
+    return value
+
+
+def _is_rule_or_attack_instance(value: object) -> bool:
+    """Return whether a value is a built component, which may be callable but is no custom function."""
+    return not isinstance(value, type) and (hasattr(value, "aggregate") or hasattr(value, "corrupt"))
+
+
+def objects_of_results(value: object) -> tuple[HeldObject, ...]:
+    """Return the held objects of the earlier runs that these settings name by their `Result`.
+
+    For example, a run that samples from an earlier run's generative model needs that run's custom module to load it.
+    """
+    if type(value) is dict:
+        return tuple(held for item in value.values() for held in objects_of_results(item))
+    if isinstance(value, os.PathLike):  # a `Result` acts as the path of its folder
+        return tuple(getattr(value, "objects", ()))
+    # A section, such as a `DataSection`, has turned its results into text already, but has kept their objects.
+    return tuple(getattr(value, "_objects_of_results", ()))
+
+
+def paths_as_text(value: Any, key: str) -> Any:
+    """Replace only the paths in nested tables and lists. `key` is the dotted key of `value`."""
+    if isinstance(value, os.PathLike):
+        return _path_text(key, value)
+    if type(value) is dict:
+        return {name: paths_as_text(item, f"{key}.{name}") for name, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(paths_as_text(item, key) for item in value)
+    return value
+
+
+def _path_text(key: str, path: os.PathLike[str]) -> str:
+    """Convert a path to text, with a leading "./" where it could be taken for the name of a component."""
+    text = os.fspath(path)
+    is_ambiguous = key.rpartition(".")[2] in NAME_KEYS and key != "experiment.name" and "/" not in text
+    return f"./{text}" if is_ambiguous else text
+
+
+def _copy_containers(data: Any) -> Any:
+    """Copy the dictionaries and lists around data sets, which the user may go on to change."""
+    if type(data) is dict:
+        return {name: _copy_containers(item) for name, item in data.items()}
+    return data.copy() if type(data) is list else data
+
+
+def _hold(value: Any, held: list[HeldObject], *, is_data: bool = False, may_change: bool = False) -> str:
+    """Add an object to `held`, and return its reference.
+
+    If it `is_data`, only part of it may be hashed. If it `may_change`, `check_unchanged` hashes it again before a run.
+    """
+    fingerprint = registry.plugin("fingerprint")  # imported only now, as it needs torch
+    digest, python_modules = fingerprint(value, is_data)
+    reference = f"object:{_label_of(value)}-{digest[:HASH_DIGITS]}"
+    held.append(HeldObject(reference, value, python_modules, may_change=may_change))
+    return reference
+
+
+def _hold_copy_of_module(module: Any, held: list[HeldObject]) -> str:
+    """Hold a copy of a torch module, as the user may go on to train the original."""
+    copy_module = registry.plugin("module_snapshot")
+    reference = _hold(copy_module(module), held)
+    _ORIGINAL_MODULES[reference] = module
+    return reference
+
+
+def _label_of(value: object) -> str:
+    """Return the readable part of an object's reference: the name of its function or class."""
+    if isinstance(value, partial):
+        value = value.func
+    if type(value) in (dict, list, tuple):
+        return "data"
+    name = getattr(value, "__name__", type(value).__name__)
+    return re.sub(r"\W", "", str(name)) or "object"
+
+
+def hold_modules_again(tables: object) -> list[HeldObject]:
+    """Return the held objects that these settings refer to, even if their experiment no longer exists.
+
+    The copy of a module is freed with its experiment, so the user's original is copied again. If that has changed in
+    the meantime, it gets another reference.
+    """
+    held: list[HeldObject] = []
+    for _, reference in references_in(tables):
+        existing = lookup(reference)
+        if existing:
+            held.append(existing)
+        elif (module := _ORIGINAL_MODULES.get(reference)) is not None:
+            _hold_copy_of_module(module, held)
+    return held
+
+
+def check_unchanged(key: str, held: HeldObject) -> None:
+    """Raise SettingError if a function reads other values than when the experiment was created."""
+    if not held.may_change:
+        return
+    digest, _ = registry.plugin("fingerprint")(held.value)
+    if not held.reference.endswith(digest[:HASH_DIGITS]):
+        raise SettingError(
+            f"{key} {held.reference!r} reads a variable that has changed since the Experiment was created; create it "
+            "again, or bind the value with functools.partial"
+        )

@@ -1,0 +1,4 @@
+"""Data sets of texts and conversations, and their tokenizers.
+
+Read `tokenised.py` first.
+"""

@@ -1,0 +1,367 @@
+"""Texts: data sets of labelled ones, tokenizers, and how new texts are read."""
+
+from __future__ import annotations
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal
+
+import numpy as np
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from fedgen.basics.arrays import Array
+from fedgen.basics.json_types import Json
+from fedgen.basics.notes import Topic
+from fedgen.basics.reading_rules import ReadingRules
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.intake import InputReader, RawSamples
+from fedgen.contracts.targets import IGNORED
+from fedgen.data.dataset import Source
+from fedgen.data.embedded.embeddings import build_component
+from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
+from fedgen.data.targets import (
+    checked_class_indices,
+    labels_as_read,
+    name_indices,
+    owner_indices,
+    owners_as_read,
+)
+from fedgen.errors import ErrorCollector, SettingError
+from fedgen.files.folders import locate
+from fedgen.files.table import are_numbers, note_unused_cells, place_of, placed_columns, read_columns, remarks_on
+from fedgen.files.text import read_text
+from fedgen.files.values import Frame
+from fedgen.settings.history import DefaultChanged, Historical
+
+
+class Tokenizer(ABC):
+    """Base class of the "tokenizer" components. `padding` is the id of the padding token."""
+
+    padding: int = 0
+
+    @abstractmethod
+    def names(self, folder: Path) -> tuple[str, ...]:
+        """Return the vocabulary in id order. `folder` is the data directory."""
+
+    @abstractmethod
+    def encode(self, texts: Sequence[str], folder: Path) -> Iterator[list[int]]:
+        """Yield the token ids of each text, including a final end token."""
+
+
+class PretrainedTokenizer(Tokenizer):
+    """The tokenizer of a Hugging Face model, which also joins sentence pairs, formats conversations and decodes."""
+
+    @property
+    @abstractmethod
+    def home(self) -> str:
+        """The folder of the model."""
+
+    @property
+    @abstractmethod
+    def backend(self) -> Any:
+        """The tokenizer object of transformers."""
+
+    @property
+    @abstractmethod
+    def is_encoder_decoder(self) -> bool:
+        """Whether the model reads the prompt with an encoder of its own."""
+
+
+class LearnedTokenizer(ABC):
+    """A tokenizer that is trained on files, and can be rebuilt without them."""
+
+    @abstractmethod
+    def learn(self, folder: Path) -> Json:
+        """Return the trained state as JSON. `folder` is the data directory."""
+
+    @abstractmethod
+    def knowing(self, learned: Any) -> Tokenizer:
+        """Return a tokenizer with this trained state."""
+
+
+def pad_tokens(rows: Sequence[Sequence[int]], length: int, padding: int = 0) -> Tensor:
+    """Pad rows of tokens to int64[s, length]. Longer rows keep their first tokens and their last one.
+
+    >>> pad_tokens([[5, 6], [5, 6, 7, 8, 9]], 4)
+    tensor([[5, 6, 0, 0],
+            [5, 6, 7, 9]])
+    """
+    tokens = torch.full((len(rows), length), padding)
+    for place, row in enumerate(rows):
+        fitting = row if len(row) <= length else [*row[: length - 1], row[-1]]
+        tokens[place, : len(fitting)] = torch.tensor(fitting)
+    return tokens
+
+
+def padding_mask(tokens: Tensor, padding: int) -> Tensor:
+    """Return the mask bool[s, t] of trailing padding. The same id may be an ordinary token elsewhere.
+
+    >>> padding_mask(torch.tensor([[5, 0, 6, 0, 0]]), 0).tolist()
+    [[False, False, False, True, True]]
+    """
+    return (tokens != padding).flip(1).cumsum(1).flip(1) == 0
+
+
+def cut_remark(rows: Sequence[Sequence[int]], length: int, where: str, setting: str) -> tuple[str, ...]:
+    """Return a remark if rows of the file `where` exceed `length`, which names the `setting` to raise.
+
+    >>> cut_remark([[1] * 5, [1]], 4, "a.csv", "length")
+    ('a.csv: 1 of 2 texts (50%) is longer than 4 tokens and cut, the longest has 5; raise length to read them whole',)
+    """
+    cut = [len(row) for row in rows if len(row) > length]
+    if not cut:
+        return ()
+    return (
+        Topic.UNUSED_DATA.warning(
+            f"{where}: {len(cut):,} of {len(rows):,} texts ({len(cut) / len(rows):.0%}) "
+            f"{'is' if len(cut) == 1 else 'are'} longer than {length} tokens and cut, the longest has {max(cut):,}; "
+            f"raise {setting} to read them whole"
+        ),
+    )
+
+
+def read_test_owners(path: Path, columns: Sequence[str], client: str | None, reading: int) -> Array | None:
+    """Return the column `client` of a test file with these other `columns`, or None if it does not name owners."""
+    if client is None:
+        return None
+    try:
+        return np.array(read_columns(path, [*columns, client], reading)[-1])
+    except SettingError:
+        return None
+
+
+def sequences(rows: Sequence[Sequence[int]], length: int) -> tuple[Tensor, Tensor]:
+    """Concatenate rows and cut them into inputs and next-token targets int64[s, length], IGNORED at the end.
+
+    >>> sequences([[1, 2, 3], [1, 4]], 3)
+    (tensor([[1, 2, 3],
+            [1, 4, 0]]), tensor([[   2,    3,    1],
+            [   4, -100, -100]]))
+    """
+    joined = torch.tensor([*chain.from_iterable(rows)], dtype=torch.int64)
+    count = -(-(len(joined) - 1) // length)
+    x = torch.zeros(count * length, dtype=torch.int64)
+    y = torch.full((count * length,), IGNORED)
+    x[: len(joined)] = joined[: len(x)]
+    y[: len(joined) - 1] = joined[1:]
+    return x.view(-1, length), y.view(-1, length)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sentences(Source):
+    """Base class of data sets of labelled sentences."""
+
+    train: Annotated[str, Field(description="CSV, TSV or JSONL file in the data directory")] = "banking77/train.csv"
+    test: Annotated[str, Field(description="CSV, TSV or JSONL file in the data directory")] = "banking77/test.csv"
+    text: Annotated[str, Field(description="text column; without a header, its index from 0")] = "text"
+    label: Annotated[str, Field(description="label column")] = "category"
+    client: Annotated[str | None, Field(description="column that names the client of each training text")] = None
+    reading: Annotated[
+        Literal[1, 2, 3, 4],
+        Field(description="version of the rules for reading samples; 1 to 3 reproduce older runs"),
+        DefaultChanged("0.6", before=3),
+        Historical(),
+    ] = 4
+
+    @property
+    def columns(self) -> list[str]:
+        """The columns that make a sample and its target."""
+        return [self.text, self.label]
+
+    def dataset(self, folder: Path, name: str, encode: Callable[[list[str], list[str]], Sequence[Tensor]]) -> Dataset:
+        """Build the data set from `encode(training texts, test texts)`. All file errors are reported together."""
+        errors = ErrorCollector()
+        paths, texts, labels = [], [], []
+        for key, file in (("train", self.train), ("test", self.test)):
+            with errors.collecting():
+                paths.append(locate(folder, file, f"data.dataset.{key}"))
+                columns = self._read(paths[-1])
+                texts.append(columns[0])
+                labels.append(np.array(columns[1]))
+        clients: tuple[str, ...] = ()
+        client = None
+        if paths:
+            with errors.collecting():
+                clients, client = owners(paths[0], self.client, self.reading)
+        errors.check()
+        classes, (y, test_y) = labels_as_read(
+            self.reading, checked_class_indices(labels[0], labels[1], str(paths[0])), *labels
+        )
+        if ReadingRules(self.reading).sorts_text_labels_by_value and are_numbers(classes):
+            order = sorted(range(len(classes)), key=lambda index: float(classes[index]))
+            classes = tuple(classes[index] for index in order)
+            new_index = torch.tensor(order).argsort()
+            y, test_y = new_index[y], new_index[test_y]
+        x, test_x = encode(*texts)
+        return Dataset(
+            name=name,
+            x=x,
+            y=y,
+            test_x=test_x,
+            test_y=test_y,
+            classes=classes,
+            client=client,
+            clients=clients,
+            test_owner=owner_indices(clients, read_test_owners(paths[1], self.columns, self.client, self.reading)),
+            remarks=remarks_on_texts(paths, self.columns, self.client, self.reading),
+        )
+
+    def _read(self, path: Path) -> list[list[str]]:
+        texts, labels = read_columns(path, [self.text, self.label], self.reading)
+        if ReadingRules(self.reading).checks_text_rows and not all(map(str.strip, labels)):
+            row = [*map(str.strip, labels)].index("")
+            raise SettingError(f"{path}: text {row + 1} ({texts[row]!r:.40}) has no label; add it, or delete the text")
+        return [texts, labels]
+
+
+def remarks_on_texts(
+    paths: Sequence[Path], columns: Sequence[str], client: str | None, reading: int
+) -> tuple[str, ...]:
+    """Return the notes on the encoding and on the unused parts of the training and the test file."""
+    unused = note_unused_cells(paths[0], [*columns, *filter(None, [client])], reading)
+    if paths[1] != paths[0]:
+        unused += note_unused_cells(paths[1], columns, reading)
+    return *remarks_on(*paths), *unused
+
+
+def owners(path: Path, column: str | None, reading: int = 2) -> tuple[tuple[str, ...], Tensor | None]:
+    """Return the clients' names and the owner int64[s] of each line, if a column is given."""
+    if column is None:
+        return (), None
+    cells = np.array(read_columns(path, [column], reading)[0])
+    return owners_as_read(reading, name_indices(cells), cells)
+
+
+PLAIN = (".txt", ".text")
+"""Suffixes of files with one text a line."""
+
+
+@dataclass(frozen=True)
+class TextInputReader(InputReader):
+    """Reads new texts from `column`, and their classes from `label`."""
+
+    what: ClassVar[str] = "texts: a .csv, .tsv or .xlsx file, or a .txt file with one a line"
+
+    column: str
+    label: str
+    reading: int
+
+    @property
+    def target(self) -> str:
+        return self.label
+
+    @abstractmethod
+    def samples(self, texts: Sequence[str], folder: Path) -> Array:
+        """Convert texts to samples x[s, ...]."""
+
+    def read(self, path: Path, skip: bool, folder: Path) -> Iterator[RawSamples]:
+        texts, labels, lines = self._texts(path, True)
+        for first in range(0, len(texts), TOGETHER):
+            block = slice(first, first + TOGETHER)
+            places = [(path, line) for line in lines[block]]
+            yield self._raw_samples(texts[block], places, skip, folder, self._beside(labels[block], len(places), first))
+
+    def read_labelled(self, path: Path, folder: Path) -> Iterator[RawSamples]:
+        texts, labels, _ = self._texts(path, False)
+        for first in range(0, len(texts), TOGETHER):
+            block = texts[first : first + TOGETHER]
+            beside = self._beside(labels[first : first + TOGETHER], len(block), first)
+            yield complete_samples(self.samples(block, folder), beside)
+
+    def _beside(self, labels: Sequence[str], count: int, first: int) -> dict[str, Sequence[object]]:
+        return {"row": row_numbers(count, first), **({self.label: labels} if labels else {})}
+
+    def _texts(self, path: Path, blank_rows: bool) -> tuple[list[str], list[str], list[int]]:
+        """Return a file's texts, their labels if it has any, and their line numbers."""
+        if require_input(path, self.what, (*IMAGE_SUFFIXES, *ARRAYS)).suffix.lower() in PLAIN:
+            content = re.sub("\r+\n|\r", "\n", read_text(path).content)
+            numbered_lines = [*enumerate(content.rstrip().split("\n"), 1)]
+            if not content.strip():
+                raise SettingError(f"{path} is empty; expected one text per line")
+            used_lines = [(line, text) for line, text in numbered_lines if blank_rows or text.strip()]
+            return [text for _, text in used_lines], [], [line for line, _ in used_lines]
+        try:
+            (texts, labels), lines = placed_columns(path, [self.column, self.label], self.reading, blank_rows)
+            return texts, labels, lines
+        except SettingError:  # new texts need no labels
+            (texts,), lines = placed_columns(path, [self.column], self.reading, blank_rows)
+            return texts, [], lines
+
+    def _raw_samples(
+        self,
+        texts: Sequence[str],
+        places: Sequence[tuple[Path, int]],
+        skip: bool,
+        folder: Path,
+        beside: Mapping[str, Sequence[object]],
+    ) -> RawSamples:
+        blank = np.array([not text.strip() for text in texts])
+        if blank.any() and not skip:
+            raise SettingError(f"{place_of(*places[int(blank.argmax())])}: the text is empty; fill it, {SKIP}")
+        filled = [text if text.strip() else "-" for text in texts]  # which an encoder can take
+        return RawSamples(self.samples(filled, folder), beside, blank, places=places)
+
+    def take(self, data: Any, skip: bool, folder: Path) -> RawSamples:
+        data = self._column(data)
+        texts = [data] if isinstance(data, str) else [*data]
+        texts = ["" if text is None or text != text else text for text in texts]  # as data frames have them
+        if not texts or not all(isinstance(text, str) for text in texts):
+            raise SettingError("the model takes texts; give a list of them, or a file")
+        rows = row_numbers(len(texts))
+        return self._raw_samples(texts, [(Path("data"), row) for row in rows], skip, folder, {"row": rows})
+
+    def _column(self, data: Any) -> Any:
+        """Extract the texts of a frame, of {column: values} or of rows {column: value}; pass anything else through."""
+        rows = isinstance(data, Sequence) and any(isinstance(row, Mapping) for row in data)
+        if not rows and not isinstance(data, Mapping | Frame):
+            return data
+        if not all(self.column in each for each in (data if rows else [data])):
+            raise SettingError(f"the data have no column {self.column!r}, whose texts the model takes; name it so")
+        return [row[self.column] for row in data] if rows else data[self.column]
+
+
+@dataclass(frozen=True)
+class Embedded(TextInputReader):
+    """Embeds new texts as the data set "text" did, and multiplies the embeddings by `factor`."""
+
+    name: ClassVar[str] = "embedded texts"
+
+    encoder: str
+    factor: float
+    parameters: Mapping[str, Any] = field(default_factory=dict)
+
+    def samples(self, texts: Sequence[str], folder: Path) -> Array:
+        encoder = build_component("text_encoder", "data.dataset.encoder", self.encoder, self.parameters)
+        with torch.no_grad():
+            embeddings: Array = self.factor * torch.as_tensor(encoder.encode(texts)).float().numpy()
+        return embeddings
+
+
+@dataclass(frozen=True)
+class Tokens(TextInputReader):
+    """Tokenises new texts as the data set "tokenised" did. `learned` is the state of a `LearnedTokenizer`."""
+
+    name: ClassVar[str] = "tokens of texts"
+
+    tokenizer: str
+    length: int
+    padding: int = 0
+    parameters: Mapping[str, Any] = field(default_factory=dict)
+    learned: Any = None
+
+    def built(self) -> Tokenizer:
+        tokenizer: Tokenizer = build_component("tokenizer", "data.dataset.tokenizer", self.tokenizer, self.parameters)
+        if self.learned is not None and isinstance(tokenizer, LearnedTokenizer):
+            return tokenizer.knowing(self.learned)
+        return tokenizer
+
+    def samples(self, texts: Sequence[str], folder: Path) -> Array:
+        rows = [*self.built().encode(texts, folder)]
+        tokens: Array = pad_tokens(rows, self.length, self.padding).numpy()
+        return tokens.astype(np.int64)

@@ -1,0 +1,494 @@
+"""Adapts data sets of other libraries, which a user's function or class provides sample by sample."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
+from math import inf
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from fedgen.basics.notes import Topic
+from fedgen.basics.reading_rules import ReadingRules
+from fedgen.basics.scaling import single
+from fedgen.contracts.dataset import Dataset, Places, RawTest
+from fedgen.contracts.outputs import OTHER_SHAPES
+from fedgen.custom.analysis.data_generators import RandomStates
+from fedgen.custom.bugs import raise_if_bug
+from fedgen.custom.origin import is_function
+from fedgen.data.dataset import Source
+from fedgen.data.targets import imported_targets, owner_indices, owners, owners_as_read
+from fedgen.data.torch_sets.class_lists import ClassLists, class_names
+from fedgen.data.torch_sets.custom_samples import custom_dataset
+from fedgen.data.torch_sets.integer_targets import own_targets
+from fedgen.data.torch_sets.on_demand import Behaviour, DatasetReader
+from fedgen.data.torch_sets.receiver import Receiver
+from fedgen.data.torch_sets.records import array_of, note_unused_columns, split_record
+from fedgen.data.torch_sets.scan import KEPT_BYTES
+from fedgen.data.torch_sets.single_opening import OpenSplits
+from fedgen.data.torch_sets.splits import (
+    Splits,
+    all_samples,
+    is_indexed,
+    splits_by_position,
+    splits_of,
+    with_clients_of_lists,
+    with_indexed_sets,
+)
+from fedgen.data.torch_sets.target_transforms import follow_target_transforms
+from fedgen.data.torch_sets.unlabelled import with_one_class
+from fedgen.data.vision.image_decoding import as_displayed, pixels_of, stored_images, unify_images
+from fedgen.errors import SettingError
+from fedgen.files.iterables import limiting_streams
+from fedgen.lazy_samples import SMALL_BYTES, samples_of, subset
+from fedgen.machine.linux import is_linux, open_descriptors
+from fedgen.machine.random_generator import isolated_rng, own_global_generators, seed_global_generators, seed_rng
+from fedgen.parameters import Array
+
+FOLDER = ("folder", "root")
+"""Arguments that get the data directory."""
+
+OURS = (*FOLDER, "train", "name")
+"""Arguments that are no parameters of the experiment file."""
+
+READING = 5
+"""The current version of the rules for reading imported data sets; see `ReadingRules`."""
+
+OPTIONS: Mapping[str, tuple[Any, ...]] = {
+    "reading": (READING, *range(1, READING)),
+    "read_once": (False, True),
+    "join_classes": ("name", "number"),
+}
+"""The parameters that fedgen adds to those of the user's function, and their values, beginning with the default."""
+
+_COUNTED: dict[str, tuple[Any, int]] = {}
+"""The calls whose clients were counted since data were last loaded: {arguments: (function, clients)}."""
+
+_MADE: list[tuple[MakerCall, Splits | Dataset, int | None]] = []
+"""The result of the call that has just counted the clients, which spares the load that follows a second call.
+
+If the call has opened files, which a fork must open itself, the result holds only for the process with the given id.
+"""
+
+
+@cache
+def source_of(maker: Any) -> Any:
+    """Wrap a user's function or sample class in a `Source` class. Return anything else unchanged.
+
+    `maker` returns a `Dataset`, or samples in one of the forms of `splits_of`. If it has an argument `train`, it is
+    called with True and with False.
+    """
+    samples = inspect.isclass(maker) and not hasattr(maker, "load") and hasattr(maker, "__getitem__")
+    if not (samples or is_function(maker)):
+        return maker
+    accepted = inspect.signature(maker).parameters
+    added_options = [name for name in OPTIONS if name not in accepted]
+
+    class Imported(Source):
+        has_custom_samples = True
+        user_parameters = tuple(accepted)
+
+        def __init__(self, **arguments: Any) -> None:
+            self.options = {name: values[0] for name, values in OPTIONS.items()}
+            for name in added_options:
+                value = arguments.pop(name, self.options[name])
+                if value not in OPTIONS[name]:
+                    expected = _list_alternatives(OPTIONS[name])
+                    raise SettingError(f"data.dataset.{name} = {value!r}: expected {expected}")
+                self.options[name] = value
+            self.reading = int(self.options["reading"])
+            self.rules = ReadingRules(self.reading)
+            self.arguments = arguments
+
+        def _call(self, folder: Path, is_custom: bool = False) -> MakerCall:
+            return MakerCall(
+                maker=maker,
+                arguments=self.arguments | {name: folder for name in FOLDER if name in accepted},
+                twice="train" in accepted,
+                reading=self.reading,
+                is_custom=is_custom,
+                reads_once=self.options["read_once"],
+                joins_by_name=self.options["join_classes"] == "name" and self.rules.joins_classes_by_name,
+            )
+
+        def count_clients(self, folder: Path) -> int:
+            return self._call(folder).count_clients()
+
+        def count_custom_clients(self, folder: Path) -> int:
+            return self._call(folder, is_custom=True).count_clients()
+
+        def load(self, folder: Path) -> Dataset:
+            return self._load(folder, None)
+
+        def load_own(self, folder: Path, column: str, receiver: Receiver) -> Dataset:
+            return self._load(folder, receiver if self.rules.keeps_labels_and_bytes else None)
+
+        def load_for_generator(self, folder: Path, column: str) -> Dataset:
+            return self._load(folder, None, needs_labels=False)
+
+        def _load(self, folder: Path, receiver: Receiver | None, needs_labels: bool = True) -> Dataset:
+            call = replace(self._call(folder), needs_labels=needs_labels)
+            with call.with_seeds():
+                data = call.result()
+                return data if isinstance(data, Dataset) else _dataset(call, data, receiver)
+
+        def load_custom(self, folder: Path, label: Callable[[Any], object] | None) -> Dataset:
+            call = self._call(folder, is_custom=True)
+            with call.with_seeds():
+                data = call.result()
+                if isinstance(data, Dataset):
+                    return data
+                if call.joins_by_name:
+                    ClassLists.of(maker.__name__, data).check_agree("training.compute_loss gets the labels unchanged")
+                return custom_dataset(maker.__name__, with_indexed_sets(maker.__name__, data), call.indexed, label)
+
+    plain = [each for each in accepted.values() if each.name not in OURS and _is_plain(each.default)]
+    plain += [
+        inspect.Parameter(each, inspect.Parameter.KEYWORD_ONLY, default=OPTIONS[each][0]) for each in added_options
+    ]
+    Imported.__signature__ = inspect.Signature(plain)  # type: ignore[attr-defined]
+    Imported.__doc__ = maker.__doc__
+    return Imported
+
+
+def _list_alternatives(values: Sequence[Any]) -> str:
+    *others, last = map(json.dumps, sorted(values))
+    return f"{', '.join(others)} or {last}"
+
+
+def _count_open_files() -> int:
+    return len(open_descriptors()) if is_linux() else 0
+
+
+def _is_plain(default: object) -> bool:
+    """Whether an experiment file can hold an argument's value."""
+    return default is inspect.Parameter.empty or isinstance(default, str | int | float | Path | None)
+
+
+@dataclass(frozen=True)
+class MakerCall:
+    """A call of a user's function or class.
+
+    `twice` is set if it has an argument `train`, and `is_custom` if its samples are for `training.compute_loss`.
+    Unless it `needs_labels`, samples without any get the class 0.
+    """
+
+    maker: Any
+    arguments: Mapping[str, object]
+    twice: bool
+    reading: int
+    is_custom: bool = False
+    opened: OpenSplits = field(default_factory=OpenSplits, compare=False, repr=False)
+    needs_labels: bool = field(default=True, compare=False)
+    reads_once: bool = field(default=False, compare=False)
+    joins_by_name: bool = field(default=True, compare=False)
+
+    @property
+    def rules(self) -> ReadingRules:
+        return ReadingRules(self.reading)
+
+    @contextmanager
+    def with_seeds(self) -> Iterator[None]:
+        """Seed the global generators, so that every process gets the same samples."""
+        if self.rules.reads_on_demand:
+            with own_global_generators():
+                seed_global_generators(0)
+                yield
+        else:
+            with isolated_rng():
+                seed_rng(0)
+                yield
+
+    def count_clients(self) -> int:
+        """Return the number of data sets of clients. The experiments of a sweep share one call."""
+        key = repr((self.maker, self.arguments, self.reading, self.is_custom))
+        _MADE.clear()
+        if not self.rules.recognises_splits_by_name:
+            return 0
+        if key not in _COUNTED:
+            with self.with_seeds():
+                files_before = _count_open_files()
+                data = self._make(self._call_maker)
+                _MADE.append((self, data, os.getpid() if _count_open_files() > files_before else None))
+            _COUNTED[key] = self.maker, 0 if isinstance(data, Dataset) else len(data.train.clients)
+        return _COUNTED[key][1]
+
+    def result(self) -> Splits | Dataset:
+        made = [data for call, data, process in _MADE if call == self and process in (None, os.getpid())]
+        _MADE.clear()
+        _COUNTED.clear()
+        data = self._make(lambda: made[0]) if made else self._make(self._call_maker)
+        return data if isinstance(data, Dataset) else self._labelled(data)
+
+    def _labelled(self, splits: Splits) -> Splits:
+        return splits if self.needs_labels else with_one_class(splits)
+
+    def _make(self, function: Callable[[], Splits | Dataset]) -> Splits | Dataset:
+        call = self.maker, self.arguments, self.reading, self.is_custom
+        data: Splits | Dataset = self.opened.make(call, function)
+        return data
+
+    def _call_maker(self) -> Splits | Dataset:
+        name = self.maker.__name__
+        if self.twice:
+            data = tuple(self.maker(**self.arguments, train=part) for part in (True, False))
+        else:
+            data = self.maker(**self.arguments)
+        if isinstance(data, Dataset):
+            return data
+        if self.rules.takes_lists_as_clients and not self.is_custom:  # a custom sample may itself be a list of pairs
+            data = with_clients_of_lists(data)
+        if self.rules.recognises_splits_by_name:
+            splits = splits_of(name, data, self.reading)
+        else:
+            splits = splits_by_position(name, data)
+        is_joined = (
+            len((*splits.train.sets, *splits.validation.sets)) > 1 or splits.train.clients or splits.test.clients
+        )
+        return with_indexed_sets(name, splits) if is_joined else splits
+
+    def indexed(self) -> Splits:
+        """Make the data sets again, as `load_custom` has them. Their size has been accepted."""
+        with self.with_seeds(), limiting_streams(inf):
+            data = self._make(self._call_maker)
+            assert isinstance(data, Splits)
+            return with_indexed_sets(self.maker.__name__, data)
+
+    def part(self, number: int) -> Any:
+        """Make the training and validation samples (0) or the test samples (1) again."""
+        with self.with_seeds(), limiting_streams(inf):
+            data = self._make(self._call_maker)
+        assert isinstance(data, Splits)
+        return self._labelled(data).pool(number)
+
+
+@dataclass(frozen=True)
+class ImportedSplit:
+    """Samples x[s, ...], targets y[s, ...] and optional owners client[s]. `images` marks Pillow images.
+
+    x is a tensor if it has its final form already, and may then be lazy. `read_raw` then reads the input of a sample
+    again, unless it would differ.
+    """
+
+    x: Array | Tensor
+    y: Array
+    client: Array | None
+    images: bool = False
+    remarks: tuple[str, ...] = ()
+    read_raw: Callable[[int], object] | None = None
+
+    def select(self, chosen: Array) -> ImportedSplit:
+        x = subset(self.x, torch.from_numpy(chosen)) if isinstance(self.x, Tensor) else self.x[chosen]
+        return replace(self, x=x, y=self.y[chosen], client=None if self.client is None else self.client[chosen])
+
+
+def _dataset(call: MakerCall, splits: Splits, receiver: Receiver | None) -> Dataset:
+    name, reading = call.maker.__name__, call.reading
+    parts = [_part(call, splits.pool(number), number, receiver) for number in range(1 + bool(splits.test.sets))]
+    given, test_numbers = parts[-1], np.arange(len(parts[-1].y))
+    known, of_classes = class_names(splits.pool(0), reading), tuple[str, ...]()
+    if call.joins_by_name and len((lists := ClassLists.of(name, splits)).lists) > 1:
+        known, labels, of_classes = lists.join([part.y for part in parts])
+        parts = [replace(part, y=y) for part, y in zip(parts, labels, strict=True)]
+    training, test, places = parts[0], parts[-1], None
+    validation, owner = splits.validation.size, splits.owners
+    if owner is None and training.client is not None:
+        owner = training.client[: len(training.y) - validation]
+    if not splits.test.sets:
+        strata = training.y if training.y.ndim == 1 else np.zeros(len(training.y))
+        is_test = splits.draw_test(name, strata, owner if call.rules.splits_by_group else None)
+        training, test = training.select(~is_test), training.select(is_test)
+        owner = None if owner is None else owner[~is_test[: len(owner)]]
+        places, test_numbers = Places(np.flatnonzero(~is_test), len(is_test)), np.flatnonzero(is_test)
+    x, test_x = _samples(name, training, test, reading=reading, receiver=receiver)
+    clients, client = owners_as_read(reading, owners(owner, len(x) - validation, name), owner)
+    targets = own_targets(name, (training.y, test.y), x, receiver) if receiver else None
+    has_tokens = x.dtype == torch.int64
+    targets = targets or imported_targets(name, (training.y, test.y), (training.x, test.x), has_tokens, reading)
+    classes = targets.names
+    if targets.kind == "classes" and known and all(name.isdecimal() and int(name) < len(known) for name in classes):
+        classes = tuple(known[int(name)] for name in classes)
+    declared_classes: tuple[str, ...] = ()
+    if classes != targets.names and (followed := follow_target_transforms(splits, known, targets.names)):
+        declared_classes = classes
+        classes = followed.names
+        of_classes += followed.remarks
+    raw_test = None
+    if receiver:
+        numbers = RawTest.spread(test_x)
+        in_pool = test_numbers[numbers.numpy()]
+        raw_y = None if targets.are_ranks or of_classes else torch.from_numpy(given.y[in_pool].astype(np.float64))
+        raw_test = RawTest(numbers, _raw_inputs(name, given, in_pool, receiver), raw_y)
+    remarks = (*splits.remarks, *training.remarks, *test.remarks, *of_classes, *targets.remarks)
+    return Dataset(
+        name,
+        x,
+        targets.parts[0],
+        test_x,
+        targets.parts[1],
+        classes,
+        kind=targets.kind,
+        client=None if client is None else torch.nn.functional.pad(client, (0, validation)),
+        clients=splits.train.clients or clients,
+        is_per_client=bool(splits.train.clients),
+        test_client=splits.owners_in(splits.test),
+        test_owner=None if splits.train.clients or splits.test.clients else owner_indices(clients, test.client),
+        validation_client=splits.owners_in(splits.validation),
+        validation=validation,
+        places=places,
+        remarks=tuple(dict.fromkeys((*remarks, *(receiver.remarks if receiver else ())))),
+        given_y=targets.given_y if call.rules.infers_task_from_targets else None,
+        given_labels=targets.given_labels,
+        raw_test=raw_test,
+        declared_classes=declared_classes,
+    )
+
+
+def _raw_inputs(name: str, part: ImportedSplit, numbers: Array, receiver: Receiver) -> Tensor | None:
+    """Return the inputs of these samples as float64, or None if they are images that are scaled to 0 .. 1."""
+    from PIL.Image import Image
+
+    if isinstance(part.x, Tensor):
+        inputs = [*map(part.read_raw, numbers.tolist())] if part.read_raw else []
+    else:
+        inputs = [] if part.images else [*part.x[numbers]]
+    if not inputs or any(isinstance(each, Image) for each in inputs):
+        return None
+    arrays = [array_of(name, each) for each in inputs]
+    for array in arrays:
+        if array.dtype == np.uint8 and array.ndim > 1 and receiver.byte_form(torch.tensor(array[None])) == "pixels":
+            return None
+    is_stacked = len({array.shape for array in arrays}) == 1  # grey images may have become colour images
+    return torch.from_numpy(np.stack(arrays).astype(np.float64)) if is_stacked else None
+
+
+def _part(call: MakerCall, data: Any, number: int, receiver: Receiver | None) -> ImportedSplit:
+    """Return the training (0) or test samples (1). Large data sets, and those with random transforms, stay lazy."""
+    name = call.maker.__name__
+    if not call.rules.reads_on_demand:
+        return _whole_part(name, data, call.reading)
+    if isinstance(data, DataLoader) and data.batch_sampler is not None:
+        raise SettingError(
+            f"data.dataset {name!r} gives a DataLoader; return its `dataset`, as fedgen draws the batches"
+        )
+    if isinstance(data, tuple | list) and data and _is_like_data_set(data[0]):
+        raise SettingError(
+            f"data.dataset {name!r} gives {len(data)} data sets that are no torch.utils.data.Dataset; for one client "
+            'each, derive them from that class, or return {"train": {"north": ..., "south": ...}}'
+        )
+    if call.reads_once:
+        return _whole_part(name, data, call.reading)
+    if not is_indexed(data) or not len(data):
+        return _iterated_part(name, data, call.reading)
+    reader = DatasetReader(name, data, partial(call.part, number), number, receiver.byte_form if receiver else None)
+    try:
+        behaviour = reader.probe()
+    except TypeError:  # `_whole_part` explains it
+        raise_if_bug()
+        return _whole_part(name, data, call.reading)
+    has_tokens = behaviour.target.ndim > 0 and behaviour.target.dtype.kind != "f" and not _augments_labelled(behaviour)
+    if behaviour.has_random_targets or has_tokens:
+        why = "its targets are random too" if behaviour.has_random_targets else "its targets are tokens or masks"
+        remark = f"data.dataset {name!r} is read only once, as {why}; its random transforms are drawn once per sample"
+        varies = behaviour.is_random or behaviour.has_random_targets
+        return replace(_whole_part(name, data, call.reading), remarks=(*reader.remarks, *[remark] * varies))
+    most = SMALL_BYTES // 4 if behaviour.sample.ndim > 1 else KEPT_BYTES
+    if not behaviour.is_random and len(data) * behaviour.sample.nbytes <= most:
+        generators = RandomStates(data)
+        before = generators.state()
+        part = _whole_part(name, data, call.reading)
+        if generators.state() == before:
+            return part
+    x = samples_of(reader.scan_all(behaviour), byte_form=reader.byte_form)
+    reader.targets = _stack_arrays(name, [*reader.targets], "targets")
+    remark = Topic.NOT_REPEATABLE.warning(
+        f"data.dataset {name!r} draws random numbers from a generator that fedgen cannot seed, so the run is not "
+        "repeatable; use the global generator of torch, NumPy or Python"
+    )
+    remarks = reader.remarks if behaviour.is_repeatable else (*reader.remarks, remark)
+    read_raw = reader.read_raw if behaviour.is_repeatable else None
+    return ImportedSplit(x, reader.targets, _owners(reader.owners), False, remarks, read_raw)
+
+
+def _augments_labelled(behaviour: Behaviour) -> bool:
+    """Return whether the inputs are random, and the target is a label [1] or an image's row of labels."""
+    sample, target = behaviour.sample, behaviour.target
+    has_labels = target.ndim == 1 and (target.size == 1 or sample.ndim > 1)
+    return behaviour.is_random and has_labels and sample.dtype != np.int64
+
+
+def _is_like_data_set(data: object) -> bool:
+    return hasattr(data, "__getitem__") and not isinstance(data, Mapping | Sequence | Tensor | np.ndarray)
+
+
+def _iterated_part(name: str, data: Any, reading: int) -> ImportedSplit:
+    """Return all samples of an iterable, with a remark if reading them draws random numbers."""
+    generators = RandomStates(data)
+    before = generators.state()
+    part = _whole_part(name, data, reading)
+    remark = (
+        f"data.dataset {name!r} is read only once, as it cannot be indexed; any random transforms are drawn once per "
+        "sample, unless you give it __getitem__ and __len__"
+    )
+    return part if generators.state() == before else replace(part, remarks=(*part.remarks, remark))
+
+
+def _owners(owners: Sequence[object]) -> Array | None:
+    return None if None in owners else np.array([*map(str, owners)])
+
+
+def _whole_part(name: str, data: Any, reading: int) -> ImportedSplit:
+    from PIL.Image import Image
+
+    records = all_samples(name, data)
+    if not records:
+        raise SettingError(f"data.dataset {name!r} gives no samples")
+    rows = [split_record(name, record) for record in records]
+    x = [x for x, _, _ in rows]
+    images = ReadingRules(reading).reads_images_as_displayed and all(isinstance(each, Image) for each in x)
+    arrays = (
+        unify_images([pixels_of(as_displayed(each)) for each in x]) if images else [array_of(name, each) for each in x]
+    )
+    return ImportedSplit(
+        _stack_arrays(name, arrays, "samples"),
+        _stack_arrays(name, [y for _, y, _ in rows], "targets"),
+        _owners([owner for _, _, owner in rows]),
+        images,
+        note_unused_columns(name, records[0]),
+    )
+
+
+def _stack_arrays(name: str, arrays: Sequence[Array], what: str) -> Array:
+    for place, array in enumerate(arrays):
+        if array.shape != arrays[0].shape:
+            raise SettingError(
+                f"data.dataset {name!r}: {what} must have one shape; number 0 has {list(arrays[0].shape)}, number "
+                f"{place} {list(array.shape)}; {OTHER_SHAPES}"
+            )
+    return np.stack(arrays)
+
+
+def _samples(name: str, *parts: ImportedSplit, reading: int, receiver: Receiver | None) -> list[Tensor]:
+    """Convert the samples to tensors. Bytes are images, unless the receiver takes them; other integers are tokens."""
+    arrays = [part.x for part in parts if not isinstance(part.x, Tensor)]
+    if len(arrays) < len(parts):  # the reader has made float32 of the others
+        convert = partial(_samples, name, reading=1, receiver=receiver)
+        return [part.x if isinstance(part.x, Tensor) else convert(part)[0] for part in parts]
+    are_bytes = arrays[0].dtype == np.uint8 and arrays[0].ndim > 2 and not parts[0].images
+    if are_bytes and receiver and (form := receiver.byte_form(torch.tensor(arrays[0][:1]))) != "pixels":
+        return [samples_of(torch.from_numpy(x), byte_form=form) for x in arrays]
+    if parts[0].images or are_bytes:
+        return [stored_images(x, name) for x in arrays]
+    if arrays[0].dtype.kind in "bf":
+        return [*map(torch.from_numpy, single(*arrays, reading=reading))]
+    return [torch.from_numpy(x.astype(np.int64)) for x in arrays]

@@ -1,0 +1,46 @@
+"""Adapts an attack to the current global model, as a backdoor does that optimises its trigger."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.contracts import Attack
+from fedgen.contracts.attack import GlobalModel
+from fedgen.custom.origin import is_custom
+from fedgen.custom.seeding import install_seeded_hooks
+from fedgen.federation.components import Components
+from fedgen.federation.data.evaluation_sets import Evaluation
+from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.models.recurrent import keep_differentiable
+
+ATTACKERS_SAMPLES = 256
+"""The largest number of training samples on which an attack adapts."""
+
+
+@dataclass
+class Adaptation:
+    """An attack that has adapted to the model row[d], and the held-out sets with its trigger, once they are built."""
+
+    row: Tensor
+    attack: Attack
+    evaluations: list[Evaluation] | None = None
+
+
+def adapt_attack(components: Components, build_module: Callable[[], nn.Module], x: Tensor, y: Tensor) -> Attack:
+    """Adapt the run's attack to the module that `build_module` returns, on the attackers' samples x[s, ...], y[s]."""
+    model = components.learner.model
+
+    def loss(module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+        return model.batch_loss(lambda x: module(model.arrange(x)), x, y)
+
+    global_model = GlobalModel(lambda: keep_differentiable(build_module()).eval(), loss, x, y)
+    with components.seeded("attack", "adapted"), isolated_rng(), torch.enable_grad():
+        seed_rng(model.seed)  # for a module that draws in evaluation too
+        attack = components.attack.adapted(global_model)
+    if is_custom(attack):
+        install_seeded_hooks("attack", attack, components.run_info)
+    return attack

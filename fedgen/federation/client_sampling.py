@@ -1,0 +1,165 @@
+"""Client sampling, and the random choice of Byzantine clients and stragglers.
+
+A client is *compromised* if the attacker controls it. It attacks only in the rounds in which the attack is active.
+A client that is *away* does not train, whereas a *lost* or *late* one fails to deliver in time.
+
+`streams.uniform(purpose, round, clients, 1)[:, 0]` is one random number per client, which depends only on the seed
+and on these arguments. `streams.words` gives integers in the same way.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgen.basics.arrays import Array
+from fedgen.basics.cached_property import lazy_property
+from fedgen.machine.memory import MAX_BLOCK_BYTES
+from fedgen.machine.random_generator import system_uniform
+from fedgen.network.scheduling.churn import Churn
+from fedgen.settings.experiment import Experiment
+from fedgen.streams import Streams
+
+
+class Participants:
+    """Decides who takes part in each round, and who attacks, among N clients with counts[N] samples.
+
+    Attributes:
+        byzantine: bool[N], the attacker's clients. With `byzantine.redraw`, those of round 0 only.
+    """
+
+    def __init__(self, experiment: Experiment, counts: Tensor, streams: Streams) -> None:
+        self._experiment = experiment
+        self._streams = streams
+        self._counts = counts
+        self._churn = Churn(experiment.faults, len(counts), streams)
+        self._all_clients = torch.arange(len(counts))
+        self.byzantine = self._draw_byzantine(0)
+        self._last_draw = 0, self.byzantine
+
+    def cohort(self, round: int, everyone: bool, row_bytes: int = 0) -> list[Tensor]:
+        """Return the sampled clients of a round, or else `everyone`, cut into `blocks`."""
+        if everyone:
+            return self.blocks(self._all_clients.numpy(), row_bytes)
+        chosen = self._sample_cohort(round)
+        if self._experiment.federation.mode == "star":
+            chosen = chosen[~self.find_away(round)[chosen]]
+        return self.blocks(chosen, row_bytes)
+
+    def _sample_cohort(self, round: int) -> Array:
+        """Return the sorted clients of a round, of which some may be away."""
+        privacy = self._experiment.privacy
+        byzantine = self._experiment.byzantine
+        size = self._experiment.cohort_size
+        clients = self._all_clients.numpy()
+        if privacy.epsilon is not None and privacy.unit == "participant":
+            return self._sample_independently(round, probability=size / len(clients))
+        if byzantine.per_cohort and byzantine.clients and byzantine.attacks_in(round):
+            return self._sample_with_attackers(round, size, byzantine.per_cohort)
+        if size < len(clients):
+            return np.sort(self._order_candidates(round)[:size].numpy())
+        return clients
+
+    def _sample_independently(self, round: int, probability: float) -> Array:
+        """Choose clients by Poisson sampling, as privacy amplification needs independent and secret participation."""
+        if self._experiment.privacy.noise == "repeatable":
+            uniforms = self._streams.uniform("chance", round, self._all_clients, 1)[:, 0]
+        else:
+            uniforms = system_uniform(len(self._all_clients))  # from the operating system, without a seed
+        return np.extract(uniforms.numpy() < probability, self._all_clients.numpy())
+
+    def _sample_with_attackers(self, round: int, size: int, attackers: int) -> Array:
+        """Sample a sorted cohort of `size` clients, with `attackers` Byzantine ones; fewer if too many are away."""
+        order = self._order_candidates(round)
+        byzantine = self.is_compromised(order, round)
+        chosen_attackers = order[byzantine][:attackers]
+        chosen_honest = order[~byzantine][: size - attackers]
+        return np.sort(torch.cat([chosen_attackers, chosen_honest]).numpy())
+
+    def _order_candidates(self, round: int) -> Tensor:
+        """Return the clients from which a cohort is taken, in random order.
+
+        Present clients take the places of those that are away, unless the privacy noise assumes sampling from all.
+        """
+        order = self._sample_clients("cohort", round, len(self._all_clients))
+        if self._experiment.privacy.epsilon is not None:
+            return order
+        candidates = order.numpy()
+        is_present = ~self.find_away(round)[candidates]
+        return torch.from_numpy(candidates[is_present])
+
+    def blocks(self, chosen: Array, row_bytes: int = 0) -> list[Tensor]:
+        """Cut clients into the blocks that train together. Clients of similar size share a block, to save padding.
+
+        If `row_bytes`, the size of a client's reply, is given, the blocks shrink until their replies fit into memory.
+        """
+        block_size = self._experiment.training.block
+        assert isinstance(block_size, int)
+        if row_bytes:
+            block_size = max(1, min(block_size, MAX_BLOCK_BYTES // row_bytes))
+        largest_first = np.argsort(-self._counts.numpy()[chosen], kind="stable")
+        return list(torch.from_numpy(chosen[largest_first]).split(block_size)) if len(chosen) else []
+
+    # Absence and faults
+
+    def find_away(self, round: int) -> Array:
+        """Return bool[N], the clients that are away in this round or have not joined yet."""
+        return self._churn.find_away(round)
+
+    def newcomers(self, round: int) -> Tensor:
+        """Return int64[k], the clients that join in this round."""
+        return torch.from_numpy(np.flatnonzero(self._churn.joining_rounds == round))
+
+    def lost(self, clients: Tensor, round: int) -> Tensor:
+        """Return bool[n], the clients whose update never reaches the server."""
+        return self._draw_faults("loss", self._experiment.faults.loss, clients, round)
+
+    def late(self, clients: Tensor, round: int) -> Tensor:
+        """Return bool[n], the clients whose update arrives after the round, unless it is lost."""
+        return self._draw_faults("late", self._experiment.faults.late, clients, round)
+
+    def _draw_faults(self, purpose: str, probability: float, clients: Tensor, round: int) -> Tensor:
+        if self._experiment.federation.mode == "gossip" or not probability:
+            return torch.zeros(len(clients), dtype=torch.bool)
+        return self._streams.uniform(purpose, round, clients, 1)[:, 0] < probability
+
+    @lazy_property
+    def stragglers(self) -> Tensor:
+        """The mask bool[N] of slow peers in asynchronous gossip."""
+        slow = torch.zeros(len(self._all_clients), dtype=torch.bool)
+        share = self._experiment.virtual_time.stragglers
+        slow[self._sample_clients("straggler", 0, round(share * len(self._all_clients)))] = True
+        return slow
+
+    # Attackers
+
+    def byzantine_among(self, clients: Tensor, round: int) -> Tensor:
+        """Return bool[n], the clients that attack in this round."""
+        if not self._experiment.byzantine.attacks_in(round):
+            return torch.zeros(len(clients), dtype=torch.bool)
+        return self.is_compromised(clients, round)
+
+    def is_compromised(self, clients: Tensor, round: int) -> Tensor:
+        """Return bool[n], the clients that the attacker controls, whether or not it attacks in this round."""
+        section = self._experiment.byzantine
+        if not section.redraw:
+            return self.byzantine.index_select(0, clients)
+        if section.start:  # until the attack starts, the attacker has the clients of its first round
+            round = max(round, section.start)
+        drawn_round, mask = self._last_draw  # only the last draw is kept
+        if round != drawn_round:
+            mask = self._draw_byzantine(round)
+            self._last_draw = round, mask
+        return mask.index_select(0, clients)
+
+    def _draw_byzantine(self, round: int) -> Tensor:
+        chosen = self._experiment.byzantine.clients
+        mask = torch.zeros(len(self._all_clients), dtype=torch.bool)
+        attackers = chosen if isinstance(chosen, list) else self._sample_clients("byzantine", round, count=chosen)
+        mask[attackers] = True
+        return mask
+
+    def _sample_clients(self, purpose: str, round: int, count: int) -> Tensor:
+        random_keys = self._streams.words(purpose, round, self._all_clients, 1)[:, 0]
+        return torch.from_numpy(random_keys.argsort(kind="stable")[:count])

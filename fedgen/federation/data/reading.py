@@ -1,0 +1,127 @@
+"""Reads the data set that an experiment names, in the form that its model needs. `samples.py` caches the result.
+
+A `Source` is the reader of one data set. If the model or the encoder is the user's own, the source consults an
+`InputTrial`, which may run that module to decide how samples and labels are converted for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from fedgen import registry
+from fedgen.contracts.dataset import Dataset
+from fedgen.custom.origin import names_custom_code
+from fedgen.custom.tracebacks import format_exception
+from fedgen.data.dataset import Source
+from fedgen.data.embedded.embeddings import Encoding
+from fedgen.data.embedded.encoded import encode_dataset
+from fedgen.data.embedded.encoder_device import encoding_for
+from fedgen.data.targets import describe_outputs, resolve_kind
+from fedgen.errors import SettingError
+from fedgen.federation.custom_training import load_function
+from fedgen.federation.target_checks import target_types_of_measures
+from fedgen.federation.trials.input_trial import InputTrial, has_custom_encoder, has_custom_module, has_custom_networks
+from fedgen.files.folders import data_folder
+from fedgen.files.iterables import limiting_streams
+from fedgen.files.reading_day import reading_on
+from fedgen.lazy_samples import is_random
+from fedgen.settings.experiment import Experiment, reading_day_for
+
+
+def read_dataset(experiment: Experiment) -> Dataset:
+    """Read the data set of an experiment, without standardising it."""
+    return read_with_trial(experiment, create_input_trial(experiment))
+
+
+def build_source(experiment: Experiment) -> Source:
+    data = experiment.data
+    source: Source = registry.build("dataset", data.dataset.name, data.dataset.params, seeded=data.seed_loading)
+    return source
+
+
+def create_input_trial(experiment: Experiment) -> InputTrial | None:
+    return InputTrial(experiment) if has_custom_module(experiment) or has_custom_encoder(experiment) else None
+
+
+def trains_gan(experiment: Experiment) -> bool:
+    return experiment.model.name == "gan"
+
+
+def read_with_trial(experiment: Experiment, input_trial: InputTrial | None) -> Dataset:
+    """Read the data set. The caller can then see from `input_trial` whether the result depends on the module."""
+    source = build_source(experiment)
+    name = experiment.data.dataset.name
+    folder = data_folder(experiment.runtime.data_dir)
+    label = load_function("data.label", experiment.data.label, "sample")  # it is called as label(sample)
+    try:
+        with (
+            encoding_for(experiment.training.device, experiment.training.precision),
+            limiting_streams(experiment.runtime.stream_limit_mb),  # an iterable data set may be endless
+            reading_on(reading_day_for(experiment)),  # the date that counts as today in a table
+        ):
+            dataset = _call_reader(experiment, source, folder, label, input_trial)
+    except SettingError:
+        raise
+    except Exception as error:
+        if not names_custom_code(name):
+            raise
+        raise SettingError(f"data.dataset {name!r} could not be loaded ({format_exception(error)})") from error
+    if not isinstance(dataset, Dataset):
+        raise SettingError(
+            f"data.dataset {name!r}: load must return a fedgen.data.dataset.Dataset; it returned "
+            f"{type(dataset).__name__}"
+        )
+    # Targets such as rows of 0 and 1 may be labels or numbers. The loss and the metrics decide.
+    types_of_loss, *types_of_metrics = target_types_of_measures(experiment)
+    dataset = resolve_kind(dataset, types_of_loss, *types_of_metrics)
+    # The user's module must match the numbering of the labels. A trial that has run it has already reported that.
+    has_untried_module = has_custom_module(experiment) and input_trial is not None and not input_trial.was_tried
+    if has_untried_module or has_custom_networks(experiment):
+        dataset = _with_renumbering_note(dataset)
+    return _apply_encoder(experiment, dataset, folder)
+
+
+def _call_reader(
+    experiment: Experiment,
+    source: Source,
+    folder: Path,
+    label: Callable[..., object] | None,
+    input_trial: InputTrial | None,
+) -> Dataset:
+    """Load the samples in the form that suits a custom loss, a custom module, a GAN or another model."""
+    if experiment.training.compute_loss is not None and source.has_custom_samples:
+        return source.load_custom(folder, label)
+    partition_column = str(experiment.data.partition.params.get("by", ""))
+    if input_trial:
+        return source.load_own(folder, partition_column, input_trial)
+    if trains_gan(experiment):
+        return source.load_for_generator(folder, partition_column)
+    return source.load_for(folder, partition_column)
+
+
+def _apply_encoder(experiment: Experiment, dataset: Dataset, folder: Path) -> Dataset:
+    """Apply `data.encoder`, whose outputs the model gets unscaled."""
+    encoder = experiment.data.encoder
+    if encoder is None:
+        return dataset
+    if is_random(dataset.x):
+        remark = "data.encoder encodes each sample only once, so its random transforms are drawn once"
+        dataset = replace(dataset, remarks=(*dataset.remarks, remark))
+    encoding = Encoding(encoder.name, encoder.params, norm="none", key="data.encoder")
+    with encoding_for(experiment.training.device, experiment.training.precision):
+        float32_dataset = dataset.single()
+        return encode_dataset(float32_dataset, encoding, experiment.data.dataset.model_dump(), folder)
+
+
+def _with_renumbering_note(dataset: Dataset) -> Dataset:
+    """Add a note if a reader has replaced integer labels by their ranks, which the user's module then learns."""
+    names = dataset.classes
+    if dataset.kind != "classes" or not all(name.removeprefix("-").isdecimal() for name in names):
+        return dataset
+    original_labels = [int(name) for name in names]
+    if original_labels == list(range(len(names))):
+        return dataset
+    remark = f"data.dataset {dataset.name!r}: the labels are renumbered from 0, so {describe_outputs(names)}"
+    return replace(dataset, remarks=(*dataset.remarks, remark))

@@ -1,0 +1,107 @@
+"""The settings of a data set that follow from a pretrained model: its tokenizer, and the size of its images.
+
+A `HubSnapshot` is the local folder of one commit, the `revision`, of a model from the Hugging Face Hub.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from fedgen import registry
+from fedgen.basics.json_types import Table
+from fedgen.custom import objects
+from fedgen.custom.origin import names_custom_code
+from fedgen.custom.weight_copies import is_hugging_face
+from fedgen.data.embedded.embeddings import build_component
+from fedgen.data.hub_models import HubSnapshot
+from fedgen.data.own_images import OwnImages
+from fedgen.data.vision.hub_images import HubImages
+from fedgen.errors import SettingError
+from fedgen.files.folders import data_folder
+from fedgen.models.hub.images import ImageFormat
+from fedgen.models.hub.pretrained import from_folder
+from fedgen.settings.experiment import Experiment
+
+
+def tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> Table:
+    """Return the settings that give the data set the model's tokenizer, or {} if its settings stay as they are.
+
+    `snapshot` is that of the model, or None if `model.name` does not name a pretrained model.
+    """
+    if snapshot is not None:
+        return _tokenizer_of_snapshot(experiment, snapshot)
+    # Only the data set "chat" can take the tokenizer of any other model.
+    dataset = experiment.data.dataset
+    if dataset.name != "chat" or dataset.params["tokenizer"] != "model":
+        return {}
+    if experiment.model.name == "transformers":  # a model in a local folder
+        return {"tokenizer": "transformers", "parameters": {"folder": experiment.model.params["folder"]}}
+    return _tokenizer_of_object(experiment)
+
+
+def _tokenizer_of_snapshot(experiment: Experiment, snapshot: HubSnapshot) -> Table:
+    has_texts = "tokenizer" in experiment.data.dataset.params
+    if has_texts and _takes_model_tokenizer(experiment, snapshot):
+        return {"tokenizer": experiment.model.name, "revision": snapshot.revision}
+    return {}
+
+
+def _takes_model_tokenizer(experiment: Experiment, snapshot: HubSnapshot) -> bool:
+    """Return whether a text data set uses the model's tokenizer. Refuse one with a different vocabulary."""
+    dataset = experiment.data.dataset
+    name = dataset.params["tokenizer"]
+    default = registry.parameters(registry.find("dataset", dataset.name)).model_fields["tokenizer"].default
+    if name in (default, snapshot.name):
+        return True
+    if names_custom_code(name):
+        return False  # the data set keeps the user's tokenizer, which cannot be compared
+    if registry.is_pretrained(name):
+        folder = str(HubSnapshot.of(name, dataset.params["revision"], weights=False).folder)
+        vocabulary = from_folder("AutoTokenizer", folder).get_vocab()
+        model_vocabulary = from_folder("AutoTokenizer", str(snapshot.folder)).get_vocab()
+        if vocabulary == model_vocabulary:
+            return False  # it keeps its own tokenizer, which fits the model
+    raise SettingError(
+        f"data.dataset.tokenizer = {name!r} differs from the tokenizer that {snapshot.name!r} was trained with; leave "
+        "it out, and the data set takes that of the model"
+    )
+
+
+def _tokenizer_of_object(experiment: Experiment) -> Table:
+    """Return the settings for the tokenizer of a model that the user has loaded, or {} if its origin is unknown."""
+    origin = _find_origin(experiment.model.name)
+    if not origin:
+        return {}
+    snapshot = HubSnapshot.of(origin, experiment.data.dataset.params["revision"], weights=False)
+    return {"tokenizer": origin, "revision": snapshot.revision}
+
+
+def _find_origin(name: str) -> str:
+    """Return the hub name or folder from which a model that was passed as an object has been loaded, or ""."""
+    passed_object = objects.lookup(name)
+    if passed_object is None or not is_hugging_face(passed_object.value):
+        return ""
+    origin = str(passed_object.value.config.name_or_path)
+    # A name without a slash would be taken for that of a built-in tokenizer.
+    is_bare_folder_name = origin and "/" not in origin and Path(origin).is_dir()
+    return f"./{origin}" if is_bare_folder_name else origin
+
+
+def resize_settings(table: Table, snapshot: HubSnapshot, experiment: Experiment) -> Table:
+    """Return the changes to `table`, the settings of a data set, that resize its image files for the model."""
+    inner = table.get("dataset")
+    if isinstance(inner, dict):  # the data set "encoded" wraps another one
+        changed = resize_settings(inner, snapshot, experiment)
+        return {"dataset": {**inner, **changed}} if changed else {}
+    name = str(table["name"])
+    if name != "images" and not registry.is_hub_dataset(name):
+        return {}
+    parameters: dict[str, Any] = {key: value for key, value in table.items() if key != "name"}
+    images: OwnImages | HubImages = build_component("dataset", "data.dataset", name, parameters)
+    model_input_size = ImageFormat.of(str(snapshot.folder)).size
+    # Images of one size keep it unless the model's is smaller. Arrays, which are not resized, give None.
+    size = images.size_within(folder=data_folder(experiment.runtime.data_dir), largest=model_input_size)
+    if size is None or size == images.size:
+        return {}
+    return {"size": [*size]}

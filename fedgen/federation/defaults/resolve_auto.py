@@ -1,0 +1,157 @@
+"""Resolves every "auto" that affects the result. Only the choice of device depends on the machine.
+
+A setting is resolved as soon as what it depends on is known, so building a federation calls these functions in order:
+
+1. `resolve_device` and `apply_suggestions`, before the data is loaded.
+2. `with_learning_rate` and `resolve_for_model`, once the model is built.
+3. `resolve_method_parameters`, once the method is built.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+from fedgen import registry
+from fedgen.basics.json_types import Table
+from fedgen.basics.reading_rules import ReadingRules
+from fedgen.contracts import Method, Traits
+from fedgen.contracts.dataset import Dataset
+from fedgen.federation.defaults.adapter_settings import with_lora_settings
+from fedgen.federation.defaults.auto_rule import expand_auto_rule
+from fedgen.federation.defaults.block_size import ClientCost, block_size, slice_width
+from fedgen.federation.defaults.consensus_step import with_consensus_step
+from fedgen.federation.defaults.exact_diffusion import with_diffusion_defaults
+from fedgen.federation.evaluation_interval import choose_evaluation_interval
+from fedgen.federation.trials.head_trial import resolve_head
+from fedgen.federation.trials.output_trial import resolve_output_kind
+from fedgen.federation.trials.probe_result import ProbeResult
+from fedgen.files.folders import data_folder
+from fedgen.machine.device import device_name
+from fedgen.machine.ray_task import inherited_address
+from fedgen.models.model import Model
+from fedgen.settings.choice import unset
+from fedgen.settings.experiment import Experiment, resolve_cohort
+from fedgen.training.optimizers import Sgd
+
+
+def resolve_device(experiment: Experiment, gpus: int | None = None) -> Experiment:
+    """Resolve `training.device` to "cpu" or "cuda", given the `gpus` of the cluster or else of this machine."""
+    if experiment.training.device != "auto":
+        return experiment
+    if gpus is None:
+        device = device_name("auto")
+    elif gpus:
+        device = "cuda"
+    else:
+        device = "cpu"
+    return experiment.replace(training={"device": device})
+
+
+def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] = os.environ) -> bool:
+    """Whether Ray workers do all training, so that the process that starts the run needs no GPU and uses none."""
+    runtime = experiment.runtime
+    if experiment.cross_silo:
+        return False
+    if runtime.backend == "ray" or runtime.is_collective:
+        return True
+    if runtime.backend != "auto":
+        return False
+    ray_address = runtime.address or inherited_address(experiment.training.on_gpu, environment)
+    return bool(ray_address)
+
+
+def apply_suggestions(experiment: Experiment) -> Experiment:
+    """Apply the defaults that follow from LoRA, from the rule "auto" and from the method."""
+    experiment = with_lora_settings(experiment)
+    experiment = expand_auto_rule(experiment)
+    experiment = with_diffusion_defaults(experiment)
+    suggested_training = unset(experiment.training.model_dump())  # the method's values for the keys that are not set
+    data = {}
+    if _should_mark_missing_values(experiment):
+        data["dataset"] = {**experiment.data.dataset.model_dump(), "missing": "mark"}
+    if not suggested_training and not data:
+        return experiment
+    return experiment.replace(training=suggested_training, data=data)
+
+
+def _should_mark_missing_values(experiment: Experiment) -> bool:
+    """Return whether a generator would otherwise learn the imputed values of a table as if they were real."""
+    parameters = experiment.data.dataset.params
+    is_generator = not registry.declared_class("method", experiment.training.method.name).traits.predicts
+    is_imputed = parameters.get("missing") in ("mean", "median")
+    reader_version = parameters.get("reading", 0)  # early versions stay, to repeat stored runs
+    return is_generator and is_imputed and ReadingRules(reader_version).marks_missing_for_generators
+
+
+def resolve_for_model(
+    experiment: Experiment, model: Model, probe: ProbeResult, example_data: Dataset, samples_per_client: float
+) -> Experiment:
+    """Resolve the settings that depend on the model, given the `probe` that has tried it on a few samples.
+
+    The findings of the probe become settings too, so that a stored run can be read without its data.
+    """
+    experiment = resolve_output_kind(experiment, model.form)
+    experiment = _resolve_aggregated_tensors(experiment, model)
+    if probe.model_has_run:
+        experiment = resolve_head(experiment, model)
+
+    block = experiment.training.block
+    if block == "auto":
+        cost = ClientCost.of(experiment, model, probe.engine, example_data, samples_per_client, probe.operations)
+        block = block_size(experiment, cost)
+    training: Table = {"block": block, "engine": probe.engine}
+    method_class = registry.declared_class("method", experiment.training.effective_method.name)
+    if method_class.traits.gradients:  # other methods have neither epochs nor an optimiser's state
+        training["epochs"] = None if experiment.training.steps else experiment.training.epochs or 1
+        training["keep_optimizer"] = experiment.keeps_optimizer
+
+    width = experiment.aggregation.slice
+    if width == "auto":
+        width = slice_width(experiment)
+    standardise = experiment.data.standardise
+    if standardise == "auto":
+        standardise = example_data.is_standardised
+    return with_consensus_step(experiment).replace(
+        data={"standardise": standardise},
+        training=training,
+        aggregation={
+            "slice": width,
+            "weights": "samples" if experiment.weighs_samples else "equal",
+        },
+        federation={
+            "cohort": resolve_cohort(experiment).cohort,
+            "evaluate_every": choose_evaluation_interval(experiment, samples_per_client, len(example_data.test_y)),
+        },
+        runtime={"data_dir": str(data_folder(experiment.runtime.data_dir))},
+    )
+
+
+def with_learning_rate(experiment: Experiment, model: Model, traits: Traits) -> Experiment:
+    """Resolve `training.optimizer.lr = "auto"` to the method's choice, or else to the default of SGD."""
+    optimizer = experiment.training.optimizer.model_dump()
+    if optimizer.get("lr") != "auto":
+        return experiment
+    lr = Sgd.lr
+    if traits.default_lr is not None:
+        lr = traits.default_lr(experiment.training.method.params, model.skeleton, experiment.cohort_size)
+    return experiment.replace(training={"optimizer": {**optimizer, "lr": lr}})
+
+
+def resolve_method_parameters(experiment: Experiment, method: Method, names: tuple[str, ...]) -> Experiment:
+    """Replace "auto" in these parameters by what the method has chosen, which a resumed run needs."""
+    choice = experiment.training.method
+    while hasattr(method, "inner"):  # it is a wrapper
+        method = method.inner
+    resolved = {name: getattr(method, name) for name in names if choice.params.get(name) == "auto"}
+    if not resolved:
+        return experiment
+    return experiment.replace(training={"method": {**choice.model_dump(), **resolved}})
+
+
+def _resolve_aggregated_tensors(experiment: Experiment, model: Model) -> Experiment:
+    """Add the buffers that have changed in the probe to `model.aggregated_tensors`, as clients send them too."""
+    if model.policy.aggregated == experiment.model.aggregated_tensors:
+        return experiment
+    section = experiment.model.model_copy(update={"aggregated_tensors": model.policy.aggregated})
+    return experiment.model_copy(update={"model": section})

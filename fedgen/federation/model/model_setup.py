@@ -1,0 +1,127 @@
+"""Builds the `Model` of an experiment, ready for training. `build_model` takes four steps:
+
+1. It builds the model that the settings describe, with its loss and metrics (`unprobed_model.py`).
+2. It decides which tensors stay with a client (`state_policy.py`).
+3. It *probes* the model, that is, tries it on a few samples (`trials/probing.py`). Only the coordinator does that, in
+   `_check_and_probe`. Workers receive its `ProbeResult`, and call `_apply_probe`.
+4. It gives a cache to the `FrozenLayers` that the probe has found, as their outputs for a sample never change.
+
+With `training.compute_loss`, the user's function replaces the loss, and `_build_task_model` takes the first three.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from fedgen import registry
+from fedgen.contracts.dataset import Dataset
+from fedgen.data.hub_models import HUGE_MODEL_PARAMETERS, LARGE_MODEL_PARAMETERS, is_planning
+from fedgen.federation.model.hugging_face_objects import check_dtypes
+from fedgen.federation.model.quantisation import check_quantisation
+from fedgen.federation.model.state_policy import with_state_policy
+from fedgen.federation.model.unprobed_model import model_without_measures, unprobed_model
+from fedgen.federation.setup.learner_setup import samples_vary
+from fedgen.federation.trials.model_checks import check_module, check_tokens
+from fedgen.federation.trials.probe_result import ProbeResult
+from fedgen.federation.trials.probing import count_parameters, probe_model
+from fedgen.federation.trials.task_metrics import with_findings
+from fedgen.federation.trials.task_trial import as_task_model, probe_task
+from fedgen.files.folders import data_folder
+from fedgen.machine.device import HOST
+from fedgen.models.frozen_cache import DiskCacheLocation, FrozenLayers
+from fedgen.models.model import Model
+from fedgen.models.weights_on_demand import SavedModel
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import ModelSection
+from fedgen.streams import Streams
+
+
+def build_model(
+    experiment: Experiment,
+    dataset: Dataset,
+    streams: Streams,
+    probe: ProbeResult | None = None,
+    device: torch.device = HOST,
+) -> Model:
+    """Build the experiment's model and its measures on a device, and probe it there unless `probe` is supplied."""
+    if probe is None:
+        check_quantisation(experiment.model)
+    if experiment.training.compute_loss:
+        return _build_task_model(experiment, dataset, streams, probe, device)
+    model = with_state_policy(experiment, unprobed_model(experiment, dataset, streams, probe, device))
+    if probe is None:
+        model, frozen_layers = _check_and_probe(experiment, model, dataset)
+    else:
+        model, frozen_layers = _apply_probe(experiment, model, dataset, probe)
+    folder = data_folder(experiment.runtime.data_dir)
+    example_inputs = dataset.x[:2].clone()
+    frozen_layers.disk_cache = DiskCacheLocation(folder, example_inputs, experiment.training.precision)
+    model = model.with_caches(frozen_layers, experiment.training.checkpoint_activations)
+    return model.replace(metrics={}) if model.alternates else model  # a GAN has no predictions to measure
+
+
+def _check_and_probe(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[Model, FrozenLayers]:
+    section = experiment.model
+    if isinstance(model, SavedModel):  # a pretrained model that fedgen loads
+        model = _without_needless_weights(experiment, model)
+    check_module(experiment, model)
+    if model.shared_weights is not None:  # the user has loaded a model of transformers, perhaps in 16 bits
+        check_dtypes(experiment, model)
+    check_tokens(section, model.skeleton, dataset)
+    probed, frozen_layers = probe_model(model, section, dataset, without_dropout=not _has_frozen_dropout(section))
+    return probed, _limit_caching(experiment, dataset, frozen_layers)
+
+
+def _without_needless_weights(experiment: Experiment, model: Model) -> Model:
+    """Let a large pretrained model be probed on fake tensors, unless this process will train it on the CPU."""
+    if is_planning():  # this process only checks the experiment
+        return model.replace(weightless=count_parameters(model) >= LARGE_MODEL_PARAMETERS)
+    if experiment.training.device != "cpu":
+        return model.replace(weightless=count_parameters(model) >= HUGE_MODEL_PARAMETERS)
+    return model
+
+
+def _apply_probe(
+    experiment: Experiment, model: Model, dataset: Dataset, probe: ProbeResult
+) -> tuple[Model, FrozenLayers]:
+    if probe.gpu_note:  # the probe lacked a GPU, and may have ended early
+        check_module(experiment, model)
+    return probe.apply_to(model, experiment.model, dataset)
+
+
+def _limit_caching(experiment: Experiment, dataset: Dataset, frozen: FrozenLayers) -> FrozenLayers:
+    """Stop caching the outputs of frozen layers where that would be wrong or useless."""
+    training = experiment.training
+    # A custom loop may mix inputs, differentiate them, or read frozen layers through hooks.
+    if training.fit or training.personalise or training.evaluate:
+        return frozen.without_cache()
+    if not samples_vary(experiment, dataset):
+        return frozen
+    # With augmentation, no training input comes twice, so only evaluation should use the cache.
+    if not registry.declared_class("method", training.method.name).gradients:
+        return FrozenLayers()  # such a method also trains in evaluation mode, so nothing is cached
+    frozen.draws = True  # layers that draw random numbers bypass the cache in training mode
+    return frozen
+
+
+def _build_task_model(
+    experiment: Experiment, dataset: Dataset, streams: Streams, probe: ProbeResult | None, device: torch.device
+) -> Model:
+    """Return the model of `training.compute_loss`. It caches no frozen layers, as its inputs are unknown."""
+    model = with_state_policy(experiment, model_without_measures(experiment, dataset, streams, probe))
+    model = as_task_model(experiment, dataset, model.replace(device=device))
+    if probe is None:
+        check_module(experiment, model)
+        check_dtypes(experiment, model)
+        model = probe_task(model, experiment.model, dataset, experiment.training.micro_batch_size)
+    else:
+        model, _ = _apply_probe(experiment, model, dataset, probe)
+        model = with_findings(model, experiment.model, probe.task)
+    return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
+
+
+def _has_frozen_dropout(section: ModelSection) -> bool:
+    """Return whether frozen layers keep their dropout in training. By default, those from the Hub do not."""
+    if section.frozen_dropout is not None:
+        return section.frozen_dropout
+    return not registry.is_pretrained(section.name)

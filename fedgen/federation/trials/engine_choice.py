@@ -1,0 +1,109 @@
+"""Chooses the *engine* of an experiment: the implementation of local training.
+
+"sequential" trains one client after another, and works for every model. Faster engines, such as "vmap", train the
+clients of a block in *lockstep*, as one batched computation. They are used if the settings allow it and a trial
+succeeds.
+"""
+
+from __future__ import annotations
+
+from fedgen import registry
+from fedgen.basics.debugging import is_debugging
+from fedgen.contracts.dataset import Dataset
+from fedgen.data.hub_models import LARGE_MODEL_PARAMETERS
+from fedgen.errors import SettingError
+from fedgen.federation.target_checks import has_own_data
+from fedgen.federation.trials.model_checks import first_samples
+from fedgen.federation.trials.probing import count_parameters
+from fedgen.machine.device import HOST
+from fedgen.models.hub.task_modules import LanguageModel, Pretrained
+from fedgen.models.model import Model
+from fedgen.models.quantised import quantised_layers
+from fedgen.models.weights_on_demand import SavedModel
+from fedgen.privacy.dp_sgd import unfused_attention
+from fedgen.settings.experiment import Experiment
+from fedgen.training.engines.choose import (
+    LOCKSTEP_SIZE,
+    LOCKSTEP_SIZE_ON_GPU,
+    TRIAL_SAMPLES,
+    choose_engine,
+    choose_engine_without_gradients,
+    vmap_fails,
+)
+
+
+def engine_of(experiment: Experiment, model: Model, dataset: Dataset) -> tuple[str, str]:
+    """Return the engine, and why no faster one was chosen, from trials on its device (see `choose_engine`)."""
+    training = experiment.training
+    runs_custom_training = training.fit or training.compute_loss or has_own_data(experiment)
+    if runs_custom_training or is_debugging():
+        return "sequential", ""
+    # Autocast has other rules on the CPU, so a model for a GPU is tried there in float32.
+    is_tried_without_its_gpu = training.on_gpu and model.device == HOST
+    precision = "float32" if is_tried_without_its_gpu else training.precision
+    if experiment.privacy.per_sample:
+        return _per_sample_engine(model, dataset, precision), ""
+    saves_memory = training.micro_batch_size is not None or training.checkpoint_activations
+    if saves_memory or dataset.has_answers:  # the samples are prompts with answers
+        engine = "sequential" if training.engine == "auto" else training.engine
+        return engine, ""
+    if training.engine == "auto" and quantised_layers(model.skeleton):
+        return "sequential", ""
+    if training.engine in ("auto", "sequential") and _is_too_large_to_try(experiment, model):
+        return "sequential", ""
+    return _choose_by_trials(experiment, model, dataset, precision)
+
+
+def _find_setting_that_needs_torch(experiment: Experiment) -> str:
+    """Return a setting that only the engines based on torch support, or ""."""
+    training = experiment.training
+    if training.device != "cpu":
+        return f"training.device = {training.device!r}"
+    if training.precision == "bf16":
+        return f"training.precision = {training.precision!r}"
+    if experiment.model.frozen_dtype != "float32":
+        return f"model.frozen_dtype = {experiment.model.frozen_dtype!r}"
+    return ""
+
+
+def _choose_by_trials(experiment: Experiment, model: Model, dataset: Dataset, precision: str) -> tuple[str, str]:
+    """Try the engines on the first samples. Return the chosen one, and why no faster one works."""
+    training = experiment.training
+    why_torch = _find_setting_that_needs_torch(experiment)
+    if not registry.declared_class("method", training.method.name).gradients:
+        return choose_engine_without_gradients(training.engine, model, *first_samples(dataset, model), why_torch)
+    # A module may depend on the size of its batch, so the trial has more than a whole one, up to a limit.
+    trial_size = max(TRIAL_SAMPLES, min(training.batch_size + 1, 128))
+    max_lockstep_size = LOCKSTEP_SIZE if training.device == "cpu" else LOCKSTEP_SIZE_ON_GPU
+    x, y = first_samples(dataset, model, trial_size)
+    engine, reason = choose_engine(
+        training.engine, model, x, y, why_torch, max_lockstep_size, batch_size=training.batch_size, precision=precision
+    )
+    if isinstance(model.skeleton, Pretrained):  # the user cannot change it, so a reason would not help
+        return engine, ""
+    return engine, reason
+
+
+def _is_too_large_to_try(experiment: Experiment, model: Model) -> bool:
+    """Whether a pretrained model gets the sequential engine without a trial of the others, which would copy it."""
+    if not isinstance(model, SavedModel) or count_parameters(model) < LARGE_MODEL_PARAMETERS:
+        return False
+    if model.weightless:  # its weights have not been loaded
+        return True
+    if experiment.training.device != "cpu" or isinstance(model.skeleton, LanguageModel):
+        return True
+    # Two kinds are still worth a trial: those with few trained weights, and convolutional networks.
+    may_suit_faster_engine = model.layout.size <= LOCKSTEP_SIZE or model.channels_last
+    return not may_suit_faster_engine
+
+
+def _per_sample_engine(model: Model, dataset: Dataset, precision: str) -> str:
+    """Return the engine that computes the gradient of every sample. Raises SettingError if it fails on the model."""
+    with unfused_attention():
+        reason = vmap_fails(model, *first_samples(dataset, model), precision)
+    if reason:
+        raise SettingError(
+            f"privacy.unit = 'sample' takes the gradient of each sample, which this model cannot give ({reason}); take "
+            "another one, or normalise with GroupNorm and leave dropout and training.precision out"
+        )
+    return "vmap"

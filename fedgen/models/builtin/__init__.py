@@ -1,0 +1,4 @@
+"""The architectures that an experiment can name.
+
+Read `networks.py` first.
+"""

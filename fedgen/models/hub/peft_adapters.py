@@ -1,0 +1,190 @@
+"""Converts between the adapters of a module and the format of Hugging Face peft."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from math import isclose
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.basics.json_types import Json
+from fedgen.data.adapter_files import PREFIX, Adapter
+from fedgen.errors import SettingError
+from fedgen.models.hub.pretrained import class_order, have_names, head_of
+from fedgen.models.hub.task_modules import LanguageModel, Outputs, Pretrained
+from fedgen.models.lora import CLASSIFIERS, LowRankUpdate, is_named, is_ordinary, is_transposed
+from fedgen.parameters import Tensors
+
+
+def _refuse(adapter: Adapter, why: str) -> NoReturn:
+    raise SettingError(f"model.weights = {adapter.name!r} {why}")
+
+
+def _base_model(module: nn.Module, adapter: Adapter) -> nn.Module:
+    if not isinstance(module, Pretrained):
+        _refuse(adapter, "is an adapter; name its base model in model.name, without model.prompt")
+    base: nn.Module = module.model
+    return base
+
+
+def load_saved_modules(module: nn.Module, adapter: Adapter) -> None:
+    """Load the whole layers that come with an adapter, such as a classifier head. They are trained, as in peft."""
+    base = _base_model(module, adapter)
+    assert isinstance(module, Pretrained)
+    parameters = dict(base.named_parameters(remove_duplicate=False))
+    tensors: dict[str, Tensor] = {**parameters, **dict(base.named_buffers())}
+    for name, value in _with_head_for(base, adapter).items():
+        if name not in tensors or tensors[name].shape != value.shape:
+            found = f"the model's is {list(tensors[name].shape)}" if name in tensors else "the model has none"
+            _refuse(adapter, f"has a tensor {name!r} of {list(value.shape)}, and {found}; check model.name")
+        if name not in adapter.trained and not tensors[name].is_meta and torch.equal(tensors[name].float(), value):
+            continue
+        if sum(each is tensors[name] for each in parameters.values()) > 1:
+            _refuse(adapter, f"unties {name!r}; merge it with peft, and name the saved model in model.name")
+        tensors[name].data = value.clone()
+        module.new |= {f"model.{name}"} if name in parameters else set()
+
+
+def head_order(base: Any, adapter: Adapter) -> list[int] | None:
+    """Return the output of an adapter's head for each class of a model, or None if the head is for other classes."""
+    classes = [name for _, name in sorted(base.config.id2label.items())]
+    order = class_order(dict(enumerate(adapter.classes)), classes)
+    is_numbered = len(classes) == len(adapter.classes) and not (have_names(classes) and have_names(adapter.classes))
+    return [*range(len(classes))] if tuple(classes) == adapter.classes or (is_numbered and not order) else order
+
+
+def _with_head_for(base: Any, adapter: Adapter) -> Tensors:
+    """Return the saved tensors with the head's rows in the order of the model's classes, or without the head."""
+    if not adapter.classes or base.can_generate():
+        return adapter.saved
+    order, (path, _) = head_order(base, adapter), head_of(base, base.config.num_labels)
+    head = {f"{path}.weight", f"{path}.bias"}
+    kept = {name: value for name, value in adapter.saved.items() if order or name not in head}
+    return {name: value[order] if name in head else value for name, value in kept.items()}
+
+
+def _weight_of(layer: Any) -> Tensor | None:
+    """Return the frozen weight of a layer, without computing its adapter."""
+    has_adapter = _low_rank_of(layer) is not None
+    weight: Tensor | None = layer.parametrizations.weight.original if has_adapter else layer._parameters.get("weight")
+    return weight
+
+
+def _low_rank_of(layer: nn.Module) -> LowRankUpdate | None:
+    parametrizations: Any = layer._modules.get("parametrizations", {})
+    applied = parametrizations["weight"] if "weight" in parametrizations else ()  # noqa: SIM401, a ModuleDict
+    return next((each for each in applied if isinstance(each, LowRankUpdate)), None)
+
+
+def _factors(module: nn.Module, adapter: Adapter) -> Iterator[tuple[str, nn.Module, Tensor, Tensor]]:
+    """Yield (name, layer, a, b) once for each adapted weight, where b @ a has the weight's shape."""
+    layers = dict(_base_model(module, adapter).named_modules())
+    owners: dict[int, list[str]] = {}
+    for name, layer in layers.items():
+        owners.setdefault(id(_weight_of(layer)), []).append(name)
+    found = {}
+    for name, (first, second) in adapter.factors.items():
+        if name not in layers or (weight := _weight_of(layers[name])) is None:
+            _refuse(adapter, f"adapts {name!r}, which the model lacks; name the adapter's base model in model.name")
+        a, b = (second.T, first.T) if is_transposed(layers[name]) else (first.flatten(1), second.flatten(1))
+        if (len(b), a.shape[1]) != weight.flatten(1).shape:
+            shapes = f"{[len(b), a.shape[1]]}, and the model's is {list(weight.shape)}"
+            _refuse(adapter, f"adapts a weight {name!r} of {shapes}; name the adapter's base model in model.name")
+        found[name] = a, b
+    for name, (a, b) in found.items():
+        tied = owners[id(_weight_of(layers[name]))]
+        if not all(other in found and all(map(torch.equal, found[other], (a, b))) for other in tied):
+            _refuse(adapter, f"unties {' and '.join(tied)}; merge it with peft, and name the saved model in model.name")
+        if name == tied[0]:
+            yield name, layers[name], a, b
+
+
+def merge_adapter(module: nn.Module, adapter: Adapter) -> None:
+    """Add an adapter to the weights of a module. Raises SettingError if it does not fit."""
+    scale = adapter.settings.alpha / adapter.settings.rank
+    for _, layer, a, b in _factors(module, adapter):
+        weight = layer.get_parameter("weight")
+        weight.data = weight.data.float() + scale * (b @ a).view_as(weight).to(weight.device)
+
+
+def load_factors(module: nn.Module, adapter: Adapter) -> None:
+    """Copy an adapter into the LoRA layers of a module. Raises SettingError if they have other settings."""
+    rank, alpha = adapter.settings.rank, adapter.settings.alpha
+    for name, layer, a, b in _factors(module, adapter):
+        own = _low_rank_of(layer)
+        if own is None:
+            _refuse(adapter, f"adapts {name!r}, and model.trained does not; leave target_modules and patterns out")
+        if own.a.shape != a.shape or not isclose(own.scale, alpha / rank):
+            _refuse(adapter, f"has rank {rank} and alpha {alpha:g}; set the same in model.trained, or leave both out")
+        own.a.data, own.b.data = a.contiguous().clone(), b.contiguous().clone()
+
+
+def adapter_of(module: Pretrained, trained: Collection[str], alpha: float) -> tuple[dict[str, Json], Tensors]:
+    """Return peft's configuration and tensors for a module with LoRA layers and these `trained` tensors."""
+    layers = dict(module.model.named_modules())
+    adapted = {name: own for name, layer in layers.items() if (own := _low_rank_of(layer)) is not None}
+    tensors: Tensors = {}
+    for name, own in adapted.items():
+        layer = layers[name]
+        if isinstance(layer, nn.Embedding):
+            tensors |= {f"{name}.lora_embedding_A": own.b.T, f"{name}.lora_embedding_B": own.a.T}
+        elif is_transposed(layer):
+            tensors |= {f"{name}.lora_A.weight": own.b.T, f"{name}.lora_B.weight": own.a.T}
+        elif is_ordinary(layer) and getattr(layer, "groups", 1) == 1:
+            inner = layer.parametrizations.weight.original.shape[1:]
+            tensors[f"{name}.lora_A.weight"] = own.a.view(-1, *inner)
+            tensors[f"{name}.lora_B.weight"] = own.b.view(*own.b.shape, *[1] * (len(inner) - 1))
+        else:
+            _unrepresentable(f"an adapter on {name!r}")
+    if len(ranks := {len(own.a) for own in adapted.values()}) != 1:
+        _unrepresentable("adapters whose rank differs between layers")
+    saved = _saved_modules(layers, adapted, [name.removeprefix("model.") for name in trained])
+    for name in saved:
+        tensors |= {f"{name}.{key}": value for key, value in layers[name].state_dict().items()}
+    short = sorted({name.rpartition(".")[2] for name in adapted})
+    # peft extends short names to the routed experts, so a model with experts gets full names.
+    is_enough = {name for name in layers if is_named(name, [*short, "experts"])} == adapted.keys()
+    config: dict[str, Json] = {
+        "peft_type": "LORA",
+        "task_type": _task_of(module),
+        "r": (rank := ranks.pop()),
+        "lora_alpha": alpha if isclose(alpha / rank, scale := next(iter(adapted.values())).scale) else scale * rank,
+        "lora_dropout": 0.0,
+        "bias": "none",
+        "target_modules": [*(short if is_enough else adapted)],
+        "modules_to_save": [*saved] or None,
+        "fan_in_fan_out": any(type(layers[name]).__name__.endswith("Conv1D") for name in adapted),
+        "inference_mode": True,
+    }
+    return config, {PREFIX + name: tensor.detach().float().contiguous().clone() for name, tensor in tensors.items()}
+
+
+def _saved_modules(layers: dict[str, nn.Module], adapted: Collection[str], trained: Collection[str]) -> list[str]:
+    """Return the layers that peft must store whole. It always does so with those that it knows as classifiers."""
+    classifiers = [name for name in layers if is_named(name, CLASSIFIERS)]
+    saved = set(classifiers)
+    for name in trained:
+        owner, inside, _ = name.partition(".parametrizations.")
+        if inside and (owner not in adapted or not name.startswith(f"{owner}.parametrizations.weight.")):
+            _unrepresentable(f"an adapter on a parameter of {owner!r}")
+        if not inside and not name.startswith(tuple(f"{head}." for head in classifiers)):
+            saved.add(name.rpartition(".")[0])
+    weights = [id(_weight_of(layer)) for layer in layers.values()]
+    for name in saved:
+        weight = _weight_of(layers[name])
+        is_tied = weight is not None and weights.count(id(weight)) > 1
+        if is_tied or not name or any(f"{other}.".startswith(f"{name}.") for other in adapted):
+            _unrepresentable(f"the trained weights of {name or 'the model'!r}")
+    return sorted(saved)
+
+
+def _unrepresentable(what: str) -> NoReturn:
+    raise SettingError(f"peft's format cannot hold {what}; export the merged model, without --adapter")
+
+
+def _task_of(module: Pretrained) -> str | None:
+    if isinstance(module, LanguageModel):
+        return "SEQ_2_SEQ_LM" if module.is_encoder_decoder else "CAUSAL_LM"
+    return "SEQ_CLS" if isinstance(module, Outputs) else None

@@ -1,0 +1,221 @@
+"""Wraps the models of transformers as modules that map a tensor of samples to a tensor of outputs."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Sequence
+from inspect import signature
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.data.hub_models import quiet
+from fedgen.data.language.chat_format import Decoding
+from fedgen.data.language.texts import padding_mask
+
+NO_TOKEN = -1
+"""Pads the prompts of a generation on the right."""
+
+GREEDY = {
+    **{"do_sample": False, "num_beams": 1, "num_return_sequences": 1, "return_dict_in_generate": False},
+    **dict.fromkeys(("penalty_alpha", "dola_layers", "num_beam_groups", "force_words_ids", "constraints")),
+    **dict.fromkeys(("forced_eos_token_id", "max_time", "cache_implementation", "prompt_lookup_num_tokens")),
+    "use_cache": True,
+}
+"""Overrides of a model's generation config: one repeatable greedy answer per prompt. Its other settings apply."""
+
+IGNORE_PADDING = re.compile(
+    r"_.*|transformers_version|output_.*|.*_token_id|max_(length|new_tokens)|temperature|(top|min)_[kp]"
+    r"|(repetition|length)_penalty|early_stopping"
+)
+"""The other settings under which prompts can share a batch. Any that is not listed may count or read padding."""
+
+
+class Pretrained(nn.Module):
+    """A model of transformers from the folder `home`. Its `state_dict()` has the names of that folder's files.
+
+    `new` names the randomly initialised parameters, and `order` maps classes to outputs (None: the model's order).
+    """
+
+    order: Tensor | None
+
+    def __init__(self, model: Any, home: str, new: Sequence[str] = (), order: Sequence[int] | None = None) -> None:
+        super().__init__()
+        self.model = model
+        self.home = home
+        self.new = frozenset(f"model.{name}" for name in new)
+        self.register_buffer("order", None if order is None else torch.tensor(order), persistent=False)
+        self.register_state_dict_post_hook(_without_prefix)  # type: ignore[no-untyped-call]
+        self.register_load_state_dict_pre_hook(_with_prefix)  # type: ignore[no-untyped-call]
+
+    def ordered(self, outputs: Tensor) -> Tensor:
+        return outputs if self.order is None else outputs.index_select(-1, self.order)
+
+
+class Outputs(Pretrained):
+    """A text classifier, for tokens int64[b, t] or for sentence pairs int64[b, 2, t] with their token types.
+
+    padding: The token that pads rows on the right. It is masked by its position, as it may also end a text.
+    token_types: Whether the model takes the token types of a pair.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        home: str,
+        padding: int,
+        new: Sequence[str] = (),
+        order: Sequence[int] | None = None,
+        token_types: bool = False,
+    ) -> None:
+        super().__init__(model, home, new, order)
+        self.padding = padding
+        self.token_types = token_types
+        self.ends = getattr(model.config, "eos_token_id", None) == padding
+        model.config.get_text_config().pad_token_id = padding
+
+    def forward(self, ids: Tensor) -> Tensor:
+        is_pair = ids.dim() == 3
+        inputs = {"input_ids": ids[:, 0] if is_pair else ids}
+        filled = padding_mask(inputs["input_ids"], self.padding)
+        if not is_pair:
+            filled[:, 1:] &= filled[:, :-1] | (not self.ends)  # the first one ends the text
+        elif self.token_types:
+            inputs["token_type_ids"] = ids[:, 1]
+        inputs["attention_mask"] = (~filled).long()
+        return self.ordered(self.model(**_without_common_padding(inputs)).logits)
+
+
+def _without_common_padding(inputs: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Cut all inputs[b, t] to the longest row of their attention mask, where shapes may depend on values."""
+    if torch.compiler.is_compiling() or torch._C._functorch.is_batchedtensor(inputs["input_ids"]):
+        return inputs
+    longest = max(1, int(inputs["attention_mask"].sum(1).max()))
+    return {name: value[:, :longest] for name, value in inputs.items()}
+
+
+class LanguageModel(Pretrained):
+    """A causal model for tokens int64[b, t], or an encoder-decoder model for prompts and answers int64[b, 2, t].
+
+    Rows are padded on the right, which a causal model never sees. `padding` is the token that pads an encoder's input.
+    is_decoder_alone: Whether the encoder of the saved model was left out.
+    """
+
+    def __init__(
+        self, model: Any, home: str, new: Sequence[str] = (), padding: int = 0, is_decoder_alone: bool = False
+    ) -> None:
+        super().__init__(model, home, new)
+        self.padding = padding
+        self.is_decoder_alone = is_decoder_alone
+        self.is_encoder_decoder = bool(model.config.is_encoder_decoder)
+        positions = getattr(model.config.get_text_config(), "max_position_embeddings", None) or 0
+        self.positions: int = positions if positions > 0 else sys.maxsize
+        if hasattr(model.base_model, "warn_if_padding_and_no_attention_mask"):
+            model.base_model.warn_if_padding_and_no_attention_mask = _accept_padding
+
+    @property
+    def vocabulary_size(self) -> int:
+        return len(self.model.get_input_embeddings().weight)
+
+    @property
+    def generates_in_batches(self) -> bool:
+        """Whether the model's generation config gives a prompt the same answer in a batch as alone."""
+        settings = self.model.generation_config.to_diff_dict()
+        return all(key in GREEDY or IGNORE_PADDING.fullmatch(key) for key in settings)
+
+    @property
+    def batches_any_lengths(self) -> bool:
+        """Whether padding cannot change a generation. A causal model without `position_ids` may read its padding."""
+        return self.is_encoder_decoder or "position_ids" in signature(self.model.forward).parameters
+
+    def forward(self, ids: Tensor, wanted: Tensor | Decoding | None = None) -> Any:
+        """Return the logits[b, t, c], or those at the positions wanted[b, k], or the tokens that decoding generates.
+
+        Generation is a forward pass too, so that it runs with the weights of a `functional_call` and under autocast.
+        """
+        if isinstance(wanted, Decoding):
+            return self._generate_tokens(ids, wanted)
+        if wanted is None:
+            return self._logits(ids, ids.shape[-1])
+        selected = []
+
+        def select(head: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+            selected.append(True)
+            return select_positions(inputs[0], wanted), *inputs[1:]
+
+        with self.model.get_output_embeddings().register_forward_pre_hook(select):
+            logits = self._logits(ids, int(wanted.max()) + 1)
+        return logits if selected else select_positions(logits, wanted)
+
+    def _logits(self, ids: Tensor, length: int) -> Tensor:
+        if self.is_encoder_decoder:
+            prompts = ids[:, 0]
+            mask = (~padding_mask(prompts, self.padding)).long()
+            inputs = _without_common_padding({"input_ids": prompts, "attention_mask": mask})
+            inputs["decoder_input_ids"] = self._decoder_inputs(ids[:, 1])[:, :length]
+        else:
+            inputs = {"input_ids": ids[:, :length]}
+        logits: Tensor = self.model(**inputs, use_cache=False).logits
+        return logits
+
+    def _decoder_inputs(self, answers: Tensor) -> Tensor:
+        if hasattr(self.model, "prepare_decoder_input_ids_from_labels"):
+            shifted: Tensor = self.model.prepare_decoder_input_ids_from_labels(answers)
+            return shifted
+        return nn.functional.pad(answers[:, :-1], (1, 0), value=self.model.config.decoder_start_token_id)
+
+    def _generate_tokens(self, prompts: Tensor, decoding: Decoding) -> list[list[int]]:
+        if not self.is_encoder_decoder:  # it continues from the last position, so the padding moves to the left
+            prompts = prompts.gather(1, (prompts != NO_TOKEN).byte().argsort(dim=1, stable=True))
+        # Padding repeats a token of the prompt, so that a repetition penalty does not see it.
+        padding = prompts.new_tensor(self.padding) if self.is_encoder_decoder else prompts[:, -1:]
+        with quiet():
+            generated = self.model.generate(
+                input_ids=prompts.where(prompts != NO_TOKEN, padding),
+                attention_mask=(prompts != NO_TOKEN).long(),
+                max_new_tokens=decoding.max_new_tokens,
+                eos_token_id=[*decoding.stop] or None,
+                pad_token_id=decoding.stop[0] if decoding.stop else self.padding,
+                tokenizer=decoding.tokenizer,
+                **GREEDY,
+            )
+        return list(generated[:, 1 if self.is_encoder_decoder else prompts.shape[1] :].tolist())
+
+
+class CustomLanguageModel(LanguageModel):
+    """A `LanguageModel` around the user's own model of transformers or peft, which may compute in half precision."""
+
+    def _logits(self, ids: Tensor, length: int) -> Tensor:
+        return super()._logits(ids, length).float()
+
+
+def without_wrapper(module: nn.Module) -> nn.Module:
+    """Return the module as the user's code has made it."""
+    return module.model if isinstance(module, CustomLanguageModel) else module
+
+
+def _accept_padding(input_ids: Tensor, attention_mask: Tensor | None) -> None:
+    """Replace a warning of transformers that does not apply to padding on the right, and that vmap cannot run."""
+
+
+def select_positions(states: Tensor, positions: Tensor) -> Tensor:
+    """Select [b, k, h] from states[b, t, h]."""
+    return states.gather(1, positions[..., None].expand(-1, -1, states.shape[2]))
+
+
+def _path_of_weights(module: nn.Module) -> str:
+    """Return the prefix of the submodule whose names the model's files use. transformers wraps a timm model."""
+    return "model.timm_model." if hasattr(module.model, "timm_model") else "model."
+
+
+def _without_prefix(module: nn.Module, state: dict[str, object], prefix: str, metadata: object) -> None:
+    inner = prefix + _path_of_weights(module)
+    for name in [name for name in state if name.startswith(inner)]:
+        state[prefix + name.removeprefix(inner)] = state.pop(name)
+
+
+def _with_prefix(module: nn.Module, state: dict[str, object], prefix: str, *others: object) -> None:
+    for name in [name for name in state if name.startswith(prefix)]:
+        state[prefix + _path_of_weights(module) + name.removeprefix(prefix)] = state.pop(name)

@@ -1,0 +1,282 @@
+"""Turns an experiment and a list of sites into an offer, and their replies into a run manifest."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from statistics import mean
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedgen.basics.cached_property import lazy_property
+from fedgen.basics.json_types import Json
+from fedgen.contracts.dataset import Dataset
+from fedgen.data.preparation import Preparation
+from fedgen.errors import FedgenError, SettingError
+from fedgen.federation import Federation
+from fedgen.federation.components import Components
+from fedgen.federation.data.client_split import ClientSplit
+from fedgen.federation.data.label_counts import Holdings
+from fedgen.federation.defaults.hub_revisions import pin_revisions
+from fedgen.federation.defaults.resolve_auto import apply_suggestions, resolve_device
+from fedgen.federation.samples import Loaded, load_dataset
+from fedgen.network.topology.round_graphs import network_of
+from fedgen.plugins.sites.client.keys import public_key
+from fedgen.plugins.sites.client.offer import Offer, RunManifest
+from fedgen.plugins.sites.client.request import Answer, Request, version_mismatch, versions
+from fedgen.plugins.sites.server.answers import SiteTransport, by_reason
+from fedgen.plugins.sites.server.sites_file import SitesFile
+from fedgen.server import experiment_file
+from fedgen.settings.choice import Choice
+from fedgen.settings.experiment import Experiment, parse_experiment
+from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
+from fedgen.version import __version__
+from fedgen.wire import bundle
+
+
+@contextmanager
+def explaining_client_count() -> Iterator[None]:
+    """Extend a SettingError about `data.clients` with a note on where that number comes from."""
+    try:
+        yield
+    except SettingError as error:
+        if "data.clients" not in str(error):
+            raise
+        raise SettingError(f"{error} (data.clients is the number of names in the file of --sites)") from error
+
+
+@explaining_client_count()
+def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
+    """Return the experiment with the sites' data as its data set and partition. Refuses repeatable noise."""
+    if experiment.privacy.noise == "repeatable":
+        raise SettingError(
+            'privacy.noise = "repeatable" protects nobody from a server that knows the seed; leave it out with --sites'
+        )
+    names = file.keys.names
+    data = {
+        "dataset": {"name": "sites", "names": [*names]},
+        "partition": "iid",
+        "feature_skew": "none",
+        "clients": len(names),
+        "validation": 0.0,
+    }
+    set_keys = experiment.federation.model_fields_set
+    if experiment.federation.has_default_cohort:
+        set_keys = set_keys - {"cohort"}
+    star = experiment.federation.mode == "star"
+    defaults: dict[str, object] = {"cohort": 1.0, "min_clients": file.keys.fewest} if star else {}
+    return experiment.replace(
+        data=data,
+        training={"block": 1},
+        federation={key: value for key, value in defaults.items() if key not in set_keys},
+        runtime={"sites": str(file.path)},
+    )
+
+
+def own_samples(experiment: Experiment, file: SitesFile) -> Dataset:
+    """Load the server's test samples, which also define how sites read theirs, and its validation samples."""
+    test = _load_server_samples(experiment, file, "test", file.keys.test)
+    if file.keys.validation is None:
+        return test
+    validation = _load_server_samples(experiment, file, "validation", file.keys.validation)
+    if (validation.classes, validation.input_shape) != (test.classes, test.input_shape):
+        raise SettingError(f"{file.path}: validation has other columns or classes than test; give both the same")
+    return replace(test, x=validation.test_x, y=validation.test_y)
+
+
+def _load_server_samples(experiment: Experiment, file: SitesFile, key: str, chosen: Choice) -> Dataset:
+    """Load the data set under `key` in the server's file, with all samples as test samples. Raises SettingError."""
+    paths = {key: file.beside(value) for key, value in chosen.params.items() if isinstance(value, str) and value}
+    existing = {key: str(path) for key, path in paths.items() if path.exists()}
+    data = {"dataset": {**chosen.model_dump(), **existing}, "partition": "iid"}
+    try:
+        dataset = load_dataset(pin_revisions(experiment.replace(data=data))).dataset
+    except SettingError as error:
+        reason = (
+            str(error).replace("data.dataset", key).replace("; looked for ", f"; looked for it beside {file.path}, ")
+        )
+        raise SettingError(f"{file.path}: {reason}") from error
+    return replace(
+        dataset,
+        test_x=torch.cat([dataset.x, dataset.test_x]),
+        test_y=torch.cat([dataset.y, dataset.test_y]),
+        domain=None,
+        test_domain=None,
+        domains=(),
+        client=None,
+        clients=(),
+        columns={},
+        places=None,
+    )
+
+
+@explaining_client_count()
+def offer_of(experiment: Experiment, dataset: Dataset, is_new_run: bool = False) -> Offer:
+    """Build the offer. Every "auto" is resolved here, so that all sites use the same values.
+
+    `is_new_run` is true for a new run, which the method may refuse.
+    """
+    ones = torch.ones(experiment.data.clients, dtype=torch.int64)
+    components = Components(apply_suggestions(resolve_device(experiment)), dataset, ones, None)
+    if is_new_run:
+        components.method.check_new_run()
+    resolved = components.experiment
+    names = tuple(experiment.data.dataset.params["names"])
+    overrides = {"runtime": RuntimeSection().model_dump(), "tracking": TrackingSection().model_dump()}
+    if resolved.gossip.topology.name == "file":  # only the server has the file
+        graph = network_of(resolved, names).contacts(0)
+        edges = sorted(graph.to_directed().edges)
+        overrides["gossip"] = {"topology": {"name": "file", "edges": edges, "directed": graph.is_directed()}}
+    text = experiment_file.dump(resolved.replace(**overrides))
+    schema = dataset.schema
+    return Offer(
+        experiment=text,
+        preparation=Preparation.of(dataset).record(),
+        columns={} if schema is None else schema.record(dataset.scaling),
+        names=names,
+    )
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The run manifest, and the versions of fedgen and torch at each site."""
+
+    manifest: RunManifest
+    versions: Mapping[str, Mapping[str, str]]
+
+    def record(self) -> dict[str, Json]:
+        """Return the contents of sites.json."""
+        return {"charter": self.manifest.record(), "versions": {name: {**each} for name, each in self.versions.items()}}
+
+    @classmethod
+    def of(cls, record: Mapping[str, Any]) -> Roster:
+        """Parse the contents of sites.json. Raises KeyError or TypeError."""
+        return cls(RunManifest.of(record["charter"]), record["versions"])
+
+    @property
+    def remarks(self) -> list[str]:
+        """The warnings about differing package versions."""
+        here = {"fedgen": __version__, "torch": torch.__version__}
+        return [
+            f"{name} has {package} {version}, and the server {here[package]}: its numbers may differ in the last bits"
+            for name, packages in self.versions.items()
+            for package, version in packages.items()
+            if here.get(package) != version
+        ]
+
+
+POLL_S, MAX_POLL_S = 2.0, 15.0
+"""The first and the longest interval between offers to missing sites. It grows, as each offer rereads the data."""
+
+
+def gather_sites(
+    offer: Offer, transport: SiteTransport, file: SitesFile, run: str, say: Callable[[str], None]
+) -> Roster:
+    """Send the offer until all awaited sites have joined. Raises FedgenError if one refuses or is too late.
+
+    Sites that may join later are assumed to have the average number of samples.
+    """
+    request = bundle({"kind": "offer", "offer": offer.record()}, {})
+    replies: dict[str, Mapping[str, Any]] = {}
+    deadline = time.monotonic() + file.keys.join_timeout_s
+    pause = POLL_S
+    awaited = {*offer.names} - {*file.keys.later}
+    while awaited - replies.keys():
+        missing = [name for name in offer.names if name not in replies]
+        connected = {*transport.present()}
+        reasons = {name: "not connected" for name in missing if name not in connected}
+        refusals = []
+        requests = {
+            name: Request(request, {"client": offer.names.index(name), **versions()})
+            for name in missing
+            if name in connected
+        }
+        for name, answer in transport.ask(requests, file.keys.answer_timeout_s, lambda: None):
+            if isinstance(answer, Answer) and "samples" in answer.reply:
+                replies[name] = check_reply(name, answer.reply)
+            elif isinstance(answer, Answer) and "refused" in answer.reply and name in awaited:
+                refusals.append(f"{name} does not take part: {answer.reply['refused']}")
+            else:
+                reasons[name] = waiting_reason(answer)
+        if refusals:
+            raise FedgenError("\n".join(refusals))
+        if awaited & reasons.keys():
+            summary = by_reason({name: reasons[name] for name in missing if name in awaited & reasons.keys()})
+            if time.monotonic() > deadline:
+                raise FedgenError(
+                    f"not every site has joined within join_timeout_s ({summary}); one whose process ends when it "
+                    f"is asked may have an earlier version of fedgen than the server's {__version__}"
+                )
+            say(f"waiting for {summary}")
+            time.sleep(pause)
+            pause = min(1.3 * pause, MAX_POLL_S)
+    average = {key: round(mean(int(reply[key]) for reply in replies.values())) for key in ("samples", "tested")}
+    in_order = [replies.get(name, average) for name in offer.names]
+    label_counts = tuple(tuple(each["held"]) for each in in_order) if all("held" in each for each in in_order) else None
+    counts, tested = (tuple(int(each[key]) for each in in_order) for key in ("samples", "tested"))
+    packages = {name: {key: str(reply.get(key)) for key in ("fedgen", "torch")} for name, reply in replies.items()}
+    absent = tuple(client for client, name in enumerate(offer.names) if name not in replies)
+    return Roster(RunManifest(offer, run, counts, tested, label_counts, keys_of(offer, file), absent), packages)
+
+
+def keys_of(offer: Offer, file: SitesFile) -> tuple[str, ...]:
+    """Return the sites' public keys if the experiment needs them. Raises SettingError if one is missing."""
+    if not parse_experiment(offer.experiment).end_to_end_encrypted:
+        return ()
+    for path in file.public_keys.values():
+        public_key(path)
+    return tuple(path.read_text("utf-8").strip() for path in file.public_keys.values())
+
+
+def waiting_reason(answer: Answer | str) -> str:
+    """Return why a site has not joined yet."""
+    if isinstance(answer, str):
+        return answer
+    return str(answer.reply.get("waiting") or answer.reply.get("failed") or "it sends an unexpected answer")
+
+
+def check_reply(name: str, reply: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a site's reply to an offer. Raises FedgenError if it is invalid or from another version."""
+    if other := version_mismatch(reply, name, "the server"):
+        raise FedgenError(other)
+    counts = [reply.get(key) for key in ("samples", "tested")]
+    if not all(isinstance(count, int) and count >= 0 for count in counts) or not counts[0]:
+        raise FedgenError(f"{name} reports no number of samples")
+    return reply
+
+
+class ServerFederation(Federation):
+    """The federation of a server that has only its own samples, and the counts that the sites have reported."""
+
+    @lazy_property
+    def real_indices(self) -> Tensor:
+        return self.client_split.held_out
+
+    @property
+    def data_distribution(self) -> Holdings:
+        counts = self.client_split.class_counts
+        known = () if counts is None else self.dataset.classes
+        counts = torch.zeros(len(self.shards), 0, dtype=torch.int64) if counts is None else counts
+        return Holdings(self.dataset.kind, known, counts, self.client_split.counts, owners=self.owners)
+
+
+@explaining_client_count()
+def build_server_federation(
+    experiment: Experiment, dataset: Dataset, manifest: RunManifest, has_validation: bool = False
+) -> Federation:
+    """Build the server's federation from its own samples and the counts that the sites have reported.
+
+    `has_validation` says whether the server has samples for validation and for rules that need a root data set.
+    """
+    client_split = ClientSplit.of_server(
+        held_out=torch.arange(len(dataset.y) if has_validation else 0),
+        counts=torch.tensor(manifest.counts),
+        test_counts=torch.tensor(manifest.tested),
+        class_counts=None if manifest.held is None else torch.tensor(manifest.held),
+        owners=manifest.offer.names,
+    )
+    return ServerFederation(experiment, Loaded.of(dataset), client_split)

@@ -1,0 +1,134 @@
+"""Joins one table for each client into one table, with a column that names the clients."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from fedgen import registry
+from fedgen.basics.amounts import note_unused
+from fedgen.basics.notes import Topic
+from fedgen.basics.reading_rules import ReadingRules
+from fedgen.data.client_files import KEY, client_paths
+from fedgen.data.vision.image_decoding import visible
+from fedgen.errors import SettingError
+from fedgen.files.categories import reading
+from fedgen.files.folders import locate
+from fedgen.files.table import CellTable, concat_tables, matching_name
+from fedgen.plugins.tables.inference.column_roles import TableSettings, has_identifier_name
+
+PANDAS_INDEX = re.compile(r"Unnamed: \d+")
+"""The name that pandas gives to an index that it has written and read again."""
+
+FEWEST_REPEATED = 5
+"""The number of rows that two files must share for a note."""
+
+
+@dataclass(frozen=True)
+class ClientTables:
+    """The file of each client, and notes on other files in their folder."""
+
+    files: Mapping[str, Path]
+    remarks: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, folder: Path, path: str | Sequence[str] | Mapping[str, str], test: object) -> ClientTables | None:
+        """Find the tables listed in `path`, or those in that folder except the `test` file. None for a single file."""
+        if not isinstance(path, str):
+            return cls(client_paths(folder, path))
+        if not (home := locate(folder, path, KEY)).is_dir():
+            return None
+        entries = [entry for entry in visible(home) if Path(str(test)).parts[-2:] != entry.parts[-2:]]
+        tables = [
+            entry
+            for entry in entries
+            if entry.name.lower().removesuffix(".gz").endswith(registry.TABLES) and not entry.name.startswith("~$")
+        ]
+        if not tables:
+            raise SettingError(f"{home} is a folder without tables; expected a CSV, Excel or Parquet file per client")
+        others = sorted({entry.name for entry in entries} - {table.name for table in tables})
+        return cls(client_paths(folder, [*map(str, tables)]), note_unused(home.name, "files", others))
+
+    def read(
+        self, read: Callable[[Path, CellTable | None], CellTable], column: str, settings: TableSettings
+    ) -> CellTable:
+        """Read each file with read(path, the first table), and store its client's name in `column`."""
+        tables: list[CellTable] = []
+        remarks = self.remarks
+        for client, path in self.files.items():
+            table = read(path, tables[0] if tables else None)
+            if (client_column := matching_name(column, table.columns)) in table.columns:
+                remarks += (f"the column {client_column!r} is not used, as each file is one client",)
+            columns = {name: cells for name, cells in table.columns.items() if name != client_column}
+            tables.append(replace(table, columns={**columns, column: [client] * len(table.places)}))
+        if ReadingRules(settings.reading).compares_client_files:
+            tables = _with_common_columns(tables, settings.ignore)
+        joined = _concatenate(tables)
+        remarks += (*joined.remarks, *_note_repeated_rows(joined, column, settings.ignore))
+        return replace(joined, remarks=tuple(dict.fromkeys(remarks)), file_rows=tuple(len(t.places) for t in tables))
+
+
+def _with_common_columns(tables: Sequence[CellTable], ignore: Collection[str]) -> list[CellTable]:
+    """Spell each column as the first table does, and give every table the columns that are ignored or an index."""
+    names: dict[str, None] = {}
+    renamed = []
+    for table in tables:
+        renamed.append(table.named_like(names))
+        names |= dict.fromkeys(renamed[-1].columns)
+    hidden = frozenset(name for table in renamed for name in table.hidden)
+    hidden |= {name for name in names if PANDAS_INDEX.fullmatch(name) and any(name not in t.columns for t in renamed)}
+    unused = sorted(hidden | {matching_name(name, names) for name in ignore} & names.keys())
+    return [
+        replace(
+            table,
+            columns={
+                **{name: [""] * len(table.places) for name in unused if name not in table.columns},
+                **table.columns,
+            },
+            hidden=hidden,
+        )
+        for table in renamed
+    ]
+
+
+def _note_repeated_rows(table: CellTable, owner: str, ignore: Collection[str]) -> Iterator[str]:
+    """Yield a note on the two clients that share most rows, if chance does not explain their number."""
+    unused = {owner, *table.hidden, *(matching_name(name, table.columns) for name in ignore)}
+    compared = [name for name, cells in table.columns.items() if name not in unused and not has_identifier_name(name)]
+    spellings = [{cell: reading(cell) for cell in table.distinct(name)} for name in compared]
+    cells = [map(spelling.__getitem__, table.columns[name]) for name, spelling in zip(compared, spellings, strict=True)]
+    rows: dict[str, Counter[int]] = defaultdict(Counter)
+    for client, row in zip(table.columns[owner], zip(*cells, strict=True), strict=False):
+        rows[client][hash(row)] += 1
+    # The chance that two rows are equal, estimated within the files.
+    equal = sum(count * (count - 1) for own in rows.values() for count in own.values())
+    chance = (1 + equal) / (1 + sum(own.total() * (own.total() - 1) for own in rows.values()))
+    first: dict[int, str] = {}
+    shared: Counter[tuple[str, str]] = Counter()
+    for client, own in rows.items():
+        for key, count in own.items():
+            if (other := first.setdefault(key, client)) != client:
+                shared[other, client] += min(count, rows[other][key])
+    for (one, other), count in shared.most_common(1):
+        by_chance = chance * rows[one].total() * rows[other].total()
+        if count >= FEWEST_REPEATED and (count > 3 * by_chance or rows[one] == rows[other]):
+            yield Topic.DUPLICATES.warning(
+                f"the files of the clients {one!r} and {other!r} have {count:,} rows in common; if one is a copy or "
+                "a merged table, remove it, as these rows count twice and may be in both the training and the test set"
+            )
+
+
+def _concatenate(tables: Sequence[CellTable]) -> CellTable:
+    """Join tables with the same columns. Halving keeps the work near linear in the number of files."""
+    if len(tables) == 1:
+        return tables[0]
+    first, second = _concatenate(tables[: len(tables) // 2]), _concatenate(tables[len(tables) // 2 :])
+    if extra := [name for name in second.columns if matching_name(name, first.columns) not in first.columns]:
+        raise SettingError(
+            f"{first.places[0][0]} has no column {extra[0]!r}, which {second.places[0][0]} has; give both the same "
+            "columns"
+        )
+    return concat_tables(first, second, needed=[*first.columns])

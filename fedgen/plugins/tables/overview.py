@@ -1,0 +1,93 @@
+"""Summarises how a table was read, with one line per column."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from fedgen.basics.arrays import Array
+from fedgen.basics.column_summary import ColumnSummary
+from fedgen.plugins.tables.columns import kind_of
+from fedgen.plugins.tables.hours import HOURS
+from fedgen.plugins.tables.schema import MISSING, Column, Schema
+
+MAX_CATEGORIES = 3
+"""The number of categories that are shown."""
+
+MAX_WIDTH = 44
+"""The maximum length of a shown value."""
+
+
+def summaries(schema: Schema, x: Array, labels: Array) -> list[ColumnSummary]:
+    """Summarise each column in file order, from the unscaled x[s, d] and labels[s]."""
+    return [_summary(column, x, labels) for column in schema.columns]
+
+
+def _summary(column: Column, x: Array, labels: Array) -> ColumnSummary:
+    if column.role == "left out":
+        return ColumnSummary(column.name, "nothing", becomes=f"left out: {column.why}")
+    if column.role == "derived":
+        return ColumnSummary(column.name, column.kind, becomes=f"follows from {column.source}")
+    if column.role in ("client", "part"):
+        return ColumnSummary(column.name, "owner" if column.role == "client" else "train or test")
+    features = x[:, column.first : column.first + column.width]
+    is_label = column.role == "target"
+    numbers = labels if is_label else features[:, 0]
+    becomes = "the label" if is_label else f"{column.width} features" if column.width > 1 else "1 feature"
+    empty = int(features[:, 1].sum()) if column.gaps else column.filling.cells if column.filling else 0
+    if column.filling is not None and column.filling.cells:
+        value = column.filling.value
+        shown = f"{100 * value:.0f} % {column.categories[1]}" if column.categories else span(column, value, value)
+        becomes += f", missing values are imputed with the {column.filling.by}, {shown}"
+    if not column.categories:
+        low, high = column.low, column.high  # x may hold them less exactly
+        if column.declared or low is None or high is None:
+            low, high = float(np.nanmin(numbers)), float(np.nanmax(numbers))
+        return ColumnSummary(column.name, _kind(column), span(column, low, high), empty, becomes)
+    if column.kind == "category" and not is_label:
+        rows = features.sum(0)
+    else:  # imputed values have a fraction
+        known = numbers[features[:, 1] == 0] if column.gaps else numbers
+        known = known[known % 1 == 0]
+        rows = np.bincount(known.astype(np.int64), minlength=len(column.categories))
+    counts = dict(zip(column.categories, map(int, rows), strict=True))
+    absent = sum(counts.pop(name) for name in column.categories if name.lower() in MISSING)
+    return ColumnSummary(column.name, column.kind, most_frequent(counts), absent or empty, becomes)
+
+
+def _kind(column: Column) -> str:
+    """Return the column's type as a schema file names it."""
+    if column.kind == "date":
+        return "time" if column.unit == HOURS else "date" if column.decimals == 0 else "date and time"
+    return "whole number" if column.kind == "number" and column.decimals == 0 else column.kind
+
+
+def span(column: Column, low: float, high: float) -> str:
+    """Format a range in the column's notation.
+
+    >>> span(Column("age", "feature", decimals=0, unit="years"), 18, 94)
+    '18 to 94 years'
+    """
+    first, last = kind_of(column.kind, column.name).cells(column, np.array([[low], [high]])).tolist()
+    unit = f" {column.unit}" if column.unit and column.kind == "number" else ""
+    shown = [f"{end:.6g}" if isinstance(end, float) else str(end) for end in (first, last)]
+    return f"{' to '.join(dict.fromkeys(shown))}{unit}"
+
+
+def most_frequent(rows: Mapping[str, int]) -> str:
+    """Format the most frequent cells with their percentages.
+
+    >>> most_frequent({"north": 30, "south": 60, "": 2, "east": 9, "west": 1})
+    'south 60 %, north 30 %, east 9 %, 1 more'
+    """
+    known = {cell: count for cell, count in rows.items() if cell}
+    total = max(1, sum(known.values()))
+    order = sorted(known, key=lambda cell: (-known[cell], cell))
+    named = [f"{_short(cell)} {known[cell] / total:.0%}".replace("%", " %") for cell in order[:MAX_CATEGORIES]]
+    more = f", {len(order) - MAX_CATEGORIES:,} more" if len(order) > MAX_CATEGORIES else ""
+    return ", ".join(named) + more
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= MAX_WIDTH else f"{text[: MAX_WIDTH - 3]}..."

@@ -1,0 +1,189 @@
+"""Converts the rows of a table to the tensors of a data set, whether its schema is declared or inferred."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedgen.basics.arrays import Array
+from fedgen.basics.notes import Topic
+from fedgen.contracts.dataset import Dataset, Places
+from fedgen.data.holdout import draw_test_mask
+from fedgen.data.targets import owner_indices
+from fedgen.errors import ErrorCollector, SettingError
+from fedgen.files.categories import encode_names
+from fedgen.files.folders import locate
+from fedgen.files.table import CellTable, read_table
+from fedgen.plugins.tables.column_features import FeatureRows
+from fedgen.plugins.tables.column_kind import ReadingHints
+from fedgen.plugins.tables.declared.declared_rows import rows_of
+from fedgen.plugins.tables.declared.declared_table import declared_table
+from fedgen.plugins.tables.declared.schema_file import Declaration
+from fedgen.plugins.tables.declared.schema_match import AgreedRoles, match_settings, with_kept_owners, without_constants
+from fedgen.plugins.tables.inference.cleaning import lost_owners, partition_columns, split_mask, with_test_file
+from fedgen.plugins.tables.inference.client_tables import ClientTables
+from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings
+from fedgen.plugins.tables.inference.missing_value_codes import check_sentinels
+from fedgen.plugins.tables.inference.totals import samples_of
+from fedgen.plugins.tables.overview import summaries
+from fedgen.plugins.tables.schema import impute_missing
+from fedgen.plugins.tables.table_intake import intake_of
+
+
+def dataset_of(
+    rows: FeatureRows,
+    roles: Roles,
+    settings: TableSettings,
+    test: NDArray[np.bool_],
+    total: int,
+    lost: tuple[str, ...],
+    is_random: bool,
+) -> Dataset:
+    """Build the data set from encoded rows and the mask test[s]. `total` is the number of rows in the file."""
+    table = rows.table
+    remarks = [Topic.TABLE.warning(f"{settings.path}: {remark}") for remark in (*lost, *table.warnings, *rows.remarks)]
+    clients, client = ((), None) if roles.client is None else encode_names(_owners(table, roles.client, settings, test))
+    known = partition_columns(table, roles, ~test)  # before x is copied, as it needs memory for a while
+    return Dataset(
+        name=Path(settings.path).stem,
+        x=torch.from_numpy(rows.x[~test]),
+        y=torch.from_numpy(rows.labels[~test]),
+        test_x=torch.from_numpy(rows.x[test]),
+        test_y=torch.from_numpy(rows.labels[test]),
+        classes=rows.classes,
+        kind=settings.kind,
+        client=None if client is None else torch.from_numpy(client),
+        clients=clients,
+        columns=known,
+        lost_owners=lost,
+        schema=replace(rows.schema, form=table.form()),
+        overview=tuple(summaries(rows.schema, rows.x, rows.labels)),
+        remarks=(*remarks, *table.remarks),
+        places=Places(rows.file_rows[~test], total, is_random),
+        test_owner=None
+        if roles.client is None
+        else owner_indices(clients, np.array(table.columns[roles.client])[test]),
+        intake=intake_of(rows, roles, settings),
+    )
+
+
+def _owners(table: CellTable, column: str, settings: TableSettings, test: NDArray[np.bool_]) -> Array:
+    """Return the client of each training row. Raises SettingError if a row names none."""
+    cells = table.columns[column]
+    lacking = next((row for row, cell in enumerate(cells) if cell.lower() in settings.empty and not test[row]), None)
+    if lacking is not None:
+        raise SettingError(
+            f"{table.place(lacking)}: column {column!r} does not say who owns the row ({cells[lacking]!r}); add it"
+        )
+    return np.array(cells)[~test]
+
+
+def test_rows(
+    known: NDArray[np.bool_] | float,
+    labels: Array,
+    table: CellTable,
+    roles: Roles,
+    column: str,
+    settings: TableSettings,
+) -> NDArray[np.bool_]:
+    """Return the test mask bool[s], which is `known` or is drawn as that fraction, keeping all owners in training."""
+    if isinstance(known, float):
+        owners = [np.array(cells) for name, cells in table.columns.items() if name in (roles.client, column)]
+        known = draw_test_mask(
+            known, labels if settings.kind == "classes" else np.zeros(len(labels)), settings.path, owners
+        )
+    if known.all() or not known.any():
+        raise SettingError(
+            f"{settings.path}: all rows are for {'testing' if known.all() else 'training'}; mark rows for both"
+        )
+    return known
+
+
+def with_test_rows(
+    table: CellTable,
+    test: str | float,
+    roles: Roles,
+    settings: TableSettings,
+    folder: Path,
+    read: Callable[[Path], CellTable],
+) -> tuple[CellTable, NDArray[np.bool_]]:
+    """Return all rows and the test mask from a column or a second file; an empty mask for a fraction."""
+    if isinstance(test, float):
+        return table, np.zeros(len(table.places), np.bool_)
+    if roles.test is not None:
+        return table, split_mask(table, roles.test)
+    return with_test_file(table, test, folder, settings.path, (roles.label, *roles.features), read)
+
+
+@dataclass(frozen=True)
+class DeclaredTable:
+    """A table's settings, with the schema file that declares its columns."""
+
+    settings: TableSettings
+    declaration: Declaration
+    folder: Path
+
+    def load(self, column: str = "", clients: ClientTables | None = None) -> Dataset:
+        """Load the data set, or the tables of `clients`, for a partition by `column`. Reports all errors together."""
+        errors = ErrorCollector()
+        if clients is None:
+            cells = self._read(locate(self.folder, self.settings.path, "data.dataset.path"), errors)
+        else:
+            owner = self.settings.client or self.declaration.head.client or "client"
+            cells = clients.read(lambda path, first: self._read(path, errors), owner, self.settings)
+        return errors.also(lambda: self.of(cells, column))
+
+    def of(self, cells: CellTable, column: str = "") -> Dataset:
+        """Build the data set from a table of text cells."""
+        declaration = with_kept_owners(self.declaration, self.settings, cells)
+        return replace(self, declaration=declaration)._of(cells, column)
+
+    def _of(self, cells: CellTable, column: str) -> Dataset:
+        agreement = match_settings(self.settings, self.declaration, cells.columns)
+        settings = replace(self.settings, kind=agreement.kind)
+        table = self._with_numbers(cells, agreement)
+        roles = agreement.roles(self.declaration, table.columns)
+        if not roles.features:
+            raise SettingError(
+                f"{self.declaration.path} declares no feature beside the label {agreement.label!r}; add one"
+            )
+        table, test = with_test_rows(
+            table,
+            agreement.test,
+            roles,
+            settings,
+            self.folder,
+            lambda path: self._with_numbers(self._read(path), agreement, table),
+        )
+        total = len(test)
+        if settings.reader.extra_checks:
+            check_sentinels(table, self.declaration, settings.empty)
+            roles = without_constants(roles, self.declaration, settings)
+        rows = rows_of(table, self.declaration, roles, frozenset(settings.empty))
+        known = agreement.test if isinstance(agreement.test, float) else test[rows.file_rows]
+        lost = tuple(lost_owners(table, rows.table, roles, column, settings))
+        test = test_rows(known, rows.labels, rows.table, roles, column, settings)
+        x, columns = impute_missing(rows.x, rows.schema.columns, ~test, settings.path)
+        return dataset_of(
+            replace(rows, x=x, schema=replace(rows.schema, columns=columns)),
+            roles,
+            settings,
+            test,
+            total,
+            lost,
+            is_random=isinstance(known, float),
+        )
+
+    def _read(self, path: Path, errors: ErrorCollector | None = None) -> CellTable:
+        settings = self.settings
+        table = read_table(path, settings.header, errors, every_row=settings.every_row, version=settings.reading)
+        return samples_of(table, settings.reader, settings.every_row)
+
+    def _with_numbers(self, table: CellTable, agreement: AgreedRoles, like: CellTable | None = None) -> CellTable:
+        hints = ReadingHints(self.settings.empty, self.settings.decimal, like, self.settings.reader)
+        return declared_table(table, self.declaration, agreement.beside, hints)

@@ -1,0 +1,319 @@
+"""A custom table as a data set, with numeric and categorical features and a label column."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic import Field
+
+from fedgen.basics.arrays import Array
+from fedgen.basics.reading_rules import ReadingRules
+from fedgen.contracts.dataset import Dataset
+from fedgen.data.client_files import ClientPaths, common_name
+from fedgen.data.dataset import Source
+from fedgen.data.holdout import Share
+from fedgen.errors import ErrorCollector, SettingError
+from fedgen.files.categories import EXACT, check_classes, checked_classes
+from fedgen.files.folders import locate
+from fedgen.files.table import CellTable, matching_name, number, read_table
+from fedgen.machine.memory import without_garbage_collection
+from fedgen.plugins.tables import columns as kinds
+from fedgen.plugins.tables.column_features import FeatureRows, target_remarks
+from fedgen.plugins.tables.column_kind import ReadingHints
+from fedgen.plugins.tables.declared.schema_file import DeclaredColumn, read_declaration
+from fedgen.plugins.tables.drafting.draft import draft_of
+from fedgen.plugins.tables.inference.cleaning import (
+    lost_owners,
+    note_unparsed,
+    unify_categories,
+    unify_yes_no,
+    usable_rows,
+    without_blank_columns,
+)
+from fedgen.plugins.tables.inference.client_tables import ClientTables
+from fedgen.plugins.tables.inference.column_roles import SHARE, Roles, TableSettings, roles_of
+from fedgen.plugins.tables.inference.first_reader import first_dataset, first_roles, first_table
+from fedgen.plugins.tables.inference.infer_columns import MissingValuePolicy, all_errors, features, note_unseen
+from fedgen.plugins.tables.inference.missing_value_codes import with_sentinels, without_sentinels
+from fedgen.plugins.tables.inference.reader_versions import CURRENT_READER
+from fedgen.plugins.tables.inference.totals import samples_of
+from fedgen.plugins.tables.same import Same, note_near_duplicates, replace_equivalent_cells, with_same_numbers
+from fedgen.plugins.tables.schema import FIRST_MISSING, MISSING, Column, Missing, Schema
+from fedgen.plugins.tables.table_dataset import DeclaredTable, dataset_of, test_rows, with_test_rows
+from fedgen.registry import register
+from fedgen.settings.history import Historical
+
+Names = Annotated[tuple[str, ...], Field(strict=False)]
+
+
+@register("dataset", "table")
+@dataclass(frozen=True, kw_only=True)
+class OwnTable(Source):
+    """Your own table: CSV or Parquet, one sample per row, with a label column and numeric or categorical features.
+
+    x[s, d]: unscaled numbers (data.standardise scales them), and one-hot encoded categories.
+    Equivalent cells, such as 3 and 3.0, are one category. Row identifiers are left out. With several files, or a
+    folder of them, each file is one client.
+
+    Raises SettingError with the file, line and column of a cell that cannot be used.
+    """
+
+    path: ClientPaths = "table.csv"
+    label: Annotated[str | None, Field(description="label column; default: the last column")] = None
+    kind: Annotated[Literal["classes", "numbers"], Field(description="type of the labels")] = "classes"
+    test: Annotated[
+        Share | str, Field(description="test set: a fraction, a file, or a column with the values train and test")
+    ] = SHARE
+    client: Annotated[
+        str | None, Field(description="column that names each row's client; default: `client`, if it exists")
+    ] = None
+    categorical: Annotated[Names, Field(description="numeric columns to treat as categorical")] = ()
+    ignore: Annotated[Names, Field(description="columns that are not used as features")] = ()
+    missing: Annotated[
+        Missing,
+        Field(description="missing values: raise an error, drop the row, use a separate category, or impute numbers"),
+    ] = "refuse"
+    header: Annotated[
+        bool, Field(description="the first line names the columns; otherwise they are named 0, 1, ...")
+    ] = True
+    empty: Annotated[Names, Field(description="cell values that mean a missing value, in lower case")] = MISSING
+    keep: Annotated[
+        Names, Field(description="columns to keep as features although they look like identifiers or name the client")
+    ] = ()
+    decimal: Annotated[
+        Literal[".", ","] | None, Field(description="decimal separator; default: inferred from the columns")
+    ] = None
+    schema: Annotated[
+        str | None, Field(min_length=1, description="file that declares the columns; `fedgen describe` drafts it")
+    ] = None
+    same: Annotated[
+        dict[str, Same],
+        Field(
+            description='value replacements per column: { sex = { M = "m" }, age = { 999 = "" } }, where "" is a '
+            'missing value; or "letters" to ignore case, accents and punctuation'
+        ),
+    ] = field(default_factory=dict)
+    every_row: Annotated[bool, Field(description="keep rows that look like totals, units or remarks as samples")] = (
+        False
+    )
+    reading: Annotated[
+        Literal[1, 2, 3, 4, 5],
+        Field(description="version of the parsing rules; 1 to 4 reproduce older runs"),
+        Historical(),
+    ] = 5
+
+    def load(self, folder: Path) -> Dataset:
+        return self.load_for(folder, "")
+
+    def count_clients(self, folder: Path) -> int:
+        clients = ClientTables.of(folder, self.path, self.test)
+        return len(clients.files) if clients else 0
+
+    def load_for(self, folder: Path, column: str) -> Dataset:
+        clients = ClientTables.of(folder, self.path, self.test)
+        with without_garbage_collection():
+            if self.schema is not None:
+                dataset = self.declared(folder, self.schema).load(column, clients)
+            else:
+                dataset = self._load_undeclared(folder, column, clients)
+        return replace(dataset, is_per_client=True) if clients else dataset
+
+    def _load_undeclared(self, folder: Path, column: str, clients: ClientTables | None) -> Dataset:
+        """Load a table without a schema file, inferring its columns from the cells."""
+        errors = ErrorCollector()
+        file = partial(locate, folder, self.name, "data.dataset.path")
+
+        def read(path: Path, like: CellTable | None = None) -> CellTable:
+            return self._read(path, {column}, like, errors)
+
+        try:
+            table = clients.read(read, self.client or "client", self.settings) if clients else read(file())
+        except SettingError as error:  # a column can be parsed in two ways
+            errors.add(error)
+            raise errors.error from error
+        dataset = errors.also(lambda: self.of(table, folder, column))
+        if dataset.schema is None or clients:  # reading 1 has no schema, and a draft needs a single file
+            return dataset
+        label = next(column.name for column in dataset.schema.columns if column.role == "target")
+        return replace(dataset, draft=partial(self.draft, file(), label))
+
+    @property
+    def name(self) -> str:
+        return common_name(self.path)
+
+    @property
+    def rules(self) -> ReadingRules:
+        return ReadingRules(self.reading)
+
+    def declared(self, folder: Path, schema: str) -> DeclaredTable:
+        if not self.rules.parses_table_cells:
+            raise SettingError("data.dataset.reading = 1 reads tables without a schema; leave one of them out")
+        return DeclaredTable(self.settings, read_declaration(locate(folder, schema, "data.dataset.schema")), folder)
+
+    def of(self, table: CellTable, folder: Path, column: str = "") -> Dataset:
+        """Build the data set from a parsed table, for a partition by `column`. All errors are reported together."""
+        try:
+            return self._infer_dataset(table, folder, column)
+        except SettingError as error:
+            if not self.rules.parses_table_cells:
+                raise
+            parts = partial(self._with_test_rows, folder)
+            raise all_errors(error, table, self.settings, self._labels, parts) from error
+
+    def draft(self, path: Path, label: str) -> str:
+        """Return the schema that `fedgen describe` drafts for the columns that are not ignored."""
+        raw = samples_of(read_table(path, self.header, version=self.reading), CURRENT_READER)
+        ignored = {matching_name(name, raw.columns) for name in self.ignore}
+        raw = replace(raw, columns={name: cells for name, cells in raw.columns.items() if name not in ignored})
+        return str(draft_of(raw, path, label, self.client, self.decimal))
+
+    @property
+    def settings(self) -> TableSettings:
+        return TableSettings(
+            path=self.name,
+            label=self.label,
+            kind=self.kind,
+            client=self.client,
+            test=self.test if isinstance(self.test, str) else None,
+            categorical=self.categorical,
+            ignore=self.ignore,
+            keep=self.keep,
+            empty=tuple({cell.lower() for cell in (self.empty if self.rules.parses_table_cells else FIRST_MISSING)}),
+            share=self.test if isinstance(self.test, float) else SHARE,
+            missing=self.missing,
+            decimal=self.decimal,
+            header=self.header,
+            reading=self.reading,
+            same=self.same,
+            every_row=self.every_row,
+        )
+
+    def _read(
+        self,
+        path: Path,
+        texts: Collection[str | None] = (),
+        like: CellTable | None = None,
+        errors: ErrorCollector | None = None,
+    ) -> CellTable:
+        """Read and parse a file. The columns `texts` stay unparsed, and `like` is a related table."""
+        if not self.rules.parses_table_cells:
+            return first_table(path, self.header)
+        whole = read_table(path, self.header, errors, every_row=self.every_row, version=self.reading)
+        return self.with_numbers(samples_of(whole, self.settings.reader, self.every_row), texts, like)
+
+    def with_numbers(
+        self, table: CellTable, texts: Collection[str | None] = (), like: CellTable | None = None
+    ) -> CellTable:
+        """Convert a table's numbers and dates to Python number literals, except in the columns `texts`."""
+        same = {matching_name(name, table.columns): replacements for name, replacements in self.same.items()}
+        table = replace_equivalent_cells(table, same)
+        unparsed = {matching_name(name, table.columns) for name in (*texts, *self.categorical, *self.ignore) if name}
+        names = [name for name in table.columns if name not in unparsed]
+        label_and_client = {
+            matching_name(name, table.columns) for name in (self.label, self.client or "client") if name
+        }
+        hints = ReadingHints(self.settings.empty, self.decimal, like, self.settings.reader, same)
+        return with_same_numbers(kinds.read(table, names, label_and_client, hints), table, same)
+
+    def _infer_dataset(self, table: CellTable, folder: Path, column: str) -> Dataset:
+        """Assign roles, clean the rows, split off the test set and encode the features."""
+        settings = self.settings
+        roles = roles_of(table, settings) if self.rules.parses_table_cells else first_roles(table, settings)
+        total = len(table.places)
+        table, test = self._with_test_rows(folder, table, roles)
+        if settings.reader.extra_checks:
+            roles = without_blank_columns(table, roles, ~test, settings.empty)
+            table = with_sentinels(table, roles, settings.empty)
+        all_rows = table
+        used_rows = usable_rows(table, roles, test, self.missing, settings.empty)
+        dropped = len(test) - len(used_rows)
+        if dropped:
+            table = table.select(used_rows)
+            test = test[used_rows]
+        test_split = self.test if isinstance(self.test, float) else test
+        if not self.rules.parses_table_cells:
+            return first_dataset(table, roles, test_split, settings)
+        table = unify_categories(without_sentinels(table, settings.empty), roles, test, self.missing, settings.empty)
+        no_and_yes: tuple[str, ...] = ()
+        if settings.reader.extra_checks and roles.label not in roles.categorical:
+            table, no_and_yes = unify_yes_no(table, roles.label)
+        labels = self._labels(table, roles.label)
+        test = test_rows(test_split, labels == no_and_yes[1] if no_and_yes else labels, table, roles, column, settings)
+        missing_policy = MissingValuePolicy(self.missing, settings.empty, ~test, settings.reader)
+        x, used, declared = features(table, roles, self.name, missing_policy)
+        classes: tuple[str, ...] = ()
+        remarks = note_unseen(used.values(), x, test)
+        if self.kind == "numbers":
+            remarks += target_remarks(labels)
+            labels = labels.astype(np.float32)
+        else:
+            classes, parts = checked_classes(labels[~test], labels[test], f"{self.name}, column {roles.label!r}")
+            labels = np.empty(len(test), np.int64)
+            labels[~test], labels[test] = parts
+            if classes[::-1] == no_and_yes:  # "no" is class 0 in every language, as with a schema file
+                classes = no_and_yes
+                labels = 1 - labels
+        inferred = [(name, described.categories) for name, described in used.items() if name not in roles.categorical]
+        remarks += note_unparsed(inferred, settings.reader.extra_checks)
+        categories_by_column = {name: described.categories for name, described in used.items()} | {roles.label: classes}
+        if roles.client is not None:
+            categories_by_column[roles.client] = tuple(table.distinct(roles.client))
+        remarks += note_near_duplicates(categories_by_column.items())
+        schema = Schema(self._columns(table, roles, used, classes), dropped)
+        kind = "category" if classes else "number"
+        same = roles.same.get(roles.label, {})
+        answers = DeclaredColumn(roles.label, kind, kind, classes, unit=table.units.get(roles.label, ""), same=same)
+        rows = FeatureRows(table, np.array(used_rows), x, labels, classes, schema, tuple(remarks), declared, answers)
+        lost = tuple(lost_owners(all_rows, table, roles, column, settings))
+        return dataset_of(rows, roles, settings, test, total, lost, is_random=isinstance(test_split, float))
+
+    def _with_test_rows(self, folder: Path, table: CellTable, roles: Roles) -> tuple[CellTable, NDArray[np.bool_]]:
+        read = partial(self._read, like=table)
+        return with_test_rows(table, self.test, roles, self.settings, folder, read)
+
+    def _labels(self, table: CellTable, name: str) -> Array:
+        """Validate the labels, and return them as numbers if all are, or else as texts."""
+        cells = table.columns[name]
+        first_text = next((row for row, cell in enumerate(cells) if not number(cell)), None)
+        if self.kind == "numbers":
+            if first_text is not None:
+                raise SettingError(
+                    f"{table.place(first_text)}: column {name!r} has {cells[first_text]!r}; expected a number"
+                )
+            return np.array([*map(float, cells)])
+        exact_numbers = first_text is None and max(abs(float(cell)) for cell in cells) < EXACT
+        labels = np.array(cells, np.float64 if exact_numbers else np.str_)
+        check_classes(labels, f"{self.name}, column {name!r}", 'data.dataset.kind = "numbers"')
+        if (labels == labels[0]).all():
+            raise SettingError(
+                f"{self.name}: column {name!r} has the label {cells[0]!r} in every row, so there is nothing to learn; "
+                "name another column as data.dataset.label"
+            )
+        return labels
+
+    def _columns(
+        self, table: CellTable, roles: Roles, used: Mapping[str, Column], classes: tuple[str, ...]
+    ) -> tuple[Column, ...]:
+        """Return the schema columns, except those that the user ignores."""
+        others = {
+            roles.label: Column(
+                roles.label,
+                "target",
+                "category" if classes else "number",
+                categories=classes,
+                unit=table.units.get(roles.label, ""),
+            ),
+            **{name: Column(name, "left out", why=why) for name, why in roles.left.items()},
+        }
+        if roles.test is not None:
+            others[roles.test] = Column(roles.test, "part", "category")
+        if roles.client is not None and roles.client not in used:
+            others[roles.client] = Column(roles.client, "client", "category")
+        known = {**used, **others}
+        return tuple(known[name] for name in table.columns if name in known)

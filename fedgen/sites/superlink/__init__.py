@@ -1,4 +1,0 @@
-"""The transport over Flower's SuperLink, which queues messages, authenticates sites and checks heartbeats.
-
-These modules use private parts of flwr, whose version `fedgen.flower.versions` checks. May import `pools`.
-"""

@@ -1,0 +1,20 @@
+"""The planar engine, which keeps images channels-first for networks with GroupNorm."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from fedgen.models.model import Model
+from fedgen.registry import register
+from fedgen.training.engines.sequential import Sequential
+
+
+@register("engine", "planar")
+@dataclass(frozen=True, kw_only=True)
+class Planar(Sequential):
+    """Like `sequential`, but with channels-first images: faster for residual networks with GroupNorm."""
+
+    def arrange(self, model: Model, x: Tensor) -> Tensor:
+        return x

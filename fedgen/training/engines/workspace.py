@@ -1,0 +1,166 @@
+"""The module in which the sequential engine trains one client after another.
+
+The module's trained parameters are views of one flat row, so loading a client is a single copy, and an optimiser can
+step the row. A custom module may do things that break these views, such as assigning to `parameter.data` or replacing
+a buffer. For a module that `is_checked`, the workspace detects this and copies the values back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import ExitStack
+from weakref import WeakSet
+
+import torch
+from torch import Tensor, nn
+
+from fedgen.basics.cached_property import lazy_property
+from fedgen.basics.used_settings import CHANGED_ATTRIBUTE, mark_used
+from fedgen.machine.device import HOST
+from fedgen.models.functional import TensorPlaces
+from fedgen.models.inspection.attributes import first_changed_attribute, memory_of
+from fedgen.models.model import Model
+from fedgen.models.tensor_kinds import tensor_of
+from fedgen.parameters import Tensors
+
+_CHANGED_MODULES = WeakSet[nn.Module]()
+"""The modules whose plain attributes, such as counters, a client may have changed. The next client gets a new one."""
+
+
+class Workspace:
+    """A module that clients use one after another.
+
+    Attributes:
+        model: The description of the model.
+        row: [1, d], the current client's weights.
+        module: The module, whose trained parameters are views of `row`.
+        parameters: These parameters by name.
+        guard: A context that checks, when it ends, that the module's frozen parameters are unchanged.
+    """
+
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.row = model.working_row[None]
+        self._views = model.layout.view(self.row[0])
+        self.guard = ExitStack()
+        self._use_module(model.scratch, model.places)
+
+    def _use_module(self, module: nn.Module, tensors: TensorPlaces) -> None:
+        if self.model.policy.is_checked:
+            self.guard.close()
+            self.guard.enter_context(self.model.guard_frozen("training", module))
+        self.module = module
+        self._module_tensors = tensors
+        self.parameters = {name: tensors.parameters[name] for name in self.model.parameters.shapes}
+        for name, parameter in self.parameters.items():
+            parameter.data = self._views[name]
+
+    # A client's beginning and end
+
+    def load_client(self, row: Tensor, local_tensors: Tensors) -> None:
+        """Load a client's row[d] and the tensors that stay with it, which training changes in place."""
+        model = self.model
+        if model.remembers or self.module in _CHANGED_MODULES:  # attributes must not pass from client to client
+            module = model.fresh()
+            self._use_module(module, TensorPlaces.of(module))
+        self.clear_gradients()  # which a client that failed may have left
+        self.row[0] = row
+        # Some changing tensors, such as integer counters, are stored in the row in another form.
+        converted = {name: form.loaded(self._views[name]) for name, form in model.changed.items()}
+        remaining = local_tensors | converted
+        for name, buffer in self._module_tensors.buffers():
+            value = remaining.pop(name, self._views.get(name))
+            buffer.data = model.constant(name).clone() if value is None else value
+        for name, value in remaining.items():  # frozen parameters that training changes
+            self.module.get_parameter(name).data = value
+        if model.policy.is_checked and not model.remembers:
+            self._attributes_before = memory_of(self.module)
+            _CHANGED_MODULES.add(self.module)  # until `finish_client` shows otherwise
+
+    def finish_client(self) -> Tensor:
+        """Return the client's row[d], after checking that it holds everything that training has changed."""
+        model = self.model
+        self.train_only(self.parameters)
+        model.check_views(self.parameters)
+        if not model.policy.is_checked:
+            return self.row[0]
+        model.check_buffers("training", self.module)
+        for name in model.layout.of_statistics.shapes:
+            tensor = tensor_of(self.module, name).detach()
+            if name in model.changed:
+                self._views[name].copy_(model.changed[name].stored(tensor))
+            elif tensor.data_ptr() != self._views[name].data_ptr():  # the module has replaced the buffer
+                self._views[name].copy_(tensor)
+        if not model.remembers:
+            attribute = first_changed_attribute(self._attributes_before, memory_of(self.module))
+            if attribute:
+                mark_used(CHANGED_ATTRIBUTE + attribute)  # the run notes it
+            else:
+                _CHANGED_MODULES.discard(self.module)
+        return self.row[0]
+
+    # A step
+
+    def train_only(self, names: Collection[str]) -> None:
+        for name, parameter in self.parameters.items():
+            parameter.requires_grad_(name in names)
+
+    def backward(self, loss: Tensor) -> None:
+        """Accumulate the gradients of the trained parameters, and of no tensor of the user's."""
+        if self.model.reach.outside:  # the loss also depends on tensors outside the module
+            loss.backward(inputs=[parameter for parameter in self.parameters.values() if parameter.requires_grad])
+        else:
+            loss.backward()
+        if self.model.policy.is_checked:
+            self._restore_views()
+
+    def _restore_views(self) -> None:
+        """Copy into the row the values that a pass has assigned to `parameter.data`, as a norm constraint does."""
+        for name, parameter in self.parameters.items():
+            view = self._views[name]
+            if parameter.data_ptr() == view.data_ptr():
+                continue
+            has_same_form = (parameter.shape, parameter.dtype) == (view.shape, view.dtype)
+            if has_same_form and parameter.untyped_storage().data_ptr() != view.untyped_storage().data_ptr():
+                parameter.data = view.copy_(parameter.detach())  # `finish_client` reports the other cases
+
+    @property
+    def without_gradient(self) -> set[str]:
+        """The names of the parameters that the loss has not reached."""
+        return {name for name, parameter in self.parameters.items() if parameter.grad is None}
+
+    def _collect_gradients(self, names: Collection[str]) -> Tensors:
+        gradients = {name: self.parameters[name].grad for name in names}
+        return {name: gradient for name, gradient in gradients.items() if gradient is not None}
+
+    def take_sgd_step(self, lr: float, names: Collection[str]) -> None:
+        """Take a plain SGD step of these parameters, without copying their gradients."""
+        gradients = self._collect_gradients(names)
+        if gradients:
+            torch._foreach_sub_([self._views[name] for name in gradients], list(gradients.values()), alpha=lr)
+
+    @lazy_property
+    def _flat_gradient(self) -> Tensor:
+        return self.row.new_empty(1, self.model.parameters.size)
+
+    @lazy_property
+    def _gradient_views(self) -> Tensors:
+        return self.model.parameters.view(self._flat_gradient[0])
+
+    def flatten_gradients(self, names: Collection[str]) -> Tensor:
+        """Return the flat gradient [1, p], which is zero outside these parameters. The next call overwrites it."""
+        gradients = {name: gradient.to_dense() for name, gradient in self._collect_gradients(names).items()}
+        unused_views = [view for name, view in self._gradient_views.items() if name not in gradients]
+        if unused_views:
+            torch._foreach_zero_(unused_views)
+        if self.model.device == HOST:
+            for name, gradient in gradients.items():
+                torch.add(gradient, 0.0, out=self._gradient_views[name])  # turns -0 into 0, as other engines' sums do
+        elif gradients:
+            torch._foreach_copy_([self._gradient_views[name] for name in gradients], list(gradients.values()))
+        return self._flat_gradient
+
+    def clear_gradients(self) -> None:
+        """Free the gradients: the next forward pass then works in their memory, which is still in the cache."""
+        for parameter in self.parameters.values():
+            parameter.grad = None

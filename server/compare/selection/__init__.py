@@ -1,0 +1,4 @@
+"""Selects hyperparameters by a validation metric, and describes that selection.
+
+Read `choose.py` first.
+"""

@@ -1,0 +1,248 @@
+"""The sentences below a table: its legend, notes on some rows, and the reasons for missing results.
+
+A note names its rows as briefly as it can: "In every row", "In the runs with Krum," or "In 2 of 6 rows (...)".
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import Counter
+from collections.abc import Sequence
+
+from fedgen.evaluation.metric_names import in_words
+from fedgen.files.keys import get
+from fedgen.server.compare.caveats import describe_mixture, describe_rounds
+from fedgen.server.compare.differences import UNSET
+from fedgen.server.compare.grouping import group_by
+from fedgen.server.compare.labels import label_of, named_value
+from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS
+from fedgen.server.compare.requested_settings import BOUND
+from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys
+from fedgen.server.compare.run_warnings import describe_warnings
+from fedgen.server.compare.runs import Run
+from fedgen.server.compare.table import SPREADS, Row, RunTable, all_runs
+from fedgen.server.compare.weaknesses import describe_scoring
+from fedgen.server.formatting import clip_text, format_count, join_words, members_of, printable, states_of, upper_first
+from fedgen.server.store.privacy_guarantee import model_guarantee, total_epsilon
+from fedgen.server.store.stored_run import TO_HONEST
+
+MAX_REASONS = 5
+
+MAX_NAMED_ROWS = 5
+"""The maximum number of rows that a sentence names."""
+
+
+def remarks(table: RunTable) -> list[str]:
+    """Return the sentences that are printed below a table."""
+    return [
+        legend_of(table),
+        *table_notes(table),
+        *missing_result_notes(table),
+        *(f"Warning: {printable(warning)}." for warning in describe_warnings(all_runs(table), table.runs)),
+    ]
+
+
+def table_notes(table: RunTable) -> list[str]:
+    """Return the remarks besides the legend, the missing results and the warnings, which a page shows elsewhere."""
+    return [
+        *(table.choice.sentences if table.choice else ()),
+        *auto_rule_notes(table),
+        *automatic_value_notes(table),
+        *selection_privacy_notes(table),
+        *outnumbered_notes(table),
+        *rejection_notes(table),
+        *mixture_notes(table),
+        *early_stop_notes(table),
+        *direction_notes(table),
+    ]
+
+
+def legend_of(table: RunTable) -> str:
+    """Explain the numbers of the table."""
+    which_round = "last evaluated round" if table.at == "last" else "round that the validation set chooses"
+    has_spread = any(len(estimate.values) > 1 for row in table.rows for estimate in row.estimates.values())
+    statistics = f": mean over the seeds, and {SPREADS[table.spread]}" if has_spread else ""
+    sentences = [f"Metrics of the {which_round}{statistics}."]
+    if table.target:
+        sentences.append(f"Costs are those of first reaching the target, {table.target}.")
+    averaged = [in_words(metric) for metric in table.metrics if metric in TO_HONEST]
+    if averaged and table.at == "last":
+        sentences.append(f"The mean over the rounds is shown for {join_words(averaged)}.")
+    for match in filter(None, map(LAST_EVALUATIONS.fullmatch, table.metrics)):
+        sentences.append(f"{upper_first(in_words(match[0]))} is the mean over the last {match['count']} evaluations.")
+    return " ".join([*sentences, *describe_scoring(table.runs, table.metrics)])
+
+
+def auto_rule_notes(table: RunTable) -> list[str]:
+    """Say what the rule "auto" stood for, with one sentence for each meaning and the rows that have it."""
+    rows_by_meaning: dict[str, list[Row]] = {}
+    for row in table.rows:
+        for meaning in row.auto_rules:
+            rows_by_meaning.setdefault(meaning, []).append(row)
+    if len(rows_by_meaning) == 1:
+        return [f"The rule auto is {meaning}." for meaning in rows_by_meaning]
+    return [f"In {_name_rows(table, rows)} the rule auto is {meaning}." for meaning, rows in rows_by_meaning.items()]
+
+
+def automatic_value_notes(table: RunTable) -> list[str]:
+    """State the derived values that no column shows: f, and any others that differ between the rows."""
+    keys = dict.fromkeys([BOUND, *differing_automatic_keys(table.runs)])
+    rows_by_value: dict[str, list[Row]] = {}
+    for key in keys:
+        for row in table.rows:
+            values = (_describe_automatic(run, key) for run in row.runs if key in run.automatic)
+            for value in dict.fromkeys(filter(None, values)):
+                rows_by_value.setdefault(value, []).append(row)
+    return [f"In {_name_rows(table, rows)} {value}." for value, rows in rows_by_value.items()]
+
+
+def _describe_automatic(run: Run, key: str) -> str:
+    value = automatic_value(run, key)
+    if value is UNSET or (key == BOUND and (value == 0 or run.auto_rule)):  # `auto_rule_notes` has that rule's f
+        return ""
+    if key == "federation.cohort" and isinstance(value, float):
+        return "the cohort is all clients" if value == 1 else f"the cohort is {100 * value:g} % of the clients"
+    return f"f = {value}" if key == BOUND else f"{key} = {label_of(value)}"
+
+
+def selection_privacy_notes(table: RunTable) -> list[str]:
+    """State the privacy cost of all runs together, as a selection depends on every one of them."""
+    evaluated = {run.folder: run for run in (*all_runs(table), *table.earlier) if run.points}
+    superseded = {folder: record for run in all_runs(table) for folder, record in run.superseded_privacy.items()}
+    guarantees = []
+    for run in evaluated.values():
+        guarantees += [model_guarantee(run.privacy)] * (1 + len(run.repeats))
+    guarantees += map(model_guarantee, superseded.values())
+    without_noise = guarantees.count({})
+    if len(guarantees) < 2 or without_noise == len(guarantees):
+        return []
+    if without_noise:
+        return [f"{without_noise} of {len(guarantees)} runs had no noise: no epsilon holds for a choice among them."]
+    delta = max(guarantee["delta"] for guarantee in guarantees)
+    units = dict.fromkeys(unit for guarantee in guarantees for unit in guarantee["epsilon"])
+    bounds = join_words(
+        f"no epsilon holds for a {unit}" if epsilon is None else f"epsilon is {epsilon:.3g} for every {unit}"
+        for unit, epsilon in total_epsilon(guarantees, delta, units).items()
+    )
+    runs = f"these {len(guarantees)} runs" + (f", {len(superseded)} of them superseded," if superseded else "")
+    return [f"A choice among {runs} depends on all of them: {bounds}, at delta {delta:g}, and not that of one run."]
+
+
+def outnumbered_notes(table: RunTable) -> list[str]:
+    """Return a sentence on the rows with more than f Byzantine clients in some round, if there are any."""
+    rows = [row for row in table.rows if any(run.outnumbered for run in row.runs)]
+    if not rows:
+        return []
+    excesses = [run.outnumbered for row in rows for run in row.runs if run.outnumbered]
+    members = {members_of(get(run.config, "federation.mode")) for row in rows for run in row.runs}
+    who = members.pop() if len(members) == 1 else "participants"
+    worst = max(excesses, key=lambda excess: excess.most - excess.f)
+    rounds = format_count(max(excess.rounds for excess in excesses), "round")
+    return [
+        f"In {_name_rows(table, rows)} more {who} were Byzantine than {worst.name_of_f}, up to {worst.most} where "
+        f"f = {worst.f}, in at most {rounds} of a run: the rule gives no guarantee there."
+    ]
+
+
+def rejection_notes(table: RunTable) -> list[str]:
+    """Name the rows in which updates of honest clients were rejected, as some formats have no column of remarks."""
+    rows = [row for row in table.rows if any(run.honest_rejected for run in row.runs)]
+    return [f"In {_name_rows(table, rows)} honest updates were rejected; each run's report says why."] if rows else []
+
+
+def mixture_notes(table: RunTable) -> list[str]:
+    """Name the rows that average runs of different data or code, and what differs in that code."""
+    rows_by_mixture = group_by(table.rows, _mixture_with_details)
+    return [f"In {_name_rows(table, rows)} the runs had {text}." for text, rows in rows_by_mixture.items() if text]
+
+
+def _mixture_with_details(row: Row) -> str:
+    usable = [run for run in row.runs if run.is_usable]
+    mixture = describe_mixture(usable)
+    if not mixture:
+        return ""
+    changed_names = {name for run in usable for name in usable[0].code.changes_to(run.code).changed}
+    details = clip_text(join_words(sorted(changed_names)))
+    if not details and any(run.has_changed_code for run in usable):
+        details = "it changed while a run was in progress"
+    return f"{mixture} ({details})" if details else mixture
+
+
+def early_stop_notes(table: RunTable) -> list[str]:
+    """Name the rows in which runs ended before their planned round."""
+    rows = [row for row in table.rows if any(run.ended_early for run in row.runs)]
+    if not rows:
+        return []
+    rounds = describe_rounds([run for run in table.runs if run.ended_early])
+    return [f"In {_name_rows(table, rows)} training ended early, after {rounds}."]
+
+
+def direction_notes(table: RunTable) -> list[str]:
+    """Name the metrics by which rows are ranked although their better direction is unknown."""
+    unknown = [in_words(metric) for metric in table.metrics if table.known_direction(metric) is None]
+    if not unknown or len(table.rows) < 2:
+        return []
+    return [f"Rankings assume that higher is better for {join_words(unknown)}, as lower_is_better is not declared."]
+
+
+def _name_rows(table: RunTable, rows: list[Row]) -> str:
+    """Name some rows of the table for use in a sentence."""
+    if len(rows) == len(table.rows):
+        return "every row"
+    if setting := _common_setting(table, rows):
+        return f"the runs with {setting},"
+    names = [", ".join(map(named_value, table.heads.values(), row.names)) for row in rows]
+    if len(names) > MAX_NAMED_ROWS + 1:
+        names[MAX_NAMED_ROWS:] = [f"and {len(names) - MAX_NAMED_ROWS} others"]
+    return f"{len(rows)} of {len(table.rows)} rows ({'; '.join(names)})"
+
+
+def _common_setting(table: RunTable, rows: list[Row]) -> str:
+    """Name the values of one setting that exactly these rows have, or return "" if there is no such setting."""
+    for position, head in enumerate(table.heads.values()):
+        values = dict.fromkeys(row.names[position] for row in rows)
+        rows_with_values = [row for row in table.rows if row.names[position] in values]
+        if len(rows_with_values) == len(rows) and len(values) < len(rows):
+            return join_words(named_value(head, value) for value in values)
+    return ""
+
+
+def missing_result_notes(table: RunTable) -> list[str]:
+    """Count the runs if some have no result, with one sentence for each reason."""
+    without_result = [run for run in all_runs(table) if not run.is_usable]
+    if not without_result and not (table.choice and table.choice.others):
+        return []
+    counts = Counter((run.state, reason_of(run)) for run in without_result)
+    reasons = [f"{count} {state}: {reason}" for (state, reason), count in counts.items() if reason]
+    if len(reasons) > MAX_REASONS:
+        reasons[MAX_REASONS:] = [f"... and {format_count(len(reasons) - MAX_REASONS, 'more reason')}"]
+    return [f"{describe_run_counts(table)}.", *reasons]
+
+
+def describe_run_counts(table: RunTable) -> str:
+    """Count the runs, such as "36 runs: 30 completed, 6 refused; 24 not chosen"."""
+    runs = all_runs(table)
+    not_chosen = f"; {len(table.choice.others)} not chosen" if table.choice and table.choice.others else ""
+    return f"{format_count(len(runs), 'run')}: {states_of(run.state for run in runs)}{not_chosen}"
+
+
+def left_out(table: RunTable) -> str:
+    """Count the runs of earlier commands that are in no row, and say how to show them; empty without any."""
+    if not table.earlier:
+        return ""
+    folders = dict.fromkeys(str(run.folder.parent) for run in table.earlier)
+    command = shlex.join(["fedgen", "compare", *folders])
+    are = "is" if len(table.earlier) == 1 else "are"
+    return f"{format_count(len(table.earlier), 'run')} of earlier commands {are} left out; `{command}` shows all runs."
+
+
+def reason_of(run: Run) -> str:
+    """Return why a run has no result, on one line and without the resume command."""
+    text = " ".join(printable(re.split(r"; `fedgen(?: resume|\.run)", run.message)[0]).split())
+    return text if len(text) <= 300 else f"{text[:300]} ..."
+
+
+def states_in(runs: Sequence[Run]) -> str:
+    """Describe the states of runs, such as "completed" or "completed and refused"."""
+    return join_words(dict.fromkeys(run.state for run in runs))

@@ -1,0 +1,217 @@
+"""Writes the README (model card) of an exported model."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from platform import python_version
+from typing import Any
+
+from fedgen.data.preparation import Preparation
+from fedgen.data.vision.image_decoding import ImageInputReader
+from fedgen.evaluation.metric_names import MetricName, in_words
+from fedgen.server.exports.example import ExampleProgram
+from fedgen.server.formatting import human_metric, markdown, printable
+from fedgen.server.store.file_names import CODE
+from fedgen.settings.display_names import method_in_words, part_in_words
+from fedgen.settings.sections import ModelSection
+
+UNMEASURED = "None were measured for this model."
+LIMIT = "Metrics are those of held-out samples of the same data; other data may be harder."
+
+
+def readme_of(card: Mapping[str, Any], example: ExampleProgram, remark: str) -> str:
+    """Write the README, with an example program and a `remark` on its samples."""
+    owner = f" of client {card['client']}" if card["client"] is not None else ""
+    network = card["network"]
+    torch = "torch" if network.keys() & {"layers", "source"} else needed_torch(network)
+    also = f"`model.pt2` is for {needed_torch(network)}.\n" if "program" in network and "layers" in network else ""
+    usage = [
+        f"A trained model{_text(owner)}. It needs {torch}, {example.needs}. In this folder:\n",
+        f"```python\n{example.code}```\n",
+        *([remark] if remark else []),
+        "`preparation.json` says what a sample goes through before the model, and `model.py` does it.\n",
+        *([also] if also else []),
+    ]
+    return page_of(card, usage, card["parameters"], LIMIT)
+
+
+def needed_torch(written: Mapping[str, Any]) -> str:
+    """Name the torch version that reads the programs that a card describes."""
+    return f"torch {written['torch']} (its programs may not load in other versions)"
+
+
+def page_of(
+    card: Mapping[str, Any], usage: Iterable[str], parameters: int | None, limit: str, unmeasured: str = UNMEASURED
+) -> str:
+    """Write a model card after its `usage`. `limit` qualifies the metrics, and `unmeasured` replaces missing ones."""
+    training = card["training"]
+    data = card["data"]
+    experiment = training["experiment"]
+    model = experiment["model"]
+    method = experiment["training"]["method"]
+    called = method_in_words(method["name"], experiment)
+    network = {}
+    if parameters is not None:
+        network["model"] = f"{_describe_part(part_in_words('model', model['name']), model)}, {parameters:,} parameters"
+    settings = {
+        **network,
+        "method": _describe_part(called, method),
+        **({"aggregation rule": f"auto, {training['auto_rule']}"} if "auto_rule" in training else {}),
+        "participants": f"{training['participants']:,} ({training['mode']})",
+        "rounds": training["rounds"],
+        **({"state of the run": training["state"]} if "state" in training else {}),
+        "fedgen": card["fedgen"],
+    }
+    parts = {key: number for key, number in data.items() if isinstance(number, int) and key != "reading"}
+    samples = ", ".join(f"{number:,} {key}" for key, number in parts.items())
+    described = {
+        "data set": data["dataset"],
+        **({"samples": samples} if samples else {}),
+        **(
+            {"classes, from index 0": _labels(card["classes"])}
+            if card.get("kind") == "model" and "classes" in card
+            else {}
+        ),
+        "SHA-256": data["sha256"] or "kept back",
+    }
+    metrics = {in_words(name): human_metric(name, value) for name, value in card["metrics"].items()}
+    hashes = {name: each["sha256"] for name, each in card["files"].items()}
+    return "\n".join(
+        [
+            f"# {_text(training['name'])}\n",
+            *usage,
+            "## Metrics\n",
+            _table(metrics) if metrics else f"{unmeasured}\n",
+            *([f"{_text(measured_on(card))}\n"] if metrics else []),
+            "## Data\n",
+            _table(described),
+            "## Settings\n",
+            _table(settings),
+            "`card.json` has all of them.\n",
+            "## Limits\n",
+            f"- {card['notice']}",
+            *([f"- {_text(card['membership']['summary'])}"] if "membership" in card else []),
+            f"- {_text(_guarantee(card['privacy']))}",
+            *(f"- {_text(line)}" for line in _by_server(card.get("by_server"))),
+            *([f"- {limit}"] if metrics else []),
+            "",
+            "## Files\n",
+            _table(hashes, ("file", "SHA-256")),
+        ]
+    )
+
+
+def _labels(classes: Iterable[str | None]) -> str:
+    return ", ".join("(kept back)" if name is None else name for name in classes)
+
+
+def measured_on(card: Mapping[str, Any]) -> str:
+    """Say on which samples the metrics of a card were measured."""
+    if card.get("measured_on"):
+        return str(card["measured_on"])
+    data = card["data"]
+
+    def samples(split: str) -> str:
+        count = data.get(split)
+        return f"the {count:,} {split} samples" if isinstance(count, int) else f"the server's {split} samples"
+
+    names = [MetricName.of(name) for name in card["metrics"]]
+    others = {
+        "validation": (samples("validation"), any(name.split == "validation" for name in names)),
+        "client": ("the clients' local test sets", any(name.of_clients for name in names)),
+        "train": ("the clients' training batches", any(name.split == "train" for name in names)),
+        "own": ("this site's held-out samples", any(name.measure.startswith("own_") for name in names)),
+    }
+    further = [f'"{word} ..." on {where}' for word, (where, occurs) in others.items() if occurs]
+    return f"Measured on {'; '.join([samples('test'), *further])}."
+
+
+def _guarantee(privacy: Mapping[str, Any] | str) -> str:
+    """Describe the privacy guarantee."""
+    known = {} if isinstance(privacy, str) else {unit: each for unit, each in privacy["epsilon"].items() if each}
+    if isinstance(privacy, str) or not known:
+        return "The model has no differential privacy guarantee and may leak its training data."
+    bounds = " and ".join(f"{each:.3g} for every {unit}" for unit, each in known.items())
+    search = privacy.get("search")
+    chosen = f": that of all {search['runs']} runs of the study that it was taken from" if search else ""
+    chosen += f", for the data of {privacy['site']} by its own ledger" if "site" in privacy else ""
+    further = "Whatever else is released of the same data adds to it."
+    return f"Differential privacy: epsilon is {bounds}, at delta {privacy['delta']}{chosen}. {further}"
+
+
+def _by_server(claims: Mapping[str, Any] | None) -> Iterator[str]:
+    """Describe what a site received with a model and cannot verify."""
+    if claims is None:
+        return
+    yield "The weights, and all metrics but this site's own, are as the server reported them, and cannot be verified."
+    with suppress(KeyError, TypeError, ValueError, AttributeError):  # a server may send anything
+        if claims["privacy"] != "none":
+            yield f"The server says of all participants, which this site cannot check: {_guarantee(claims['privacy'])}"
+
+
+def _describe_part(name: str, part: Mapping[str, Any]) -> str:
+    own = ", ".join(f"{key} = {_inner(value)}" for key, value in part.items() if key not in ModelSection.model_fields)
+    return f"{name} ({own})" if own else name
+
+
+def _inner(value: object) -> object:
+    if isinstance(value, Mapping) and "name" in value:
+        return _describe_part(value["name"], value)
+    if isinstance(value, list) and any(isinstance(each, Mapping) for each in value):
+        return f"[{', '.join(str(_inner(each)) for each in value)}]"
+    return value
+
+
+def _table(rows: Mapping[str, object], head: Iterable[str] = ("", "")) -> str:
+    lines = [[*head], ["---", "---"], *([_text(name), _text(value)] for name, value in rows.items())]
+    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+
+
+def _text(value: object) -> str:
+    return markdown(printable(value))
+
+
+def remark_of(preparation: Preparation) -> str:
+    """Explain how cells are written or images are scaled; "" if there is nothing to say."""
+    intake = preparation.intake
+    if isinstance(intake, ImageInputReader):
+        _, height, width = intake.shape
+        files = (
+            "With Pillow and NumPy, `predict` also takes image files or Pillow images, and reads them as the run did.\n"
+        )
+        resize = f"For arrays, resize the images first, by Pillow's `image.resize(({width}, {height}))`.\n"
+        return files + (resize if intake.scales else "")
+    if intake.exported_code is None:
+        return ""
+    return "Cells are values of Python, or texts as the file of the training data has them.\n"
+
+
+def model_of_mlflow(preparation: Mapping[str, Any]) -> str:
+    """Write MLmodel from preparation.json, with a signature if the samples are rows of a table."""
+    return f"""\
+# For mlflow.pyfunc.load_model, which gets a model with `predict`.
+flavors:
+  python_function:
+    loader_module: {CODE.removesuffix(".py")}
+    code: .
+    data: .
+    python_version: {python_version()}
+{"".join(_signature(preparation)) if preparation["intake"]["kind"] == "table" else ""}"""
+
+
+def _signature(preparation: Mapping[str, Any]) -> Iterator[str]:
+    """Columns of any type: MLflow would refuse integers for a column of fractions, and the model checks values."""
+    targets = preparation["targets"]
+    numbers = targets["kind"] == "numbers"
+    columns = [_column(each["name"], "any") for each in preparation["intake"]["columns"]]
+    outputs = [_column("prediction", "double" if numbers else "string")]
+    outputs += [] if numbers else [_column(f"probability {name}", "double") for name in targets["names"]]
+    yield "signature:\n"
+    for name, schema in (("inputs", columns), ("outputs", outputs)):
+        yield f"  {name}: {json.dumps(json.dumps(schema))}\n"
+
+
+def _column(name: str, type: str) -> dict[str, object]:
+    return {"type": type, "name": name, "required": True}

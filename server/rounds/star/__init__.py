@@ -1,0 +1,4 @@
+"""Rounds with a server, which is synchronous or buffers its updates (FedBuff).
+
+Read `loop.py` first.
+"""

@@ -1,0 +1,134 @@
+"""Checkpoints of a running experiment: writing them, and rewinding the run to the newest one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from time import monotonic
+
+from fedgen.basics.cached_property import lazy_property
+from fedgen.clients.remote_tensors import move_tensor
+from fedgen.errors import FedgenError
+from fedgen.federation import Federation
+from fedgen.machine.device import HOST
+from fedgen.server.pools.pool import Interrupt, Usage
+from fedgen.server.run.best_round import BestModel, stopping_of
+from fedgen.server.run.checkpoint_schedule import CheckpointSchedule
+from fedgen.server.run.deployment import Deployment
+from fedgen.server.run.resuming.run_record import tries_before, write_privacy
+from fedgen.server.store import checkpoint, file_names
+from fedgen.server.store.checkpoint import RunState
+from fedgen.server.store.client_store import ClientStore
+from fedgen.server.store.logs import Journal, read_events, read_rounds, truncate
+
+
+class Recovery:
+    """Saves and restores a run, and holds the state that must be rewound together with a checkpoint.
+
+    `began` is a value of `monotonic()`. `failed_blocks` maps (round, block) to the reason why it failed after the
+    checkpoint, and must fail again.
+    """
+
+    def __init__(
+        self, folder: Path, federation: Federation, interrupt: Interrupt, began: float, deployment: Deployment
+    ) -> None:
+        self.folder = folder
+        self.federation = federation
+        self._deployment = deployment
+        self.loop = deployment.loop(federation.experiment)
+        if federation.experiment.runtime.is_collective:
+            from fedgen.server.run.collective_loop import ResidentLoop
+
+            self.loop = ResidentLoop(self.loop)
+        self.stopping = stopping_of(federation)
+        self.best = BestModel(folder, federation, self.loop)
+        self.failed_blocks: dict[tuple[int, int], str] = {}
+        self.schedule = CheckpointSchedule(federation.experiment.runtime.checkpoint_every)
+        self.usage = Usage()
+        self.interrupt = interrupt
+        self.is_from_checkpoint = False
+        self._began = began
+        self._earlier_seconds = 0.0
+        self._saved: int | None = None  # the round of the last checkpoint that this process has written
+
+    @lazy_property
+    def on_ray(self) -> bool:
+        """Whether the run uses Ray workers, with which the tables of peers stay."""
+        return self._deployment.backend(self.federation).name == "ray"
+
+    def initial_state(self) -> RunState:
+        made = (self.loop.initial_handles if self.on_ray else self.loop.initial_state)(self.federation)
+        state = {name: move_tensor(value, value.device) for name, value in made.items()}
+        return RunState(-self.federation.method.setup_rounds, state, ClientStore(self.folder / file_names.CHECKPOINTS))
+
+    def restore(self) -> tuple[RunState, Sequence[str]]:
+        """Load the newest valid checkpoint and truncate the logs to it. Also return the problems of newer ones."""
+        loaded = checkpoint.load_newest(self.folder, mapped=self.on_ray)
+        run_state = self._rewind(loaded, partial(truncate, self.folder))
+        if loaded is None:
+            return run_state, ()
+        self.is_from_checkpoint = True
+        self._earlier_seconds = loaded[1].seconds
+        return run_state, loaded[2]
+
+    def _rewind(self, loaded: checkpoint.Loaded | None, cut_logs: Callable[[dict[str, int]], None]) -> RunState:
+        """Return a checkpoint's run state, or the initial one, and rewind logs, early stopping and the best round."""
+        run_state = self.initial_state() if loaded is None else self._to_device(loaded[0])
+        recorded_rounds = {record.round for record in read_rounds(self.folder)}
+        for event in read_events(self.folder):
+            is_failure = event.get("event") == "block_failed"
+            if is_failure and event["round"] >= run_state.round and event["round"] in recorded_rounds:
+                self.failed_blocks[event["round"], event["block"]] = event["reason"]
+        cut_logs({file_names.METRICS: 0, file_names.EVENTS: 0} if loaded is None else loaded[1].offsets)
+        earlier = read_rounds(self.folder)
+        self.stopping = stopping_of(self.federation)
+        for record in earlier:
+            self.stopping = self.stopping.after_record(record)
+        self.best = BestModel(self.folder, self.federation, self.loop)
+        self.best.restore(run_state, earlier)
+        return run_state
+
+    def _to_device(self, run_state: RunState) -> RunState:
+        """Move a loaded run state to the device. On Ray, the tables of peers stay on disk until workers need them."""
+        if self.on_ray:
+            run_state.state = self.loop.adopt(self.federation, run_state.state)
+        return run_state.on(self.federation.learner.device)
+
+    def roll_back(self, run_state: RunState, journal: Journal) -> None:
+        """Return to the newest checkpoint, because part of the run state was lost with a node."""
+        vars(run_state).update(vars(self._rewind(checkpoint.load_newest(self.folder, mapped=True), journal.rewind)))
+
+    def retrieve(self, run_state: RunState, journal: Journal) -> None:
+        """Make the run state independent of the workers through a new checkpoint, or else the newest one."""
+        unfinished = journal.drop_round()
+        try:
+            if self._saved != run_state.round:
+                self.save(run_state, journal)
+            loaded = checkpoint.load_newest(self.folder, mapped=True)
+            assert loaded is not None
+            vars(run_state).update(vars(self._to_device(loaded[0])))
+        except (FedgenError, OSError):
+            self.roll_back(run_state, journal)
+        for event in unfinished:
+            journal.note(event)
+
+    @lazy_property
+    def _identity(self) -> str:
+        return self.federation.experiment.identity
+
+    def save(self, run_state: RunState, journal: Journal) -> None:
+        """Write a checkpoint, with the best model so far and the privacy ledger."""
+        with self.usage.outside_rounds("checkpoints"), self.schedule.writing(), self.interrupt.postpone():
+            if self.federation.learner.device != HOST:
+                run_state.on_host = run_state.host_names()
+            self.best.write(run_state, final=False)
+            facts = checkpoint.CheckpointInfo(journal.sync(), self._identity, self.seconds())
+            checkpoint.save(self.folder, run_state, facts, self.federation.experiment.runtime.keep_checkpoints)
+        self._saved = run_state.round
+        tries = tries_before(self.folder, run_state.round)  # of an exchange that this process gives up
+        write_privacy(self.folder, self.federation, run_state.ledger, (run_state.round, tries) if tries else None)
+
+    def seconds(self) -> float:
+        """Return the wall time of the run, including that before a resume."""
+        return round(self._earlier_seconds + monotonic() - self._began, 3)

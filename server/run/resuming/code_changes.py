@@ -1,0 +1,291 @@
+"""Computes the identity of the current code and samples, which is compared with the one that a run has recorded.
+
+`resume`, the reuse of a study's runs and `Result.model` all ask here. `CodeIdentity` has the rules of the comparison.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import replace
+from functools import cache
+from hashlib import sha256
+from math import inf
+from pathlib import Path
+from time import monotonic
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from fedgen import registry
+from fedgen.contracts.dataset import Dataset
+from fedgen.custom import objects
+from fedgen.custom.analysis.job_environment import JobValues
+from fedgen.custom.analysis.reachable_code import find_reach
+from fedgen.custom.analysis.variable_hashes import Variables, is_user_module, variables_read_by
+from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.custom.origin import names_custom_code
+from fedgen.data.torch_sets.custom_samples import CustomSamples
+from fedgen.errors import SettingError
+from fedgen.server.pools.project.mentions import strings_in_settings
+from fedgen.server.store import own_sources
+from fedgen.server.store.code_identity import MAIN_MODULE, PLACE, PYTHON, CodeChanges, CodeIdentity
+from fedgen.server.store.library_patches import patched_values, script_file
+from fedgen.server.store.moved_project import Move, move_of
+from fedgen.server.store.used_code import UsedCode, short_hash
+from fedgen.settings.experiment import Experiment
+
+VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
+
+ALL_SAMPLES = "all_samples_sha256"
+"""In the "data" of environment.json: the hash of all custom samples."""
+
+CHEAP_S, TRIAL_S = 3.0, 0.1
+"""All custom samples are hashed if that takes at most so many seconds, as estimated once the trial has passed."""
+
+_HASHES = WeakKeyDictionary[CustomSamples, dict[tuple[float, bool], str]]()
+"""The results of `_hash_all`, as the runs of a study share their samples."""
+
+_OF_STUDY: ContextVar[Mapping[Path, CodeIdentity]] = ContextVar("of_study")
+"""In a study's process: {folder of the current run: the identity that the study has computed for it}."""
+
+
+class CustomCode(NamedTuple):
+    """The import paths and references with which an experiment names the user's code.
+
+    Attributes:
+        components: Those whose variables are compared.
+        data: Those of the data set, whose samples are compared instead.
+        app: Those of a Flower app, which only the processes of its runs may import.
+        texts: The texts among their parameters, which may name further modules.
+    """
+
+    components: tuple[str, ...] = ()
+    data: tuple[str, ...] = ()
+    app: tuple[str, ...] = ()
+    texts: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, experiment: Experiment) -> CustomCode:
+        tables = experiment.model_dump(exclude={"runtime", "tracking", "experiment"})
+        names = _custom_names(tables)
+        if not names:
+            return cls()
+        model = {"name": experiment.model.name, **experiment.model.params}  # a run resolves its other keys
+        texts = frozenset(_texts_for_custom_code({**tables, "model": model}))
+        if registry.declared_class("method", experiment.training.method.name).traits.own_data:
+            return cls(app=names, texts=texts)
+        data = _custom_names(tables["data"].pop("dataset")) if experiment.data.feature_skew.name == "none" else ()
+        return cls(_custom_names(tables), data, texts=texts)
+
+
+def _texts_for_custom_code(settings: object) -> Iterator[str]:
+    """Yield the texts in the tables of custom components."""
+    if isinstance(settings, Mapping) and names_custom_code(str(settings.get("name"))):
+        yield from strings_in_settings(settings)
+    elif isinstance(settings, Mapping | list | tuple):
+        for member in settings.values() if isinstance(settings, Mapping) else settings:
+            yield from _texts_for_custom_code(member)
+
+
+def _custom_names(tables: object) -> tuple[str, ...]:
+    """Return the import paths and references of the user's code in some settings, also of registered components."""
+    registered = registry.registered_by_user(set(strings_in_settings(tables)))
+    paths = {f"{module}:{name}": module for module, name in own_sources.named_parts([tables, *registered])}
+    references = {reference for _, reference in objects.references_in(tables)}
+    user_paths = {path for path, module in paths.items() if module == MAIN_MODULE or own_sources.file_of(module)}
+    return tuple(sorted(references | user_paths))
+
+
+def import_all(names: Iterable[str]) -> dict[str, object]:
+    """Return the objects behind import paths and references, by names such as "my_rules.middle"."""
+    values = {}
+    for name in names:
+        with suppress(SettingError):  # the run reports it
+            values[name.removeprefix(f"{MAIN_MODULE}:").replace(":", ".")] = registry.import_object("", name)
+    return values
+
+
+class CurrentCode:
+    """The user's code, variables and input files as this process has them. Each is hashed only once."""
+
+    def __init__(self) -> None:
+        self._read_variables = cache(_read_variables)
+        self._read_sources = cache(self._hash_sources)
+        self._hash_file = cache(own_sources.hash_file)
+
+    def identity(self, experiment: Experiment, folder: Path, like: CodeIdentity | None = None) -> CodeIdentity:
+        """Return the identity of the code for a run in this folder, without its input files.
+
+        If the run has begun, its record is `like`. The hashes then take that one's form, so that they are comparable.
+        """
+        if (given := _OF_STUDY.get({}).get(folder.resolve())) is not None:
+            return given
+        code = CustomCode.of(experiment)
+        sources = self._read_sources(code, tuple(own_sources.named_in_main(experiment)))
+        identity = replace(sources, **self._variable_fields(code.components, folder, like))
+        if like is None:
+            return identity
+        if any(objects.is_reference(name) and not objects.lookup(name) for name in (*code.components, *code.data)):
+            identity = replace(identity, definitions=None)  # without its objects, it is unknown what a run uses
+        # A recorded file that is compared as a whole, and is no longer found, is looked up by its path.
+        missing = like.files.keys() - identity.files.keys() - {MAIN_MODULE}
+        if identity.definitions is not None:
+            missing -= set(like.definitions or ())
+        others = {key: self._hash_file(Path(like.files[key]["file"])) for key in missing}
+        return replace(identity, files=identity.files | others)
+
+    def with_input_files(self, identity: CodeIdentity, experiment: Experiment) -> CodeIdentity:
+        """Add the hashes of files such as the start weights. Raises SettingError if one is missing."""
+        inputs = {key: self._hash_file(file) for key, file in own_sources.input_files(experiment)}
+        return replace(identity, files=identity.files | inputs)
+
+    def variables(self, names: tuple[str, ...], folder: Path, like: CodeIdentity) -> CodeIdentity:
+        """Return an identity with only the variables that these components read."""
+        return CodeIdentity(**self._variable_fields(names, folder, like))
+
+    def _variable_fields(self, names: tuple[str, ...], folder: Path, like: CodeIdentity | None) -> dict[str, Any]:
+        before = like.variables if like is not None and like.variables.get(PYTHON) == VERSION else {}
+        place = before.get(PLACE) or str(folder.resolve())
+        # Earlier versions hashed every variable as a whole, rather than the fields that are read of it.
+        with_fields = {re.sub(r"\.\w+$|\[.*", "", name) for name in before if "." in name or "[" in name}
+        hashed_whole = frozenset(before) - with_fields
+        variables = self._read_variables(names, move_of(place, folder), hashed_whole)
+        if not variables.hashes:
+            return {}
+        return {
+            "variables": {PYTHON: VERSION, PLACE: place, **variables.hashes},
+            "portable_variables": variables.portable_hashes,
+            "imports_late": variables.imports_late,
+            "unknown": frozenset(variables.unknown),
+        }
+
+    def _hash_sources(self, code: CustomCode, names_in_script: tuple[str, ...]) -> CodeIdentity:
+        """Return an identity with only the files and statements of this code."""
+        names = [*code.components, *code.data, *code.app]
+        modules = own_sources.custom_modules({"": names})
+        try:
+            used = UsedCode(code.texts)
+            for module, name in _entry_points(names):
+                used.add(module, name)
+            definitions, assignments = used.hashes()
+            files = own_sources.hash_modules([*modules, *definitions])
+            definitions = {name: {} for name, source in files.items() if source["file"].endswith(".py")} | definitions
+        except RecursionError:  # a source that is nested too deeply is compared as a whole
+            definitions, assignments, files = {}, {}, own_sources.hash_modules(modules)
+        if code.app or not self._read_variables(code.components, None, frozenset()).is_complete:
+            definitions = {module: hashes | assignments.pop(module, {}) for module, hashes in definitions.items()}
+        if MAIN_MODULE in {*modules, *definitions}:
+            files[MAIN_MODULE] = own_sources.hash_script(names_in_script)
+        return CodeIdentity(
+            files=files,
+            definitions=definitions,
+            assignments=assignments,
+            data_variables=self._hash_data_variables(code),
+        )
+
+    def _hash_data_variables(self, code: CustomCode) -> str | None:
+        if not code.data:
+            return None
+        names = tuple(f"{module}:{name}" for module, name in _entry_points(code.data) if name)
+        variables = self._read_variables(names, None, frozenset())
+        hashes = variables.hashes | variables.portable_hashes
+        return short_hash(repr(sorted(hashes.items()))) if variables.is_complete else ""
+
+
+def _entry_points(names: Iterable[str]) -> Iterator[tuple[str, str | None]]:
+    """Yield (module, name) of the globals that these import paths and objects use first, or None for a whole import."""
+    for name in names:
+        module, _, attribute = name.partition(":")
+        if not objects.is_reference(name):
+            yield module, attribute
+        elif (held := objects.lookup(name)) and (modules := own_sources.modules_of(held.modules)):
+            # The reference itself hashes what the script defines.
+            yield from ((module, None) for module in sorted(held.modules & modules.keys()))
+            yield from sorted(each for each in find_reach([held.value], modules).variables if each[0] != MAIN_MODULE)
+
+
+def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: frozenset[str]) -> Variables:
+    roots = import_all(names) | patched_values(own_sources.custom_modules({"": names}))
+    if not roots:
+        return variables_read_by({})
+    imported = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
+    files = own_sources.modules_of(own_sources.custom_modules({"": names}))
+    project_folders = {str(file.absolute().parent) for file in (*files.values(), script_file()) if file}
+    moved_folder = (str(move.new), str(move.old)) if move else None
+    return variables_read_by(roots, {*imported, *files}, moved_folder, hashed_whole, JobValues(project_folders))
+
+
+@contextmanager
+def using_identity_of_study(folder: Path, identity: CodeIdentity) -> Iterator[None]:
+    """Let a run take the identity that its study has computed. It has only copies of the variables."""
+    token = _OF_STUDY.set({folder.resolve(): identity})
+    try:
+        yield
+    finally:
+        _OF_STUDY.reset(token)
+
+
+def without_unstable(identity: CodeIdentity, experiment: Experiment, folder: Path) -> dict[str, str]:
+    """Return the hashes of the variables, with "" for those that the run has changed, such as a list of its losses."""
+    before = dict(identity.variables)
+    if not before or folder.resolve() in _OF_STUDY.get({}):
+        return before
+    now = CurrentCode().variables(CustomCode.of(experiment).components, folder, like=identity).variables
+    return {name: value if now.get(name) == value else "" for name, value in {**now, **before}.items()}
+
+
+def hash_shared_state(experiment: Experiment) -> Mapping[str, str]:
+    """Hash the variables that a run's code reads, and that the next run in this process would inherit."""
+    variables = CurrentCode().variables(CustomCode.of(experiment).components, Path(), like=CodeIdentity()).variables
+    return {name: value for name, value in variables.items() if not name.startswith("object.")}  # a run gets copies
+
+
+def changes_of_model(identity: CodeIdentity, experiment: Experiment, folder: Path) -> CodeChanges:
+    """Compare only the variables that the model's code reads."""
+    names = _custom_names(experiment.model.name) if not CustomCode.of(experiment).app else ()
+    now = CurrentCode().variables(names, folder, like=identity)
+    # An object is found by its hash, unless the user passes a module in its place.
+    compared = {name for name in now.variables.keys() & identity.variables.keys() if not name.startswith("object.")}
+    before, after = (
+        replace(each, variables={name: each.variables[name] for name in compared}) for each in (identity, now)
+    )
+    return before.changed_variables(after) if PYTHON in compared else CodeChanges()
+
+
+def all_samples_record(dataset: Dataset) -> dict[str, str]:
+    """Return what environment.json adds to the hash of custom samples, which covers only a few of them."""
+    whole = _hash_all(dataset.samples, CHEAP_S) if isinstance(dataset.samples, CustomSamples) else ""
+    return {ALL_SAMPLES: whole} if whole else {}
+
+
+def compare_samples(before: Mapping[str, Any], dataset: Dataset) -> CodeChanges:
+    """Compare a data set with the "data" of an environment.json."""
+    is_same = dataset.sha256 == before["sha256"]
+    if is_same and isinstance(dataset.samples, CustomSamples):
+        if ALL_SAMPLES not in before:
+            compared = "a sample of them" if dataset.samples.is_repeatable else "their number"
+            return CodeChanges(unknown=frozenset({f"of the samples of {dataset.name!r}, only {compared} was compared"}))
+        is_same = _hash_all(dataset.samples, inf) == before[ALL_SAMPLES]
+        if not is_same and _hash_all(dataset.samples, inf, skips_callables=True) == before[ALL_SAMPLES]:
+            unknown = f"an earlier version did not record the callable samples of {dataset.name!r}, such as graphs"
+            return CodeChanges(unknown=frozenset({unknown}))
+    return CodeChanges(frozenset() if is_same else frozenset({dataset.name}))
+
+
+def _hash_all(samples: CustomSamples, seconds: float, skips_callables: bool = False) -> str:
+    """Return a hash of all samples, or "" if they are not repeatable, or cannot be read within this time."""
+    known = _HASHES.setdefault(samples, {})
+    key = (seconds, skips_callables)
+    if key not in known and samples.is_repeatable:
+        known[key] = ""
+        digest, began = sha256(), monotonic()
+        with suppress_unless_bug():  # the run explains a sample that cannot be read, if it needs it
+            for done, contents in samples.all_contents(skips_callables):
+                digest.update(contents)
+                if monotonic() - began > max(TRIAL_S, seconds * done):
+                    return ""
+            known[key] = digest.hexdigest()
+    return known.get(key, "")

@@ -1,0 +1,96 @@
+"""Checks the Python objects of an experiment before a run starts or resumes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+
+from fedgen.basics.json_types import Table
+from fedgen.custom import objects
+from fedgen.custom.object_names import check_unchanged
+from fedgen.errors import SettingError
+from fedgen.files.keys import paths
+from fedgen.server import experiment_file
+from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
+from fedgen.server.run.resuming.initial_weights import find_substitutes, finished_error
+from fedgen.server.run.resuming.run_record import Recorded
+from fedgen.server.store import file_names
+from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
+from fedgen.settings.apply_history import earlier_defaults, with_earlier_defaults, with_equivalent_defaults
+from fedgen.settings.experiment import Experiment, parse_experiment
+
+MAY_CHANGE = ("runtime.", "tracking.", "experiment.name", "experiment.label", "privacy.epsilon_budget")
+READING = "data.dataset.reading"
+
+
+def register_objects(experiment: Experiment, resumed: Path | None = None) -> None:
+    """Select the experiment's objects. Raises SettingError if one is missing or has changed."""
+    objects.prefer(experiment.objects)
+    missing = []
+    for key, reference in objects.references_in(experiment.model_dump()):
+        if held := objects.lookup(reference):
+            check_unchanged(key, held)
+        else:
+            missing.append(f"{key} {reference!r}")
+    if missing:
+        call = (
+            "fedgen.run(experiment)" if resumed is None else f"fedgen.resume({str(resumed)!r}, experiment=experiment)"
+        )
+        raise SettingError(
+            f"{' and '.join(missing)}: passed to Experiment as Python objects, which files do not store; create the "
+            f"same Experiment in Python, and call {call}"
+        )
+
+
+def substitutes_for(given: Experiment, recorded: Recorded) -> dict[str, objects.HeldObject]:
+    """Return the modules with other initial weights, by dotted key. Raises SettingError if the run has finished."""
+    run = StoredRun(recorded.folder)
+    substitutes = find_substitutes(given, run.config, recorded.environment)
+    if substitutes and run.has_finished:
+        raise finished_error(recorded.folder, substitutes)
+    return substitutes
+
+
+def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[str] = ()) -> Table:
+    """Return the dotted keys that `given` changes for a resumed run. Raises SettingError for another experiment."""
+    objects.prefer(given.objects)
+    stored = recorded.experiment({})
+    path = recorded.folder / file_names.EXPERIMENT
+    first = parse_experiment(experiment_file.read_text(path), str(path)) if path.exists() else stored
+    defaults = earlier_defaults(first.model_dump(), recorded.environment.get(CHANGED_DEFAULTS, ()))
+    resolved, begun = _flat(stored), _flat(first)
+    as_written = parse_experiment(experiment_file.dump(given))  # which completes nested components as in the files
+    now = _flat(as_written, defaults) | {key: resolved[key] for key in substituted}
+    changes = {
+        key: now.get(key) for key in now | begun if not any(_is_same(key, now, other) for other in (begun, resolved))
+    }
+    if changes.get(READING, 0) > resolved.get(READING, 0) > 0:  # the default has risen, and the run keeps its own
+        del changes[READING]
+    for key, value in list(changes.items()):
+        if key in ("federation.rounds", *ADJUSTABLE) or key.startswith(MAY_CHANGE):
+            continue
+        why = ""
+        if key == "data.partition.lists" and stored.data.legacy_order:
+            why = "; if the lists come from fedgen.load_data, data.legacy_order = true gives it its earlier order"
+        elif any(objects.references_in([value, begun.get(key)])):
+            why = (
+                "; an object counts by its code, the variables that it reads, its data and its initial weights, so "
+                "call torch.manual_seed before you create a module"
+            )
+        raise SettingError(
+            f"{recorded.folder} began with {key} = {begun.get(key)!r}, and the experiment has {value!r}; pass the "
+            f"same, or start a new run{why}"
+        )
+    return changes
+
+
+def _is_same(key: str, first: Table, second: Table) -> bool:
+    if key == "federation.cohort":  # in which the count 1 is not the fraction 1.0
+        return repr(first[key]) == repr(second[key])
+    return first.get(key) == second.get(key)
+
+
+def _flat(experiment: Experiment, defaults: Collection[str] = ()) -> Table:
+    """Return the settings by dotted key, with the named earlier defaults in place of today's."""
+    tables = with_earlier_defaults(experiment.model_dump(mode="json"), defaults)
+    return dict(paths(with_equivalent_defaults(tables)))

@@ -1,0 +1,531 @@
+"""The record of a run in its folder, and the checks before it is resumed."""
+
+from __future__ import annotations
+
+import os
+import platform
+import shlex
+import subprocess
+import sys
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import cache
+from hashlib import sha256
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+from fedgen import registry
+from fedgen.basics.json_types import Json, Table
+from fedgen.custom.origin import HOME
+from fedgen.data.targets import reading_of
+from fedgen.errors import FedgenError, SettingError
+from fedgen.evaluation.units import IN_PER_CENT
+from fedgen.federation import Federation
+from fedgen.federation.components import Components
+from fedgen.federation.data.partitioning import check_order_unchanged
+from fedgen.federation.defaults.hub_revisions import list_hub_models, pretrained_record
+from fedgen.files.atomic import write_json
+from fedgen.files.folders import data_folder
+from fedgen.files.keys import get
+from fedgen.files.reading_day import reading_day
+from fedgen.machine.device import gpu_model
+from fedgen.machine.linux import processor_name
+from fedgen.network.topology.round_graphs import GossipNetwork
+from fedgen.privacy.ledger import Ledger
+from fedgen.privacy.release import PrivacyMechanism
+from fedgen.server import experiment_file
+from fedgen.server.metric_directions import directions
+from fedgen.server.run.loop_choice import deployment_of
+from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE, differs, why_fixed, with_fitting_engine
+from fedgen.server.run.resuming.code_changes import (
+    CurrentCode,
+    all_samples_record,
+    changes_of_model,
+    compare_samples,
+    without_unstable,
+)
+from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, given_modules, modules_record
+from fedgen.server.store import file_names, old_formats
+from fedgen.server.store.code_identity import ACCEPTED, CHANGED, VARIABLES, CodeChanges, CodeIdentity, is_accepted
+from fedgen.server.store.corrections import CORRECTED, correction_names, dataset_as_begun
+from fedgen.server.store.file_names import PRIVACY
+from fedgen.server.store.logs import remedy
+from fedgen.server.store.moved_project import FOLDER, search_path_of
+from fedgen.server.store.privacy_guarantee import COMMON, OWN, SEARCH, withhold
+from fedgen.server.store.run_folder import needs_script, read_object
+from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS, StoredRun
+from fedgen.settings.apply_history import absent_settings, automatic_settings, changed_defaults, complete
+from fedgen.settings.choice import Choice, build_nested
+from fedgen.settings.conflicts import check_situation
+from fedgen.settings.experiment import Experiment, experiment_of, reading_day_for, tables_of, with_reading_day
+from fedgen.settings.identity import stored_identities
+from fedgen.settings.old_keys import to_current_key
+from fedgen.training.server_optimizers import ScheduledOptimizer
+from fedgen.version import __version__
+
+LOCAL_TENSORS = "local_tensors"
+"""In environment.json: the names of the buffers and frozen parameters that stay with the clients, if there are any."""
+
+TEST_OF_CLIENTS = "test_of_clients"
+"""In environment.json: whether the clients have given the test samples, or these were held out from theirs."""
+
+ADJUSTMENTS = "adjustments"
+"""In environment.json: for each resume that changed settings, its round, their values and the identity before it."""
+
+
+@dataclass(frozen=True)
+class Recorded:
+    """A run folder with the contents of its environment.json."""
+
+    folder: Path
+    environment: Mapping[str, Any]
+
+    @classmethod
+    def read(cls, folder: Path) -> Recorded:
+        """Read a run folder. Raises SettingError if it has no run, or lacks what a resume needs."""
+        if not (folder / file_names.RESOLVED).exists():
+            raise SettingError(f"{folder} holds no run (no {file_names.RESOLVED} in it); start one with `fedgen run`")
+        path = folder / file_names.ENVIRONMENT
+        contents = read_object(path)
+        old_formats.check_format(contents.get("format"), folder)
+        environment = old_formats.environment(contents)
+        paths = environment.get("search_path")
+        is_valid = {
+            "identity": isinstance(environment.get("identity"), str),
+            "data.sha256": isinstance(get(environment, "data.sha256"), str),
+            "search_path": isinstance(paths, list) and all(isinstance(path, str) for path in paths),
+            "code": environment.get("code", "") is None or _is_code(environment.get("code")),
+        }
+        if missing := [name for name, valid in is_valid.items() if not valid]:
+            raise SettingError(f"{path} is damaged (no {' and no '.join(missing)} in it); {remedy(folder)}")
+        names = (environment["code"] or {}).get("__main__", {}).get("names", "").split()
+        if absent := [name for name in names if not hasattr(sys.modules["__main__"], name)]:
+            raise SettingError(
+                f"{folder} was begun in a notebook or script that defines {' and '.join(absent)} itself; define the "
+                f"same, as {folder / file_names.MAIN} does, and call fedgen.resume({str(folder)!r}) there"
+            )
+        return cls(folder, environment)
+
+    @property
+    def search_path(self) -> tuple[str, ...]:
+        return search_path_of(self.environment, self.folder)
+
+    def publishable_sha256(self, experiment: Experiment, private: bool) -> Json:
+        """Return the hash of the data, unless it would confirm a guess of them, or covers only the server's samples."""
+        sha256: Json = None if private or experiment.cross_silo else self.environment["data"]["sha256"]
+        return sha256
+
+    def public_splits(self) -> tuple[str, ...]:
+        """Return the held-out sets whose samples belong to no client. Simulations take validation samples from them."""
+        data, experiment = self.environment["data"], self.experiment({})
+        if experiment.cross_silo:
+            return "test", "validation"
+        were_given = file_names.CLIENT_TESTS in data and not experiment.data.client_test  # all that earlier runs show
+        return () if data.get(TEST_OF_CLIENTS, were_given) else ("test",)
+
+    def experiment(self, changes: Mapping[str, object]) -> Experiment:
+        """Load resolved.toml with some keys changed. Raises SettingError for a different or shorter experiment."""
+        path = self.folder / file_names.RESOLVED
+        tracking = {key: value for key, value in changes.items() if key.partition(".")[0] == "tracking"}
+        planned = self._load_planned(path, tracking)
+        if not planned.cross_silo and changes.get("runtime.sites") is not None:
+            raise SettingError(f"{self.folder} has simulated clients; leave --sites out")
+        if (moved := os.environ.get("FEDGEN_DATA_DIR")) and not data_folder(planned.runtime.data_dir).exists():
+            changes = {"runtime.data_dir": moved, **changes}
+        experiment = self._load_resolved(with_fitting_engine(planned, changes))
+        self._check_changes(planned, experiment, changes)
+        if experiment.federation.rounds < planned.federation.rounds:
+            raise SettingError(
+                f"--rounds {experiment.federation.rounds}: this run is planned for {planned.federation.rounds} rounds; "
+                "give a larger number, or start a new run"
+            )
+        return with_reading_day(self._as_begun(experiment), old_formats.reading_day_of(self.environment))
+
+    def _check_changes(self, planned: Experiment, experiment: Experiment, changes: Mapping[str, object]) -> None:
+        """Raise SettingError if the changes affect the result, other than by the settings that may be adjusted."""
+        if experiment.identity == planned.identity:
+            return
+        now, before = experiment.decisive, planned.decisive
+        differing = [key for key in changes if differs(before, now, to_current_key(key))]
+        for key in differing:
+            if key in ADJUSTABLE and (why := why_fixed(key, planned)):
+                raise SettingError(f"{self.folder} cannot continue with {key} = {changes[key]}: {why}; start a new run")
+        others = {key: value for key, value in changes.items() if key not in ADJUSTABLE}
+        if "aggregation.f" in differing and "federation.cohort" not in differing:  # it may only follow the cohort
+            others["aggregation.f"] = changes["aggregation.f"]
+        if self._load_resolved(others).identity != planned.identity:
+            which = "".join(f"{key} = {changes[key]} differs; " for key in differing if key in others)
+            raise SettingError(
+                f"{self.folder / file_names.RESOLVED} and --set no longer describe the experiment this run began with; "
+                f"{which}only [runtime], [tracking], the name, privacy.epsilon_budget, a larger --rounds, "
+                "training.device and the settings that save memory may change: start a new run for anything else"
+            )
+
+    def _as_begun(self, experiment: Experiment) -> Experiment:
+        """Apply the data reading of the version that began the run.
+
+        resolved.toml has every key of its time: a run that lacks `reading` is older, and its environment has it.
+        """
+        written = self._tables().get("data", {})
+        changed: dict[str, Table] = {}
+        for key in ("dataset", "partition"):
+            choice = getattr(experiment.data, key)
+            if "reading" in choice.params and "reading" not in written.get(key, ""):
+                own = registry.parameters(registry.find(key, choice.name))
+                changed[key] = {**choice.model_dump(), "reading": reading_of(own, self.environment["data"]["reading"])}
+        dataset = changed.get("dataset", experiment.data.dataset.model_dump())
+        if (as_begun := dataset_as_begun(StoredRun(self.folder), dataset)) != dataset:
+            changed["dataset"] = as_begun
+        return experiment.replace(data=changed) if changed else experiment
+
+    def _tables(self) -> Table:
+        path = self.folder / file_names.RESOLVED
+        return tables_of(experiment_file.read_text(path), str(path))
+
+    def _load_resolved(self, changes: Mapping[str, object]) -> Experiment:
+        tables = complete(old_formats.tables(self._tables()))
+        return experiment_of(tables, str(self.folder / file_names.RESOLVED), changes)
+
+    def _is_as_begun(self, experiment: Experiment) -> bool:
+        """Whether the experiment of resolved.toml is still the one whose identity was recorded."""
+        tables = self._tables()
+        identities = {experiment.identity, self._as_begun(experiment).identity}
+        identities.update(stored_identities(experiment.model_dump(), absent_settings(old_formats.tables(tables))))
+        if old_formats.format_of(self.environment) == 0:
+            identities.add(old_formats.identity_0(tables))
+        # A process may have died between writing the two files of an adjustment.
+        earlier = [each["identity"] for each in self.environment.get(ADJUSTMENTS, [])[-1:]]
+        return not identities.isdisjoint([self.environment["identity"], *earlier])
+
+    def _load_planned(self, path: Path, tracking: Mapping[str, object]) -> Experiment:
+        """The experiment of resolved.toml, with `tracking` changed, as an observer may no longer exist."""
+        given = shlex.join(["fedgen", "run", str(self.folder / file_names.EXPERIMENT)])
+        instead = f"restore the file from a copy, or start the run again: `{given}`"
+        try:
+            experiment = self._load_resolved(tracking)
+        except SettingError as error:
+            if "cannot be imported" in str(error):  # a module of the user's own, which is not in this file
+                raise SettingError(f"{path}: {error}, or run `fedgen resume` where it is found") from error
+            raise SettingError(
+                f"{path} is damaged or written by another version of fedgen: {error}; {instead}"
+            ) from error
+        if not self._is_as_begun(experiment):
+            raise SettingError(
+                f"{path} has changed: it and --set no longer describe the experiment this run began with; only "
+                f"[runtime], [tracking], the name and a larger --rounds may change; {instead}"
+            )
+        return experiment
+
+    def describe_schedule_change(self, federation: Federation, round: int) -> str:
+        """Explain how more rounds affect a learning rate that depends on their number; "" if it does not."""
+        planned = self._tables()["federation"]["rounds"]
+        rounds = federation.experiment.federation.rounds
+        if planned == rounds:
+            return ""
+        experiment = federation.experiment
+        schedules = {"training.schedule": experiment.training.schedule}
+        optimizer = federation.learner.server_optimizer
+        if isinstance(optimizer, ScheduledOptimizer) and optimizer.schedule is not None:
+            schedules["federation.server_optimizer.schedule"] = Choice.model_validate(optimizer.schedule)
+        for key, choice in schedules.items():
+            before, now = (
+                build_nested("schedule", choice, planned_rounds=span).factor(max(round, 0))
+                for span in (planned, rounds)
+            )
+            if before != now:
+                return (
+                    f"{key} {choice.name!r} spans {rounds} rounds now, and {planned} before: round {round} trains "
+                    f"at {now:.2g} of the learning rate, not at {before:.2g}"
+                )
+        if federation.method.chooses_lr and round > 0:
+            return (
+                'training.optimizer.lr = "auto" keeps the rate that was chosen for fewer rounds, so the result '
+                f"differs from that of a new run of {rounds} rounds"
+            )
+        return ""
+
+    def upgrade(
+        self, experiment: Experiment, code: CodeIdentity, code_changes: CodeChanges, adjustment: Table | None = None
+    ) -> dict[str, Json]:
+        """environment.json of the present format, for a run that continues with this experiment and code."""
+        now: Table = {"format": old_formats.FORMAT, "identity": experiment.identity, **code.record()}
+        now |= {FOLDER: str(self.folder.resolve()), "search_path": [*self.search_path]}
+        if code_changes.changed:
+            now[CHANGED] = sorted({*self.environment.get(CHANGED, ()), *code_changes.changed})
+        if adjustment:
+            latest = {**adjustment, "identity": self.environment["identity"]}
+            now[ADJUSTMENTS] = [*self.environment.get(ADJUSTMENTS, []), latest]
+        kept = {name: value for name, value in self.environment.items() if name not in (ACCEPTED, VARIABLES)}
+        return {**now, "run_id": uuid4().hex, **kept, **now}
+
+    @property
+    def code(self) -> CodeIdentity:
+        """The code with which the run was made."""
+        return CodeIdentity.read(self.environment, self.folder)
+
+    def _current_code(self, experiment: Experiment) -> CodeIdentity:
+        current = CurrentCode()
+        return current.with_input_files(current.identity(experiment, self.folder, like=self.code), experiment)
+
+    def compare_code(self, experiment: Experiment, accept: bool) -> tuple[CodeIdentity, CodeChanges]:
+        """Return the identity of the current code, and its changes, which are an error unless they are accepted."""
+        now = self._current_code(experiment)
+        changes = self.code.changes_to(now)
+        if OTHER_WEIGHTS in self.environment:  # their structures have been compared instead
+            modules = {held.reference.replace(":", ".") for held in given_modules(experiment).values()}
+            changes = replace(changes, changed=changes.changed - modules)
+        if changes.changed and not accept and not is_accepted(now, self.environment, self.folder):
+            command = shlex.join(["fedgen", "resume", str(self.folder), "--accept-code"])
+            advice = f"`{command}` (accept_code=True)"
+            if needs_script(self.folder):
+                advice = f"fedgen.resume({str(self.folder)!r}, experiment=experiment, accept_code=True)"
+            what = changes.describe_changed("this run began")
+            raise SettingError(f"{what}; restore it, or continue with the changed code: {advice}")
+        return now, changes
+
+    def check_code(self, experiment: Experiment) -> None:
+        """Raise SettingError if the user's source code or an input file has changed since the run began."""
+        if not self.environment["code"]:
+            return
+        now = self._current_code(experiment)
+        changes = self.code.changed_sources(now)
+        if changes.changed and not is_accepted(now, self.environment, self.folder):
+            raise SettingError(f"{changes.describe_changed('this run began')}; restore it")
+
+    def warn_of_changed_model(self, experiment: Experiment) -> None:
+        """Warn if the model's code, or a variable that it reads, has changed, as in a notebook's cell."""
+        if (changes := changes_of_model(self.code, experiment, self.folder)).changed:
+            what = changes.describe_changed(f"{self.folder} began")
+            warnings.warn(f"{what}, so the model may not compute what it was trained to", stacklevel=2)
+
+    def federation(self, experiment: Experiment) -> Federation:
+        """Rebuild the federation of a stored run. Raises SettingError if user code has changed or data are missing."""
+        check_situation(experiment, uses_model=True)
+        self.check_code(experiment)
+        return deployment_of(experiment).rebuild(self.folder, experiment)
+
+    def _is_encoded_again(self, federation: Federation) -> bool:
+        """Return whether the data are as many embeddings as before, but from a device that rounds differently."""
+        data, device = self.environment["data"], federation.experiment.training.device
+        is_encoded = federation.experiment.data.is_encoded
+        sizes = {"training": len(federation.training_indices), "test": len(federation.dataset.test_y)}
+        has_moved = self.environment.get("device", "cpu") != (gpu_model(device) or device)
+        return is_encoded and has_moved and all(data.get(name) == size for name, size in sizes.items())
+
+    def check(self, federation: Federation) -> None:
+        """Raise SettingError if data, pretrained weights or graph have changed since the run began."""
+        changes = compare_samples(self.environment["data"], federation.dataset)
+        if changes.changed and not self._is_encoded_again(federation):
+            raise SettingError(
+                f"data.dataset {federation.dataset.name!r} has changed since this run began (its hash differs); "
+                "restore the data or start a new run"
+            )
+        check_order_unchanged(federation.experiment, federation.dataset, self.folder / file_names.SHARDS)
+        if model := changed_pretrained_model(self.environment, federation.experiment):
+            raise SettingError(
+                f"the weights of {model!r} are not those with which this run began (their hash differs); "
+                "restore them, or start a new run"
+            )
+        if federation.experiment.federation.mode == "gossip" and has_other_graph(self.folder, federation.network):
+            raise SettingError(
+                f"gossip.topology {federation.network.name!r} has changed since this run began (its hash differs); "
+                f"restore its file or {self.folder / file_names.NETWORK}, or start a new run"
+            )
+
+
+def has_other_graph(folder: Path, network: GossipNetwork) -> bool:
+    return bool(network.graph(0).sha256 != read_object(folder / file_names.NETWORK).get("sha256"))
+
+
+def changed_pretrained_model(environment: Mapping[str, Any], experiment: Experiment) -> str:
+    """Return the name of a pretrained model whose weights are not those that a run has recorded, or ""."""
+    weights_by_commit = {(model.name, model.revision): model.weights for model in list_hub_models(experiment)}
+    # An encoder's revision may be a branch, which can move to another commit with the same weights.
+    weights_by_name = {name: weights for (name, _), weights in weights_by_commit.items()}
+    for record in get(environment, "pretrained.models", []):
+        name, hashes = record["name"], record["sha256"]
+        weights = weights_by_commit.get((name, record["revision"]), weights_by_name.get(name, {}))
+        shared = weights.keys() & hashes.keys()  # a cache may hold other copies, which are not loaded
+        if any(weights[file] != hashes[file] for file in shared) or (hashes and not shared):
+            return str(name)
+    return ""
+
+
+@contextmanager
+def noting_unstable_variables(folder: Path, experiment: Experiment, environment: Mapping[str, Any]) -> Iterator[None]:
+    """Afterwards, record which variables the run has changed, so that they do not prevent a resume."""
+    try:
+        yield
+    finally:
+        code = CodeIdentity.read(environment, folder)
+        if (after := without_unstable(code, experiment, folder)) != code.variables:
+            with suppress(FedgenError, OSError):  # the run has reported a folder that cannot be written
+                write_json(folder / file_names.ENVIRONMENT, {**environment, VARIABLES: dict(after)})
+
+
+def _is_code(value: object) -> bool:
+    return isinstance(value, dict) and all(
+        isinstance(source, dict) and {"file", "sha256"} <= source.keys() for source in value.values()
+    )
+
+
+def partition_record(federation: Federation) -> dict[str, Json]:
+    """Return the contents of partition.json."""
+    redrawn = federation.experiment.byzantine.redraw  # then an event of every round lists them
+    holdings = federation.data_distribution
+    return {
+        "targets": holdings.kind,
+        "classes": list(holdings.columns),
+        "counts": holdings.counts.tolist(),
+        "samples": holdings.samples.tolist(),
+        "byzantine": [] if redrawn else federation.byzantine.nonzero().flatten().tolist(),
+        **({"owners": [*holdings.owners]} if holdings.owners else {}),
+        **({"feature_skew": {"measure": holdings.measure, "amounts": [*holdings.amounts]}} if holdings.amounts else {}),
+    }
+
+
+def describe_environment(
+    folder: Path, federation: Federation, search_path: tuple[str, ...], code: Table
+) -> dict[str, Json]:
+    """The contents of environment.json."""
+    dataset = federation.dataset
+    return {
+        "format": old_formats.FORMAT,
+        "fedgen": __version__,
+        CORRECTED: [*correction_names()],
+        AUTOMATIC: [*automatic_settings(federation.unresolved.model_dump())],
+        CHANGED_DEFAULTS: [*changed_defaults(federation.experiment.model_dump())],
+        "python": platform.python_version(),
+        "platform": platform.platform(),
+        "cpu": processor_name(),
+        "cores": os.cpu_count(),
+        "memory_gib": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30, 1),
+        "device": gpu_model(federation.experiment.training.device) or federation.experiment.training.device,
+        "packages": {
+            name: _version(name)
+            for name in ("torch", "numpy", "ray", "flwr", "pydantic", "scikit-learn", "safetensors", "grpcio")
+        },
+        "git": checkout(HOME.parent),
+        "command": _command(sys.argv),
+        "run_id": uuid4().hex,
+        "started": datetime.now(UTC).isoformat(timespec="seconds"),
+        "reading_day": reading_day_for(federation.experiment) or reading_day().isoformat(),
+        "data": {
+            "dataset": dataset.name,
+            "sha256": dataset.sha256,
+            **all_samples_record(dataset),
+            "training": len(federation.training_indices),
+            "validation": len(federation.validation_indices),
+            "test": len(dataset.test_y),
+            **({TEST_OF_CLIENTS: True} if dataset.has_test_of_clients else {}),
+            **({file_names.CLIENT_TESTS: held_out} if (held_out := sum(map(len, federation.client_tests))) else {}),
+        },
+        "lower_is_better": directions(federation),
+        **({"leading": federation.leading_measure} if federation.leading_measure else {}),
+        **({LOCAL_TENSORS: [*local]} if (local := federation.probe.local_tensors) else {}),
+        **({IN_PER_CENT: [*sorted(names)]} if (names := federation.units.in_per_cent) else {}),
+        "identity": federation.experiment.identity,
+        **_initial_weights(federation),
+        **modules_record(federation),
+        **pretrained_record(federation.experiment),
+        FOLDER: str(folder.resolve()),
+        "search_path": list(search_path),
+        **code,
+    }
+
+
+def _initial_weights(federation: Federation) -> dict[str, Json]:
+    """Hash a part of each parameter of a custom module, so that a study can tell whether its seeds vary them."""
+    section, model = federation.experiment.model, federation.learner.model
+    if ":" not in section.name or section.weights or model.xavier:
+        return {}
+    parts = [each.detach().flatten()[:64].tolist() for each in model.module.parameters() if each.requires_grad]
+    return {"initial_weights": sha256(repr(parts).encode()).hexdigest()[:16]}
+
+
+def _command(arguments: list[str]) -> list[str]:
+    """The command line as somebody would type it; a script or `python -m` leaves only the file in sys.argv."""
+    program, *others = arguments or [""]
+    if program.endswith("__main__.py"):
+        return ["python", "-m", "fedgen.server" if Path(program).parent.name == "server" else program, *others]
+    return ["python", program, *others] if program.endswith(".py") else [program, *others]
+
+
+@cache
+def _version(package: str) -> str | None:
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return None
+
+
+def checkout(root: Path) -> dict[str, Json] | None:
+    """Return the commit of a git checkout and whether it is dirty; None if the folder is not one."""
+    if not (root / ".git").exists():  # a folder, or in a worktree a file
+        return None
+    words = ["git", "-C", str(root), "status", "--porcelain=v2", "--branch"]
+    try:
+        lines = subprocess.run(words, capture_output=True, text=True, check=True).stdout.splitlines()
+    except (OSError, subprocess.CalledProcessError):
+        return None
+    headers = [line for line in lines if line.startswith("# ")]
+    return {"commit": headers[0].removeprefix("# branch.oid "), "dirty": len(lines) > len(headers)}
+
+
+BEGUN = "begun"
+
+
+def record_of(folder: Path, federation: Federation, ledger: Ledger) -> dict[str, Json]:
+    """Return a ledger's privacy summary, or {}. It keeps the releases of a study's other runs, but not their total."""
+    if not ledger.paid:
+        return {}
+    section = federation.experiment.privacy
+    record = {"noise": section.noise, **ledger.record(section.delta), "covers": _covered_models(federation, ledger)}
+    with suppress(SettingError):  # no file yet, or one that somebody has changed
+        if search := read_object(folder / PRIVACY).get(SEARCH):
+            record[SEARCH] = {key: value for key, value in search.items() if key != "epsilon"}
+    return withhold(record, federation.why_no_epsilon)
+
+
+def _covered_models(federation: Federation, ledger: Ledger) -> list[Json]:
+    """The models that have all of the noise: none where exact updates or statistics join noisy statistics."""
+    method = federation.method
+    setup = [method.planned(round) for round in range(-method.setup_rounds, 0)]
+    noisy_in_setup = {spent.what for planned in setup for spent in planned}
+    has_exact_messages = federation.experiment.federation.rounds or not (method.setup_protected or all(setup))
+    if has_exact_messages and {kind.what for kind in ledger.paid} <= noisy_in_setup:
+        return []
+    return [COMMON, OWN] if own_models_have_noise(federation) else [COMMON]
+
+
+def own_models_have_noise(components: Components) -> bool:
+    """Whether what a client keeps has the noise of what it sends: in every step, or as peers keep what they send."""
+    experiment = components.experiment
+    added = type(components.privacy_mechanism) is not PrivacyMechanism and not components.privacy_mechanism.linear
+    as_sent = experiment.federation.mode == "gossip" and not components.method.personal
+    return added and (experiment.privacy.per_sample or as_sent)
+
+
+def write_privacy(folder: Path, federation: Federation, ledger: Ledger, begun: tuple[int, int] | None = None) -> None:
+    """Write privacy.json. `begun` is (round, tries) of a running exchange, whose noise counts if the run is killed."""
+    record = record_of(folder, federation, ledger)
+    if begun is not None:
+        record[BEGUN] = {"round": begun[0], "tries": begun[1]}
+    if record or (folder / PRIVACY).exists():
+        write_json(folder / PRIVACY, record)
+
+
+def tries_before(folder: Path, round: int) -> int:
+    """Return how often earlier processes began this exchange without finishing it."""
+    if not (folder / PRIVACY).exists():
+        return 0
+    try:
+        begun = read_object(folder / PRIVACY).get(BEGUN)
+    except SettingError:
+        return 1  # it is written in one step, so somebody has changed it
+    return int(begun["tries"]) if isinstance(begun, dict) and begun.get("round") == round else 0

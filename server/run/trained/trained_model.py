@@ -1,0 +1,425 @@
+"""Loads the models of a run from its newest checkpoint, without its data."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import chain
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from fedgen import registry
+from fedgen.clients.evaluate import state_of
+from fedgen.contracts import Block, Samples
+from fedgen.contracts.dataset import Dataset
+from fedgen.contracts.intake import RawSamples
+from fedgen.custom.cuda_redirection import cuda_as_host
+from fedgen.custom.tracebacks import format_exception
+from fedgen.data.language.texts import TextInputReader
+from fedgen.data.preparation import Preparation
+from fedgen.errors import SettingError, suggest
+from fedgen.federation import Federation
+from fedgen.federation.components import Components
+from fedgen.federation.model.quantisation import is_quantised
+from fedgen.federation.model.stored_module import module_with
+from fedgen.federation.model.unprobed_model import is_pretrained, unprobed_model
+from fedgen.federation.trials.probe_result import ProbeResult
+from fedgen.files.folders import data_folder
+from fedgen.machine.device import HOST, device_of, has_gpu
+from fedgen.machine.process import restoring_torch_settings
+from fedgen.machine.random_generator import isolated_rng, seed_rng
+from fedgen.models.chunked_evaluation import TOKENS
+from fedgen.parameters import Tensors
+from fedgen.server.run.loop_choice import loop_of
+from fedgen.server.run.resuming.run_record import LOCAL_TENSORS, Recorded
+from fedgen.server.run.trained.text_generation import TextGenerator
+from fedgen.server.store import checkpoint, file_names, own_sources
+from fedgen.server.store.checkpoint import RunState
+from fedgen.server.store.run_folder import read_object
+from fedgen.settings.conflicts import check_situation
+from fedgen.settings.experiment import Experiment
+from fedgen.streams import Streams
+from fedgen.tracking.predictions import BETWEEN, Predictions
+from fedgen.training.client_buffers import BUFFER, PACKED
+from fedgen.training.personal_model import HAS_PERSONAL
+
+WITH_THEM = "the models of participants stay with them; each writes its own: `fedgen site model FILE --out FOLDER`"
+ONE_BEST = "only the global model of the best round is kept; leave the client or the best round out"
+
+
+@dataclass(frozen=True)
+class StoredModels:
+    """A run at its newest checkpoint, with sample counts int64[N], and `example_data` in place of its samples."""
+
+    folder: Path
+    partition: Mapping[str, Any]
+    counts: Tensor
+    example_data: Dataset
+    components: Components
+    run_state: RunState
+
+    @classmethod
+    def of(cls, folder: Path, experiment: Experiment, example_data: Dataset) -> StoredModels:
+        """Load the newest checkpoint. Raises SettingError if there is none."""
+        partition = read_object(folder / file_names.PARTITION)
+        counts = torch.tensor(partition.get("samples") or [sum(each) for each in partition["counts"]])
+        loaded = checkpoint.load_newest(folder)
+        if loaded is None:
+            raise SettingError(
+                f"{folder} has no checkpoint yet; runtime.checkpoint_every sets after how many rounds it is written"
+            )
+        # A pretrained model may reject the samples of zeros, as T5's classifier does for their lack of an end token.
+        needs_samples = is_pretrained(experiment.model) or experiment.training.compute_loss
+        probe = ProbeResult.of_pretrained(experiment.training.engine) if needs_samples else None
+        if probe is not None and experiment.training.compute_loss:
+            probe = replace(probe, local_tensors=_local_tensor_names(folder, experiment, loaded[0]))
+        with cuda_as_host(experiment.training.on_gpu and not is_pretrained(experiment.model)):
+            components = Components(experiment.replace(training={"device": "cpu"}), example_data, counts, None, probe)
+        return cls(folder, partition, counts, example_data, components, loaded[0])
+
+    def row(self, client: str | int | None = None, best: bool = False) -> Tensor:
+        """Return row[d] of the global model, of a client's own one, or of the best round."""
+        if client is not None and best:
+            raise SettingError(ONE_BEST)
+        if client is not None:
+            return self._own_row(client)
+        if best and not self.run_state.best:
+            raise SettingError(f"{self.folder} has no best round, as it has no validation samples; set data.validation")
+        if best:
+            return self.run_state.best["model"]
+        components = self.components
+        if loop_of(components.experiment).end_to_end_encrypted:
+            raise SettingError(f"{self.folder}: in gossip {WITH_THEM}")
+        return loop_of(components.experiment).final_model(components, self.run_state)
+
+    def own_model(self, client: str | int) -> Tensors:
+        """Return {name: tensor} of a client's own model, given its name or number."""
+        tensors = self.components.to_state_dict(self._own_row(client))
+        learner = self.components.learner
+        if not learner.model.local_statistics:
+            return tensors
+        local_tensors = learner.trainer.buffers_of(self._block_of(client))
+        return tensors | {name: values[0] for name, values in local_tensors.items() if name in tensors}
+
+    def _own_row(self, client: str | int) -> Tensor:
+        return self.components.method.personalised_models(self._block_of(client))[0]
+
+    def _block_of(self, client: str | int) -> Block:
+        """Return a block with the stored state of one client. Raises SettingError unless it has a model of its own."""
+        components, run_state = self.components, self.run_state
+        gossip = components.experiment.federation.mode == "gossip"
+        is_personal = components.method.personal or HAS_PERSONAL in run_state.clients.names
+        if not (gossip or is_personal or components.learner.model.local_statistics):
+            raise SettingError(
+                f"{self.folder}: with training.method = {components.experiment.training.method.name!r} all clients use "
+                "one model; leave the client out"
+            )
+        number = client_number(self.folder, str(client), self.partition.get("owners", []), len(self.counts))
+        if components.experiment.cross_silo:
+            raise SettingError(f"{self.folder}: {WITH_THEM}")
+        chosen = torch.tensor([number])
+        state = state_of(components, run_state.state, number) if gossip else run_state.state
+        start = components.for_evaluation(state)["model"][None]
+        samples = Samples.of(self.example_data.x[:1, None], self.example_data.y[:1, None])
+        kept = run_state.clients.take(chosen)
+        of_server = {} if gossip else state
+        return Block(chosen, start, samples, self.counts[chosen], kept, run_state.round, components.streams, of_server)
+
+
+def _local_tensor_names(folder: Path, experiment: Experiment, run_state: RunState) -> tuple[str, ...]:
+    """Return the names of the buffers that stay with the clients, which a trial on real samples has found."""
+    recorded = Recorded.read(folder).environment.get(LOCAL_TENSORS)
+    if recorded is not None:
+        return tuple(recorded)
+    stored = run_state.clients.names
+    if any(name.startswith(PACKED) for name in stored):  # a GPU run of an earlier version, which lacks the names
+        return Federation(experiment, on_host=True).probe.local_tensors
+    return tuple(name.removeprefix(BUFFER) for name in stored if name.startswith(BUFFER))
+
+
+def client_number(folder: Path, client: str, names: Sequence[str], clients: int) -> int:
+    """Look up a client of a run by name, or else by number."""
+    if client in names:
+        return names.index(client)
+    if client.isdecimal() and int(client) < clients:
+        return int(client)
+    known = f"{suggest(client, names)}, or " if names else ""
+    raise SettingError(f"{folder} has no client {client!r}; {known}give a number from 0 to {clients - 1}")
+
+
+TEXT_FILES = (".csv", ".tsv", ".txt", ".xlsx", ".parquet", ".gz", ".json", ".jsonl")
+
+NUMBERS_AT_ONCE = 1 << 20
+"""The maximum number of input values per forward pass."""
+
+
+@dataclass(frozen=True, eq=False)
+class TrainedModel:
+    """A module with its preprocessing. `folder` is the data directory, from which tokenizers may read files.
+
+    It predicts on `device`, also if that is the host, the module `is_of_gpu_run` and its code names a GPU.
+    """
+
+    module: nn.Module
+    preparation: Preparation
+    folder: Path
+    is_of_gpu_run: bool = False
+    device: torch.device = HOST
+
+    def predict(self, data: Any, skip: bool = False, max_new_tokens: int | None = None) -> Predictions:
+        """Predict for a file, a folder or samples in memory; see `Result.predict`."""
+        if isinstance(data, str | Path) and not self._is_text(data):
+            return _join_blocks([*self.blocks(Path(data), skip, max_new_tokens)])
+        if generator := self._generator(max_new_tokens):
+            return _join_blocks([*generator.blocks(data, skip, max_new_tokens)])
+        return self._of(self.preparation.intake.take(data, skip, self.folder))
+
+    def _generator(self, max_new_tokens: int | None) -> TextGenerator | None:
+        if self.preparation.targets.kind == "tokens":
+            return TextGenerator.of(self.module, self.preparation, self.device)
+        if max_new_tokens is not None:
+            raise SettingError("max_new_tokens is for language models, and this model generates no text; leave it out")
+        return None
+
+    def _is_text(self, data: str | Path) -> bool:
+        """Return whether a string is a sample rather than a path, even of a missing file."""
+        takes_texts = isinstance(self.preparation.intake, TextInputReader) or self.preparation.targets.kind == "tokens"
+        if not takes_texts or not isinstance(data, str):
+            return False
+        with_texts = Path(data).suffix.lower() in TEXT_FILES
+        return not (os.path.exists(data) or (with_texts and len(data.split()) == 1))
+
+    def blocks(self, path: str | Path, skip: bool = False, max_new_tokens: int | None = None) -> Iterator[Predictions]:
+        """Yield the predictions for a file or folder, block by block. A language model also takes one prompt."""
+        if generator := self._generator(max_new_tokens):
+            yield from generator.blocks(path if self._is_text(path) else Path(path), skip, max_new_tokens)
+            return
+        for taken in self.preparation.intake.read(Path(path), skip, self.folder):
+            yield self._of(taken)
+
+    def _of(self, raw: RawSamples) -> Predictions:
+        targets = self.preparation.targets
+        outputs = self._logits(self.outputs(self.preparation.ready(raw)))
+        remarks = raw.remarks
+        infinite = ~outputs.isfinite().flatten(1).all(1).numpy() & ~raw.blank
+        if count := int(infinite.sum()):
+            remarks = (*remarks, f"the model gives no finite numbers for {count:,} samples; it has diverged")
+        outputs[torch.from_numpy(raw.blank | infinite)] = torch.nan
+        without = np.zeros((len(outputs), 0), np.float32)
+        if count := int(raw.blank.sum()) - raw.others:
+            why = "a value is missing or unknown; without skipping, the first is named"
+            remarks = (*remarks, f"{count:,} of {len(outputs):,} samples have no prediction: {why}")
+        if targets.kind == "numbers":
+            values = outputs.reshape(len(outputs), *self.preparation.answer).numpy()
+            none = np.array([], np.str_)
+            return Predictions((), none, without, values, raw.beside, self.preparation.unit, remarks, raw.form)
+        classes = self.preparation.output_names(outputs.shape[-1]) if targets.kind == "classes" else targets.names
+        names = np.array(classes, np.str_)
+        if targets.kind == "masks":
+            pixels = self.preparation.answer[self.preparation.answer[0] == 1 :]
+            chances = outputs.softmax(-1).mT.reshape(len(outputs), -1, *pixels).numpy()
+            masks = np.nan_to_num(chances).argmax(1)
+            labels, values = names[masks], masks.astype(np.float32)
+            labels[raw.blank | infinite], values[raw.blank | infinite] = "", np.nan
+            return Predictions(targets.names, labels, chances, values, raw.beside, "", remarks, raw.form)
+        if targets.kind == "classes":
+            chances = outputs.softmax(1).numpy()
+            labels = np.where(raw.blank | infinite, "", names[np.nan_to_num(chances).argmax(1)])
+        else:
+            chances = outputs.sigmoid().numpy()
+            labels = np.array([BETWEEN.join(names[row > 0.5]) for row in chances], np.str_)
+        return Predictions(classes, labels, chances, np.array([], np.float32), raw.beside, "", remarks, raw.form)
+
+    def outputs(self, x: Tensor) -> Tensor:
+        """Run the module on preprocessed samples x[s, ...], and return float32[s, ...]."""
+        numbers = NUMBERS_AT_ONCE if x.is_floating_point() else TOKENS
+        size = max(1, numbers // max(1, prod(x.shape[1:])))
+        with torch.no_grad(), isolated_rng(), cuda_as_host(self.is_of_gpu_run):
+            seed_rng(0)  # for a module that draws in evaluation too
+            try:
+                outputs = torch.cat([self.module(block.to(self.device)).cpu() for block in x.split(size)]).float()
+            except Exception as error:
+                raise SettingError(f"the model cannot take the samples: {format_exception(error)}") from error
+        if outputs.shape[0] != len(x):
+            raise SettingError(f"the model gives {[*outputs.shape]} for {len(x)} samples; expected a row for each")
+        return outputs
+
+    def _logits(self, outputs: Tensor) -> Tensor:
+        logits = self.preparation.logits(outputs)
+        if logits is None:
+            each = "pixel" if self.preparation.targets.kind == "masks" else "sample"
+            raise SettingError(
+                f"the model gives {[*outputs.shape]} for {len(outputs)} samples; expected "
+                f"{self.preparation.targets.outputs} numbers for each {each}"
+            )
+        return logits
+
+
+def _join_blocks(blocks: Sequence[Predictions]) -> Predictions:
+    first = blocks[0]
+    if len(blocks) == 1:
+        return first
+    return replace(
+        first,
+        labels=np.concatenate([block.labels for block in blocks]),
+        probabilities=np.concatenate([block.probabilities for block in blocks]),
+        values=np.concatenate([block.values for block in blocks]),
+        texts=tuple(text for block in blocks for text in block.texts),
+        beside={name: [*chain.from_iterable(block.beside[name] for block in blocks)] for name in first.beside},
+        remarks=tuple(dict.fromkeys(remark for block in blocks for remark in block.remarks)),
+    )
+
+
+@restoring_torch_settings()
+def trained_model(
+    folder: Path, client: str | int | None = None, best: bool = False, predicts: bool = True, packed: bool = False
+) -> TrainedModel:
+    """Load the global model of a run, a client's own model (by name or number), or that of the best round.
+
+    If it `predicts`, fedgen must know its inputs and outputs. With `packed`, a pretrained model in 4 bits stays so, and
+    its adapters are not merged.
+    """
+    recorded = Recorded.read(folder)
+    registry.search_in(recorded.search_path)
+    experiment = recorded.experiment({})
+    check_situation(experiment, uses_model=True, predicts=predicts)
+    if own_sources.named_modules(experiment):
+        recorded.check_code(experiment)
+    recorded.warn_of_changed_model(experiment)
+    if _makes_samples(experiment):
+        command = shlex.join(["fedgen", "sample", str(folder), "--n", "100", "--out", "samples.npz"])
+        raise SettingError(
+            f"{folder} has trained a generator, which predicts nothing; draw samples from it: `{command}`"
+        )
+    if loop_of(experiment).end_to_end_encrypted:
+        raise SettingError(f"{folder}: in gossip {WITH_THEM}")
+    preparation = preparation_of(recorded, experiment)
+    if client is not None and best:
+        raise SettingError(ONE_BEST)
+    if client is None and registry.declared_class("method", experiment.training.effective_method.name).traits.local:
+        raise SettingError(
+            f"{folder} has no global model, as its clients send no weights; choose a client's own one, such as "
+            "--client 0"
+        )
+    if best and experiment.aggregation.unlearning_samples:
+        raise SettingError(
+            f"{folder} has no best round, as aggregation.unlearning_samples cleans only the last model; use that one"
+        )
+    if packed and (packed_model := _packed_model(folder, experiment, preparation, client, best)):
+        return packed_model
+    if client is not None:
+        tensors = StoredModels.of(folder, experiment, preparation.example_data).own_model(client)
+    elif best and not (folder / file_names.BEST).exists() and (so_far := _best_so_far(folder, experiment, preparation)):
+        tensors = so_far
+    elif best or (folder / file_names.MODEL).exists():
+        tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.cross_silo)
+    else:  # the run is in progress, or was killed
+        stored = StoredModels.of(folder, experiment, preparation.example_data)
+        tensors = stored.components.to_state_dict(stored.row())
+    return _model_with(folder, experiment, preparation, tensors)
+
+
+def saved_model(folder: Path, experiment: Experiment, best: bool = False) -> tuple[Preparation, Tensors]:
+    """Read the preprocessing and the weights of a run that has ended, as `trained_model` does."""
+    tensors = _read_weights(folder / (file_names.BEST if best else file_names.MODEL), experiment.cross_silo)
+    return read_preparation(folder, experiment), tensors
+
+
+def _model_with(folder: Path, experiment: Experiment, preparation: Preparation, tensors: Tensors) -> TrainedModel:
+    module = module_with(experiment, preparation.example_data, tensors, str(folder))
+    return TrainedModel(module.cpu(), preparation, data_folder(experiment.runtime.data_dir), experiment.training.on_gpu)
+
+
+def _packed_model(
+    folder: Path, experiment: Experiment, preparation: Preparation, client: str | int | None, best: bool
+) -> TrainedModel | None:
+    """Load a pretrained model in 4 bits as it was trained, on the run's GPU if this machine has it.
+
+    Return None for another model, or if only the merged weights are stored.
+    """
+    if not is_quantised(experiment.model):
+        return None
+    model = unprobed_model(experiment, preparation.example_data, Streams(experiment.experiment.seed))
+    path = folder / (file_names.BEST if best else file_names.MODEL)
+    if client is None and experiment.model.save_trained_only and path.exists():
+        row = model.layout.flatten(_read_weights(path, experiment.cross_silo))
+    elif experiment.aggregation.unlearning_samples or checkpoint.load_newest(folder) is None:
+        return None
+    else:
+        row = StoredModels.of(folder, experiment, preparation.example_data).row(client, best)
+    if has_gpu(experiment.training.device):
+        model = model.replace(device=device_of(experiment.training.device))
+    else:  # most CPUs are slow in 16 bits
+        model = model.replace(frozen_dtype=torch.float32)
+    module = model.load_row(model.module, row).eval()
+    return TrainedModel(module, preparation, data_folder(experiment.runtime.data_dir), device=model.device)
+
+
+def _best_so_far(folder: Path, experiment: Experiment, preparation: Preparation) -> Tensors:
+    with suppress(SettingError):
+        stored = StoredModels.of(folder, experiment, preparation.example_data)
+        if stored.run_state.best:
+            return stored.components.to_state_dict(stored.run_state.best["model"])
+    return {}
+
+
+def trains_generator(folder: Path) -> bool:
+    recorded = Recorded.read(folder)
+    registry.search_in(recorded.search_path)
+    return _makes_samples(recorded.experiment({}))
+
+
+def _makes_samples(experiment: Experiment) -> bool:
+    traits = registry.declared_class("method", experiment.training.method.name).traits
+    return not traits.predicts
+
+
+def preparation_of(recorded: Recorded, experiment: Experiment) -> Preparation:
+    """Load the preprocessing of a run. For runs of earlier versions, recompute it from the data."""
+    path = recorded.folder / file_names.PREPARATION
+    if path.exists():
+        return read_preparation(recorded.folder, experiment)
+    try:
+        federation = Federation(experiment, on_host=True)
+        recorded.check(federation)
+    except SettingError as error:
+        raise SettingError(
+            f"{path} is missing, as in runs of earlier versions, so that the data of the run are needed: {error}"
+        ) from error
+    return with_settings(Preparation.of(federation.dataset), experiment)
+
+
+def read_preparation(folder: Path, experiment: Experiment) -> Preparation:
+    path = folder / file_names.PREPARATION
+    return with_settings(Preparation.read(read_object(path), str(path)), experiment)
+
+
+def with_settings(preparation: Preparation, experiment: Experiment) -> Preparation:
+    """Add what a resolved experiment says about the model's inputs and outputs."""
+    kind = experiment.model.output_kind
+    return replace(preparation.with_wrappers(wrappers_of(experiment)), output_kind="legacy" if kind == "auto" else kind)
+
+
+def wrappers_of(experiment: Experiment) -> list[dict[str, Any]]:
+    """Return `training.wrappers` as the tables that files and model cards have."""
+    return [wrapper.model_dump() for wrapper in experiment.training.wrappers]
+
+
+def _read_weights(path: Path, apart: bool) -> Tensors:
+    if not path.exists():
+        remedy = "name validation in the file of --sites" if apart else "set data.validation"
+        raise SettingError(f"{path} is missing, as no validation samples have chosen a best round; {remedy}")
+    try:
+        return load_file(path)
+    except (OSError, SafetensorError) as error:
+        raise SettingError(f"{path} is damaged ({error}); restore it from a copy") from error

@@ -1,0 +1,4 @@
+"""Expands the settings of a sweep into the list of its runs.
+
+Read `plan.py` first.
+"""

@@ -1,0 +1,129 @@
+"""Converts the arguments of a study, which may hold Python objects, to the tables of an experiment file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from pathlib import Path
+
+import numpy as np
+from torch import Tensor
+
+from fedgen.basics.json_types import Table
+from fedgen.custom.object_names import replace_objects_by_names
+from fedgen.custom.objects import HeldObject, references_in
+from fedgen.custom.short_forms import is_json
+from fedgen.errors import SettingError
+from fedgen.server.experiment_file import module_folder_of, read_text
+from fedgen.server.run.resuming.given_objects import register_objects
+from fedgen.settings.choice import with_default_optimizer
+from fedgen.settings.experiment import QUIET_IF_WRITTEN, Experiment, tables_of, written_by_user
+from fedgen.settings.sections import TrainingSection
+
+CHECKPOINTS = 4
+"""The default number of checkpoints of a run in a study."""
+
+
+def read_tables(experiment: Experiment | str | Path) -> tuple[Table, str, list[str]]:
+    """Return the tables of an experiment or its file, its name in messages, and the folders of the user's modules."""
+    if isinstance(experiment, Experiment):
+        register_objects(experiment)  # the tables have only the names of its Python objects
+        return _explicit_tables(experiment), "experiment", [*experiment.search_path]
+    path = Path(experiment)
+    return tables_of(read_text(path), str(path)), str(path), [module_folder_of(path)]
+
+
+def _explicit_tables(experiment: Experiment) -> Table:
+    """Return only the settings of an experiment that differ from their defaults, as a user would write them.
+
+    A sweep that varies a component, such as the method, then gets the defaults of each alternative.
+    """
+    defaults = Experiment(model={"name": experiment.model.name}).model_dump()
+    tables = deepcopy(experiment.model_dump())
+    explicit: Table = {}
+    for section, table in tables.items():
+        explicit[section] = {}
+        for key, value in table.items():
+            if key == "name" or value != defaults[section].get(key):  # `defaults` has this model's name too
+                explicit[section][key] = value
+    for section, key in QUIET_IF_WRITTEN.items():
+        if key in getattr(experiment, section).model_fields_set:
+            explicit[section][key] = tables[section][key]
+    # The default optimiser depends on the method, so compare it with the one that this method suggests.
+    default_training = with_default_optimizer({"method": experiment.training.method}, experiment.model)
+    default_optimizer = TrainingSection.model_validate(default_training).optimizer
+    if experiment.training.optimizer != default_optimizer:
+        explicit["training"]["optimizer"] = tables["training"]["optimizer"]
+    return experiment.old.restored(explicit, changed={})  # under the deprecated keys, if the user wrote those
+
+
+def written_tables(experiment: Experiment, fallback: Table) -> Table:
+    """Return the tables as the user wrote them, so that defaults follow the swept settings as they do in a file.
+
+    `fallback` provides the tables that were given as objects, and all if the written ones give another experiment.
+    """
+    written = {name: table if is_json(table) else fallback[name] for name, table in written_by_user(experiment).items()}
+    with suppress(SettingError):
+        if Experiment(**deepcopy(written)).model_dump() == experiment.model_dump():
+            return deepcopy(written)
+    return fallback
+
+
+def with_study_defaults(tables: Table) -> Table:
+    """Add the defaults that make many short runs cheaper: fewer checkpoints, and no work on reports during a run."""
+    rounds = tables.get("federation", {}).get("rounds", Experiment().federation.rounds)
+    runtime = tables.get("runtime", {})
+    checkpoint_every = int(Experiment().runtime.checkpoint_every)
+    if isinstance(rounds, int):  # anything else is refused later
+        checkpoint_every = max(checkpoint_every, rounds // CHECKPOINTS)
+    return {
+        **tables,
+        "tracking": {"report": False, **tables.get("tracking", {})},
+        "runtime": {"checkpoint_every": checkpoint_every, **runtime},
+    }
+
+
+def replace_objects_in_value_lists(argument: object, held: list[HeldObject]) -> object:
+    """Replace the Python objects in {dotted key: list of values}, or in a list of such tables, by their names.
+
+    Objects without an import path are added to `held`.
+    """
+    if isinstance(argument, list | tuple):  # several tables, as `zip` takes
+        return [replace_objects_in_value_lists(table, held) for table in argument]
+    if isinstance(argument, Mapping):
+        return {key: _replace_objects_under(key, values, held) for key, values in argument.items()}
+    return argument
+
+
+def _replace_objects_under(key: str, values: object, held: list[HeldObject]) -> object:
+    if isinstance(values, Mapping):  # the key continues in a nested table
+        return {name: _replace_objects_under(f"{key}.{name}", nested, held) for name, nested in values.items()}
+    values = as_plain_list(values)
+    if not isinstance(values, list):  # such as the count of a random search
+        return values
+    names = [replace_objects_by_names(value, held, key) for value in values]
+    if key.startswith("data"):
+        _check_data_sets_differ(key, values, names)
+    return names
+
+
+def as_plain_list(values: object) -> object:
+    """Convert a tuple, a range or an array to a list, and NumPy's numbers to Python's. Other values are unchanged."""
+    if isinstance(values, np.ndarray | np.generic | Tensor):
+        return values.tolist()
+    if isinstance(values, list | tuple | range):
+        return [value.item() if isinstance(value, np.generic) else value for value in values]
+    return values
+
+
+def _check_data_sets_differ(key: str, data_sets: Sequence[object], names: Sequence[object]) -> None:
+    """Raise SettingError if two objects have the same name, which hashes only some of their samples."""
+    for position, name in enumerate(names):
+        first_position = names.index(name)
+        names_an_object = any(references_in(name))
+        if names_an_object and data_sets[first_position] is not data_sets[position]:
+            raise SettingError(
+                f"sweep: {key}: the data sets number {first_position} and {position} agree in their lengths and in the "
+                "samples that were compared; pass a function that creates each, or vary one of its arguments"
+            )

@@ -1,0 +1,92 @@
+"""Enumerates the points of a sweep: the combinations of values that its runs set."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import product
+from math import exp, floor, log, log10
+from typing import Any
+
+from fedgen.server.study.planning.conditions import NO_TABLES, Point, Tables, matches
+from fedgen.server.study.planning.sweep_settings import SEED, Random, Sweep
+
+
+def enumerate_points(sweep: Sweep, common: Tables = NO_TABLES) -> Iterator[Point]:
+    """Yield every combination that is not skipped. Seeds vary slowest, so a stopped study has some of everything."""
+    for seed, *positions in product(_seed_points(sweep), *_axes_of(sweep)):
+        point: dict[str, object] = {}
+        for settings in (*positions, seed):
+            point.update(settings)
+        for rule in sweep.when:
+            if matches(point, rule.case, common):
+                point |= rule.set
+        if not any(matches(point, case, common) for case in sweep.skip):
+            yield point
+
+
+def _seed_points(sweep: Sweep) -> list[Point]:
+    if sweep.seeds is None:
+        return [{}]
+    seeds = range(sweep.seeds) if isinstance(sweep.seeds, int) else sweep.seeds
+    return [{SEED: seed} for seed in seeds]
+
+
+def _axes_of(sweep: Sweep) -> Iterator[Sequence[Point]]:
+    """Yield the alternatives of each axis. A run takes one from every axis."""
+    for key, values in sweep.grid.items():
+        yield [{key: value} for value in values]
+    for paired_lists in sweep.zip:
+        yield list(_pair_by_position(paired_lists))
+    if sweep.list:
+        yield sweep.list
+    if sweep.random:
+        yield list(draw_points(sweep.random))
+
+
+def draw_points(random: Random) -> Iterator[Point]:
+    """Draw the points of a random search. Each key has its own random stream, so adding a key changes no other."""
+    import numpy as np  # few sweeps draw their points
+
+    columns = {}
+    for key, choice in random.draws.items():
+        key_seed = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "big")
+        quantiles = np.random.default_rng([random.seed, key_seed]).random(random.count)
+        columns[key] = [_quantile_value(choice, float(quantile)) for quantile in quantiles]
+    return _pair_by_position(columns)
+
+
+def _pair_by_position(columns: Mapping[str, Sequence[object]]) -> Iterator[Point]:
+    for row in zip(*columns.values(), strict=True):
+        yield dict(zip(columns, row, strict=True))
+
+
+def _quantile_value(choice: Any, quantile: float) -> Any:
+    """Return the value of a list or a range at a quantile, with four significant digits, or more in a narrow range."""
+    if isinstance(choice, list):
+        return choice[int(quantile * len(choice))]
+    low = choice["low"]
+    high = choice["high"]
+    is_integer = isinstance(low, int) and isinstance(high, int)
+    end = high + 1 if is_integer else high
+    if choice.get("log"):
+        log_range = log(end) - log(low)
+        value = exp(log(low) + quantile * log_range)
+    else:
+        value = low + quantile * (end - low)
+    if is_integer:
+        return _to_integer(value, low, high)
+    shared_digits = int(log10(max(abs(low), abs(high)) / (high - low)))  # the leading ones of `low` and `high`
+    digits = 4 + shared_digits if shared_digits > 1 else 4
+    rounded = float(f"{value:.{digits}g}")
+    return float(min(max(rounded, low), high))
+
+
+def _to_integer(value: float, low: int, high: int) -> int:
+    """Map a value in [low, high + 1) to an integer from `low` to `high`, each of which gets an interval of length 1.
+
+    Stored studies have rounded towards zero, so `floor` would change all their negative points. That rounding leaves a
+    negative `low` without an interval, and gives two to the integer nearest to zero. One of these goes to `low`.
+    """
+    is_in_spare_interval = floor(value) == min(high, -1)
+    return low if is_in_spare_interval else min(int(value), high)

@@ -1,0 +1,42 @@
+"""Gives a component that a sweep names the parameters that the experiment has for it.
+
+With `attack = { name = "sign_flip", scale = 4 }`, a grid over ["sign_flip", "alie"] runs the first with that scale, and
+the second with its defaults. A table such as { name = "sign_flip" } is taken as it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+
+from fedgen.basics.json_types import Table
+from fedgen.files.keys import get
+from fedgen.server.study.planning.conditions import Point, Tables
+from fedgen.settings.choice import name_of
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.old_keys import place_in, to_current_key
+
+
+def with_own_parameters(point: Point, tables: Tables, completed: Tables) -> Table:
+    """Replace the names of the experiment's own components by their tables.
+
+    `tables` is the experiment as it was written, and `completed` the same with its defaults, if it is valid alone.
+    """
+    settings: Table = {}
+    for key, value in point.items():
+        written = get(*place_in(dict(tables), key))
+        current_key = to_current_key(key)
+        own_name = name_of(get(completed, current_key)) or name_of(get(_default_tables(), current_key))
+        if isinstance(written, list) and isinstance(value, list):  # wrappers
+            tables_by_name = {each.get("name"): each for each in written if isinstance(each, Mapping)}
+            settings[key] = [tables_by_name.get(each, each) if isinstance(each, str) else each for each in value]
+        elif isinstance(written, Mapping) and isinstance(value, str) and value in (written.get("name"), own_name):
+            settings[key] = {**written, "name": value}
+        else:
+            settings[key] = value
+    return settings
+
+
+@cache
+def _default_tables() -> Table:
+    return Experiment().model_dump()

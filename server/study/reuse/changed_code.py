@@ -1,0 +1,169 @@
+"""Compares the stored runs of a study with the current code and data, and decides what happens to those that differ.
+
+A changed run is refused, unless `rerun_changed` repeats it or `accept_code` keeps it. What is *unknown*, because it
+cannot be hashed, only gets a note. Only the runs that the command plans are compared.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.errors import MOST_SHOWN, SettingError
+from fedgen.federation.samples import reusing_data
+from fedgen.files.atomic import write_json
+from fedgen.server.formatting import format_count
+from fedgen.server.run.resuming.code_changes import CurrentCode
+from fedgen.server.store import file_names
+from fedgen.server.store.code_identity import ACCEPTED, CodeChanges, CodeIdentity, is_accepted
+from fedgen.server.store.run_folder import read_object
+from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.store.superseded import next_destination
+from fedgen.server.study.planning.plan import PlannedRun
+from fedgen.server.study.reuse.changed_data import DataCheck
+from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER
+
+
+@dataclass
+class RunComparison:
+    """How the planned runs of a study differ from its stored ones. All mappings are by the name of the run.
+
+    Attributes:
+        folder: The folder of the study.
+        for_new_run: The identity of the current code, for a run that begins.
+        for_stored_run: The same in the form of each stored run's record.
+        changed_code: What has changed in the code, variables and input files of a run.
+        changed_data: What has changed in its samples, graph or pretrained weights.
+        unknown: All that could not be compared.
+    """
+
+    folder: Path
+    for_new_run: dict[str, CodeIdentity] = field(default_factory=dict)
+    for_stored_run: dict[str, CodeIdentity] = field(default_factory=dict)
+    changed_code: dict[str, CodeChanges] = field(default_factory=dict)
+    changed_data: dict[str, str] = field(default_factory=dict)
+    unknown: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, index: Index, runs: Sequence[PlannedRun]) -> RunComparison:
+        comparison = cls(index.folder)
+        current = CurrentCode()
+        stored_runs = []
+        for run in runs:
+            folder = index.folder / file_names.RUNS / run.name
+            comparison.for_new_run[run.name] = current.identity(run.experiment, folder)
+            if (folder / file_names.RESOLVED).is_file():
+                stored = StoredRun(folder, strict=True)
+                comparison._compare_code(run, stored, current, index.variables.get(run.name, {}))
+                stored_runs.append((run, stored))
+        # The data come last, as loading them may change variables of the user's.
+        data_check = DataCheck(since=comparison._since)
+        with reusing_data():
+            changes = {run.name: data_check.describe_change(run, stored) for run, stored in stored_runs}
+            data_check.check_readers(index, runs)
+        comparison.changed_data = {name: change for name, change in changes.items() if change}
+        comparison.unknown |= data_check.unknown
+        return comparison
+
+    def _compare_code(
+        self, run: PlannedRun, stored: StoredRun, current: CurrentCode, variables_in_index: Mapping[str, str]
+    ) -> None:
+        before = replace(stored.code, variables=stored.code.variables or variables_in_index)
+        now = current.with_input_files(current.identity(run.experiment, stored.folder, like=before), run.experiment)
+        self.for_stored_run[run.name] = now
+        changes = before.changes_to(now)
+        self.unknown |= changes.unknown
+        if changes.changed and not is_accepted(now, stored.environment, stored.folder):
+            self.changed_code[run.name] = changes
+
+    @property
+    def _since(self) -> str:
+        return f"the runs in {self.folder} were made"
+
+    @property
+    def reasons(self) -> dict[str, str]:
+        """What has changed, for each run that differs."""
+        of_code = {name: changes.describe_changed(self._since) for name, changes in self.changed_code.items()}
+        return of_code | self.changed_data
+
+    def identities(self, superseded: Collection[str]) -> dict[str, CodeIdentity]:
+        """Return the identity that each run records when it begins or continues."""
+        return self.for_new_run | {name: code for name, code in self.for_stored_run.items() if name not in superseded}
+
+    def check_unchanged(self, accepts_code: bool) -> None:
+        """Raise SettingError if the data or, unless it is accepted, the code of a run has changed."""
+        if self.changed_data:
+            change = "; ".join(dict.fromkeys(self.changed_data.values()))
+            affected = self._describe_runs(self.changed_data)
+            raise SettingError(f"{change}; this affects {affected}; {RERUN_CHANGED}, or {USE_ANOTHER_FOLDER}")
+        if self.changed_code and not accepts_code:
+            raise SettingError(
+                f"{self._describe_code_changes()}; this affects {self._describe_runs(self.changed_code)}; "
+                f"{RERUN_CHANGED}, keep them with --accept-code (accept_code=True), or {USE_ANOTHER_FOLDER}"
+            )
+
+    def acceptance_warnings(self) -> list[WarningNote]:
+        """Name the changes for which `accept_code` keeps runs."""
+        if not self.changed_code:
+            return []
+        return [
+            Topic.STUDY.warning(
+                f"{self._describe_code_changes()}; accept_code keeps the results of the earlier code for "
+                f"{self._describe_runs(self.changed_code)}. This is recorded, so leave accept_code out from now on"
+            )
+        ]
+
+    def record_acceptance(self) -> None:
+        """Note in each run with changed code that it also stands for the current code."""
+        for name in self.changed_code:
+            path = self.folder / file_names.RUNS / name / file_names.ENVIRONMENT
+            write_json(path, {**read_object(path), ACCEPTED: self.for_stored_run[name].record()})
+
+    def unknown_notes(self) -> list[WarningNote]:
+        """Say what could not be compared, if any stored run is kept."""
+        if not self.unknown or self.for_stored_run.keys() <= self.reasons.keys():
+            return []
+        unknown = CodeChanges(unknown=self.unknown).describe_unknown()
+        text = f"the runs in {self.folder} are reused, but {unknown}; if it has changed, {USE_ANOTHER_FOLDER}"
+        return [Topic.UNCHECKED.warning(text)]
+
+    def _describe_code_changes(self) -> str:
+        all_changes = CodeChanges()
+        for changes in self.changed_code.values():
+            all_changes |= changes
+        return all_changes.describe_changed(self._since)
+
+    def _describe_runs(self, changed: Mapping[str, object]) -> str:
+        """Count and name runs, as in "6 of the 24 stored runs, such as rule=ours,seed=0-3fa9c1d2e4"."""
+        example = f"{'such as ' if len(changed) > 1 else ''}{next(iter(changed))}"
+        return f"{len(changed)} of {format_count(len(self.for_stored_run), 'stored run')} ({example})"
+
+
+def announce_repeats(folder: Path, reasons: Mapping[str, str]) -> list[str]:
+    """Say which runs are superseded and why, given {run: reason}."""
+    names_by_reason = defaultdict[str, list[str]](list)
+    for name, reason in reasons.items():
+        names_by_reason[reason].append(name)
+    notes: list[str] = []
+    for reason, names in names_by_reason.items():
+        shown = names if len(names) <= MOST_SHOWN + 1 else [*names[:MOST_SHOWN], f"{len(names) - MOST_SHOWN} more"]
+        notes.append(f"{reason}; moving {format_count(len(names), 'run')} to {next_destination(folder)}")
+        notes += [f"superseded: {name}" for name in shown]
+    return notes
+
+
+def privacy_warnings(index: Index, superseded: Collection[str], runs: Sequence[PlannedRun]) -> list[WarningNote]:
+    """Warn if new runs take the place of private ones: of those that are superseded, or that this command drops."""
+    home = index.folder / file_names.RUNS
+    has_new_runs = not all((home / run.name / file_names.RESOLVED).is_file() for run in runs)
+    is_stored = (index.folder / file_names.STUDY).is_file()
+    dropped = {*index.earlier} - {*Index.read(index.folder).earlier} if is_stored and has_new_runs else set()
+    count = sum((home / name / file_names.PRIVACY).is_file() for name in {*superseded, *dropped})
+    text = (
+        f"replacing {format_count(count, 'private run')} spends privacy again, as all earlier runs still count in the "
+        "epsilon of the study; to spend less, develop your code on public data"
+    )
+    return [Topic.PRIVACY_COST.warning(text)] if count else []

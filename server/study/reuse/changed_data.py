@@ -1,0 +1,134 @@
+"""Compares the samples, the graph and the pretrained weights of a study with those that its stored runs recorded.
+
+Each run has recorded the hash of its samples, after any feature skew. They are loaded again for one run of each data
+set. Built-in readers have versions (`data.dataset.reading`), so the samples can differ although the files are the same.
+That case gets its own message.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from fedgen.contracts.dataset import Dataset
+from fedgen.errors import SettingError
+from fedgen.federation.data.client_split import divide_dataset
+from fedgen.federation.data.partitioning import check_order_unchanged
+from fedgen.federation.samples import load_dataset
+from fedgen.files.keys import get
+from fedgen.network.topology.round_graphs import network_of
+from fedgen.server.run.resuming.code_changes import ALL_SAMPLES, compare_samples
+from fedgen.server.run.resuming.run_record import Recorded, changed_pretrained_model, has_other_graph
+from fedgen.server.store import file_names
+from fedgen.server.store.corrections import dataset_as_begun
+from fedgen.server.store.old_formats import reading_day_of
+from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.study.planning.plan import PlannedRun
+from fedgen.server.study.reuse.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
+from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day
+
+
+class DataCheck:
+    """Compares the data of stored runs. `since` ends its messages, and `unknown` collects what it cannot compare."""
+
+    def __init__(self, since: str) -> None:
+        self.unknown = frozenset[str]()
+        self._since = since
+        self._changes_by_data: dict[str, str] = {}
+
+    def describe_change(self, run: PlannedRun, stored: StoredRun) -> str:
+        """Say what has changed since the stored run began, or return ""."""
+        keys = ("dataset", "partition.name", "standardise", "standardise_images")
+        settings = [get(stored.config, f"data.{key}") for key in keys]
+        hashes = [get(stored.environment, key) for key in ("data.sha256", f"data.{ALL_SAMPLES}", "pretrained.models")]
+        key = json.dumps([settings, hashes, run.experiment.runtime.data_dir], default=str)
+        if key not in self._changes_by_data:
+            self._changes_by_data[key] = self._compare_samples_and_weights(run.experiment, stored)
+        return self._changes_by_data[key] or self._compare_graph(run.experiment, stored)
+
+    def check_readers(self, index: Index, runs: Sequence[PlannedRun]) -> None:
+        """Raise SettingError if the study would drop runs only because its reader now gives other samples."""
+        by_dataset = {run.experiment.data.dataset.name: run for run in runs}
+        readings = {run.experiment.data.dataset.params.get("reading") for run in runs}
+        for folder in begun_folders(index):
+            if folder.name in index.earlier and len(readings - {None}) == 1:
+                stored = StoredRun(folder)
+                run = by_dataset.get(get(stored.config, "data.dataset.name"))
+                if run is not None and get(stored.config, "data.dataset.reading") not in readings:
+                    self.describe_change(run, stored)
+
+    def _compare_samples_and_weights(self, planned: Experiment, stored: StoredRun) -> str:
+        experiment = _stored_experiment_reading_as(planned, stored)
+        if model := changed_pretrained_model(stored.environment, experiment):
+            return f"the weights of {model!r} have changed since {self._since}"
+        dataset = _load_samples(experiment, stored.folder)
+        changes = compare_samples(stored.environment["data"], dataset)
+        self.unknown |= changes.unknown
+        if not changes.changed:
+            return _describe_other_order(experiment, dataset, stored.folder)
+        recorded_hash = stored.environment["data"]["sha256"]
+        has_other_hash = recorded_hash != dataset.sha256  # that of custom samples covers only some of them
+        if has_other_hash and recorded_hash in _hashes_of_earlier_readers(experiment, stored.folder):
+            raise SettingError(
+                f"data.dataset {dataset.name!r} is parsed differently than when {self._since}: resume them one by one, "
+                f"which keeps their samples, or {USE_ANOTHER_FOLDER}"
+            )
+        return f"data.dataset {dataset.name!r} has changed since {self._since}"
+
+    def _compare_graph(self, planned: Experiment, stored: StoredRun) -> str:
+        topology = planned.gossip.topology
+        if topology.name != "file" or not (stored.folder / file_names.NETWORK).is_file():
+            return ""
+        network = network_of(planned, stored.contents(file_names.PARTITION).get("owners", ()))
+        if not has_other_graph(stored.folder, network):
+            return ""
+        return f"the graph in {topology.params['path']} has changed since {self._since}"
+
+
+def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path) -> str:
+    try:
+        check_order_unchanged(experiment, dataset, folder / file_names.SHARDS)
+    except SettingError:
+        return f"the file of data.dataset {dataset.name!r} has another order, so data.partition selects other samples"
+    return ""
+
+
+def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
+    """Return a stored run's experiment with the data folder and the version of the reader that are planned now."""
+    experiment = parse_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
+    experiment = experiment.replace(runtime={"data_dir": planned.runtime.data_dir})
+    dataset = planned.data.dataset
+    if "reading" in dataset.params and dataset.name == experiment.data.dataset.name:
+        with_planned_reader = {**experiment.data.dataset.model_dump(), "reading": dataset.params["reading"]}
+        experiment = experiment.replace(data={"dataset": with_planned_reader})
+    written = experiment.data.dataset.model_dump()
+    if (as_begun := dataset_as_begun(stored, written)) != written:
+        experiment = experiment.replace(data={"dataset": as_begun})
+    # Dates in tabular data are read relative to a day, which must be that of the stored run.
+    return with_reading_day(experiment, reading_day_of(stored.environment))
+
+
+def _load_samples(experiment: Experiment, folder: Path) -> Dataset:
+    """Load the experiment's data set, and skew its features as the run in the folder did."""
+    dataset = load_dataset(experiment).dataset
+    if experiment.data.feature_skew.name == "none":
+        return dataset
+    as_begun = Recorded.read(folder).experiment(changes={})  # with the split of the version that began the run
+    skewed_dataset, _ = divide_dataset(as_begun, dataset)
+    return skewed_dataset
+
+
+def _hashes_of_earlier_readers(experiment: Experiment, folder: Path) -> Iterator[str]:
+    """Yield the hashes of the samples under earlier versions of the reader, if the data set has any."""
+    current = experiment.data.dataset
+    earlier_versions = range(1, current.params.get("reading", 1))
+    dataset_tables = [{**current.model_dump(), "reading": version} for version in earlier_versions]
+    # Images used to be standardised per pixel: by all earlier readers, and at first by the current one too.
+    if experiment.data.standardise:
+        dataset_tables.append(current.model_dump())
+    for table in dataset_tables:
+        with suppress(SettingError):  # that version cannot read these files
+            earlier = experiment.replace(data={"dataset": table, "standardise_images": "pixel"})
+            yield _load_samples(earlier, folder).sha256

@@ -1,0 +1,69 @@
+"""Warns if a study keeps the defaults or the plan of the earlier version of fedgen that began it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from fedgen.basics.json_types import Table
+from fedgen.basics.notes import Topic, WarningNote
+from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
+from fedgen.server.formatting import join_words
+from fedgen.server.study.planning.plan import PlannedRun
+from fedgen.server.study.reuse.matching import StoredRuns
+from fedgen.settings import apply_history
+from fedgen.settings.choice import format_value
+from fedgen.settings.experiment import Experiment
+
+
+def kept_default_warnings(
+    stored: StoredRuns, planned: Sequence[PlannedRun], matched: Sequence[PlannedRun]
+) -> list[WarningNote]:
+    """Warn of each setting in which `matched`, the result of `stored.match(planned)`, keeps an earlier value."""
+    counts = Counter[str]()
+    for planned_run, matched_run in zip(planned, matched, strict=True):
+        kept = _replaced_defaults(planned_run, matched_run) | stored.differing_stored_values(matched_run)
+        counts.update(f"{key} = {format_value(value)}" for key, value in kept.items())
+    return [
+        Topic.LEGACY.warning(
+            f"an earlier version began this study, so {count} of its {len(matched)} runs keep {setting}; write "
+            "that setting, or name another folder for the current default"
+        )
+        for setting, count in counts.items()
+    ]
+
+
+def reset_parameter_warnings(planned: Sequence[PlannedRun], earlier_plan: Sequence[PlannedRun]) -> list[WarningNote]:
+    """Warn if a study keeps the `earlier_plan`, in which swept components have other parameters than `planned`."""
+    kept: Table = {}
+    count = 0
+    by_point = {as_hashable(run.point): run for run in planned}
+    for earlier in earlier_plan:
+        run = by_point.get(as_hashable(earlier.point), earlier)
+        if run.id != earlier.id:
+            count += 1
+            settings = (result_affecting_settings(each.experiment.model_dump(mode="json")) for each in (run, earlier))
+            kept |= changed_settings(*settings)
+    if not count:
+        return []
+    values = join_words(f"{key} = {format_value(value)}" for key, value in kept.items() if value is not None)
+    return [
+        Topic.LEGACY.warning(
+            f"an earlier version began this study, so {count} of its {len(earlier_plan)} runs keep "
+            f"{values or 'defaults'} instead of what the experiment gives the swept components; write these as tables "
+            "with their parameters, or name another folder"
+        )
+    ]
+
+
+def _replaced_defaults(planned: PlannedRun, matched: PlannedRun) -> Table:
+    """Return {dotted key: value} of the earlier defaults that `StoredRuns.match` has given a run."""
+    if matched.id == planned.id:
+        return {}
+    return changed_settings(_versioned_settings(planned.experiment), _versioned_settings(matched.experiment))
+
+
+def _versioned_settings(experiment: Experiment) -> dict[str, object]:
+    """Return {dotted key: value} of the settings that some version has added, or has given a new default."""
+    tables = apply_history.with_equivalent_defaults(experiment.model_dump())  # ignores new defaults that mean the same
+    return {setting.path: setting.value for setting in apply_history.declared_settings(tables)}

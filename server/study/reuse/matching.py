@@ -1,0 +1,149 @@
+"""Finds the stored run of a study that has the settings of a planned one, whichever version has stored it.
+
+An experiment's *identity* is the hash of its settings without the number of rounds. A run's *id* is a short hash of the
+identity and that number, and ends the run's *name*, such as "lr=0.1-3fa9c1d2e4". Versions differ in their settings and
+defaults, so one experiment can have several identities and ids. `StoredRuns.match` takes three steps:
+
+1. The planned runs get the defaults with which the study began.
+2. The *candidates* of a planned run are the stored runs with an id that any version would give it.
+3. Old ids leave out the settings that were added later, so these are compared by their values. The match is *exact* if
+   they are equal, and *approximate* if they differ only in settings that the stored run lacked, or in its data reader.
+
+Suppose that a study began with `aggregation.f = 0` as the default, which is now "auto". Step 1 gives the planned runs
+f = 0. If that version also lacked a setting, step 2 finds the stored runs by the ids without it. In step 3, a planned
+run whose value of that setting describes what the old version did matches exactly, and any other approximately.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from fedgen.basics.json_types import Table
+from fedgen.server.compare.differences import result_affecting_settings
+from fedgen.server.store import file_names
+from fedgen.server.store.stored_run import Index
+from fedgen.server.store.superseded import superseded_runs
+from fedgen.server.study.planning.plan import PlannedRun, compute_run_id, short_id
+from fedgen.server.study.reuse.stored_settings import StoredSettings
+from fedgen.settings import apply_history
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.identity import stored_identities
+
+ROUNDS_KEY = "federation.rounds"
+LEGACY_ARGUMENTS_KEY = "aggregation.legacy_arguments"
+
+DATA_READER_KEYS = frozenset({"data.dataset.reading", "data.dataset.empty"})
+"""Their defaults depend on the version. A study compares the samples that they give instead."""
+
+
+class StoredRuns:
+    """The runs that earlier commands have planned in a study's folder. There are none if the folder is new."""
+
+    def __init__(self, folder: Path) -> None:
+        exists = (folder / file_names.STUDY).exists()
+        self.index = Index.read(folder) if exists else Index(folder, name="", base={}, axes=(), runs={})
+        self._settings_by_name = {name: StoredSettings.read(self.index, name) for name in self.index.runs}
+        all_stored = self._settings_by_name.values()
+        superseded = filter(None, map(StoredSettings.of_folder, superseded_runs(folder)))  # their defaults stay too
+        self._earlier_defaults = {default for run in (*all_stored, *superseded) for default in run.earlier_defaults}
+        # This has one set of keys for each version that has stored runs here: those which that version lacked.
+        self._missing_keys_per_version = {run.keys_added_later for run in all_stored}
+        self._names_by_id = _group_names_by_id(self.index)
+
+    def match(self, planned: Sequence[PlannedRun]) -> list[PlannedRun]:
+        """Return the runs with the study's defaults. One that has a match, even with fewer rounds, takes its name."""
+        if not self._settings_by_name:
+            return list(planned)
+        runs = [self._run_as_stored(run) for run in planned]
+        # Each planned run takes its best match that is still free.
+        names: dict[int, str] = {}
+        for position, name in self._find_matches(runs):
+            if position not in names and name not in names.values():  # a stored run serves only one planned run
+                names[position] = name
+        return [replace(run, name=names.get(position, run.name)) for position, run in enumerate(runs)]
+
+    def _run_as_stored(self, run: PlannedRun) -> PlannedRun:
+        """Give a run the defaults with which the study began, which may change its id and so its name."""
+        experiment = self.experiment_as_stored(run.experiment, swept=run.point)
+        run_id = compute_run_id(experiment, experiment.federation.rounds)
+        return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
+
+    def experiment_as_stored(self, experiment: Experiment, swept: Mapping[str, object]) -> Experiment:
+        """Give an experiment the defaults with which the study began, except for the settings that the sweep sets."""
+        if not self._earlier_defaults:
+            return experiment
+        tables = experiment.model_dump()
+        swept_keys = list(result_affecting_settings(swept))
+        earlier_tables = apply_history.with_earlier_defaults(tables, self._earlier_defaults, chosen=swept_keys)
+        changed_tables = {name: table for name, table in earlier_tables.items() if table != tables[name]}
+        return _replace_only(experiment, changed_tables)
+
+    def _find_matches(self, runs: Sequence[PlannedRun]) -> list[tuple[int, str]]:
+        """Return the pairs (position in `runs`, name of a stored run) that match, the exact ones first."""
+        round_counts = self._continuable_round_counts(runs)
+        exact, approximate = [], []
+        for position, run in enumerate(runs):
+            for name in self._find_candidates(run.experiment, round_counts):
+                stored = self._settings_by_name[name]
+                differing_keys = stored.differing_keys(run.experiment)
+                if not differing_keys:
+                    exact.append((position, name))
+                elif differing_keys.issubset(stored.keys_added_later | DATA_READER_KEYS):
+                    approximate.append((position, name))
+        return exact + approximate
+
+    def _continuable_round_counts(self, runs: Sequence[PlannedRun]) -> list[int]:
+        """Return the numbers of rounds of the stored runs. If a sweep varies that number, no run is continued."""
+        swept_settings_by_name = self.index.runs
+        were_rounds_swept = any(ROUNDS_KEY in settings for settings in swept_settings_by_name.values())
+        are_rounds_swept = any(ROUNDS_KEY in run.point for run in runs)
+        return [] if were_rounds_swept or are_rounds_swept else _stored_round_counts(self.index)
+
+    def _find_candidates(self, experiment: Experiment, round_counts: Sequence[int]) -> Iterator[str]:
+        """Yield the stored runs with an id that any version gives the experiment, those with most rounds first."""
+        tables = experiment.model_dump()
+        identities = {experiment.identity}
+        for missing_keys in self._missing_keys_per_version:
+            identities.update(stored_identities(tables, absent=missing_keys))
+        rounds = experiment.federation.rounds
+        shorter = [round_count for round_count in round_counts if round_count < rounds]
+        for round_count in sorted([rounds, *shorter], reverse=True):
+            for identity in sorted(identities):
+                run_id = short_id(identity, round_count)
+                yield from self._names_by_id.get(run_id, ())
+
+    def differing_stored_values(self, run: PlannedRun) -> Table:
+        """Return {dotted key: stored value} of the settings in which a matched run differs from its folder."""
+        stored = self._settings_by_name.get(run.name)
+        if stored is None or not (self.index.folder / file_names.RUNS / run.name).is_dir():
+            return {}
+        reported_elsewhere = {LEGACY_ARGUMENTS_KEY, *DATA_READER_KEYS}
+        keys = stored.differing_keys(run.experiment) - reported_elsewhere
+        return {key: stored.compared_values.get(key) for key in sorted(keys)}
+
+
+def _replace_only(experiment: Experiment, tables: Table) -> Experiment:
+    """Replace these tables. `Experiment.replace` alone would also fill in the model's defaults, and change the id."""
+    result = experiment.replace(**tables)
+    return result if "model" in tables else result.model_copy(update={"model": experiment.model})
+
+
+def _stored_round_counts(index: Index) -> list[int]:
+    differences_by_run = index.unlike  # from the settings in `index.base`
+    round_counts = {settings.get(ROUNDS_KEY) for settings in (index.base, *differences_by_run.values())}
+    return [round_count for round_count in round_counts if isinstance(round_count, int)]
+
+
+def _group_names_by_id(index: Index) -> dict[str, list[str]]:
+    names = defaultdict(list)
+    for name in index.runs:
+        _, _, run_id = name.rpartition("-")
+        names[run_id].append(name)
+    continued_names_by_id = index.longer  # a run that was continued for more rounds has a second id
+    for run_id, name in continued_names_by_id.items():
+        if name in index.runs:
+            names[run_id].append(name)
+    return names

@@ -1,0 +1,103 @@
+"""Reads what a study must know of a stored run to decide whether it can reuse that run after an upgrade of fedgen.
+
+Runs are matched by their ids, which hash their settings. An id is not enough if a setting was added in the meantime.
+Suppose that a new version adds `data.shuffle`, which is true by default, and that earlier versions never shuffled.
+The `StoredSettings` of a run from before that version then have:
+
+- "data.shuffle" in `keys_added_later`, so that the study also looks for ids that were computed without this key;
+- "data.shuffle" in `earlier_defaults`, so that the study's new runs do not shuffle either;
+- {"data.shuffle": False} in `compared_values`, so that the study notices if a planned run shuffles nevertheless.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedgen.basics.json_types import Table
+from fedgen.files.keys import put
+from fedgen.server.compare.differences import changed_settings
+from fedgen.server.store import file_names, old_formats
+from fedgen.server.store.stored_run import CHANGED_DEFAULTS, Index, StoredRun
+from fedgen.settings import apply_history
+from fedgen.settings.conditions import Tables
+from fedgen.settings.experiment import Experiment
+from fedgen.settings.frozen_hash import settings_hashed_as_default
+
+
+@dataclass(frozen=True)
+class StoredSettings:
+    """The settings of a stored run, as far as they depend on its version.
+
+    Attributes:
+        keys_added_later: The dotted keys that its version did not have.
+        earlier_defaults: Names the defaults with which it began, and that have changed since. The name is "KEY" for a
+            setting that was added, and "KEY was VALUE" for an existing one that got a new default.
+        compared_values: {dotted key: its value} of the settings in which two runs with the same id may differ.
+    """
+
+    keys_added_later: frozenset[str]
+    earlier_defaults: set[str]
+    compared_values: Mapping[str, object]
+
+    @classmethod
+    def read(cls, index: Index, run_name: str) -> StoredSettings:
+        """Read the settings from the run's folder, or else from the study's index, which lists every planned run."""
+        settings = cls.of_folder(index.folder / file_names.RUNS / run_name)
+        return settings or cls._from_tables(_tables_from_index(index, run_name), earlier_defaults=set())
+
+    @classmethod
+    def of_folder(cls, folder: Path) -> StoredSettings | None:
+        tables = _tables_from_folder(folder)
+        if tables is None:
+            return None
+        # A run records the changes of defaults that preceded it. If it has such an old value, the user chose that.
+        preceding_changes = StoredRun(folder).environment.get(CHANGED_DEFAULTS, ())
+        return cls._from_tables(tables, apply_history.earlier_defaults(tables, preceding_changes))
+
+    @classmethod
+    def _from_tables(cls, tables: Tables, earlier_defaults: set[str]) -> StoredSettings:
+        with_implied_values = apply_history.complete(tables)  # in the example, this adds data.shuffle = false
+        return cls(
+            keys_added_later=apply_history.absent_settings(tables),
+            earlier_defaults=earlier_defaults,
+            compared_values=_values_to_compare(with_implied_values),
+        )
+
+    def differing_keys(self, experiment: Experiment) -> set[str]:
+        """Return the dotted keys in which an experiment differs from this run, given that their ids match."""
+        return set(changed_settings(self.compared_values, _values_to_compare(experiment.model_dump())))
+
+
+def _tables_from_folder(folder: Path) -> Table | None:
+    """Return a run's experiment, or None if the run has not begun or its file cannot be read."""
+    try:
+        return old_formats.tables(tomllib.loads((folder / file_names.EXPERIMENT).read_text("utf-8")))
+    except (OSError, ValueError):
+        return None
+
+
+def _tables_from_index(index: Index, run_name: str) -> Table:
+    differences_from_base = index.unlike.get(run_name, {})
+    return nest_settings({**index.base, **differences_from_base})
+
+
+def _values_to_compare(tables: Tables) -> dict[str, object]:
+    """Return {dotted key: value} of the settings in which two runs with the same id may differ."""
+    values = settings_hashed_as_default(tables)  # values that old ids do not distinguish from the default
+    for setting in apply_history.declared_settings(tables):
+        is_missing_in_some_version = setting.history.since is not None
+        if is_missing_in_some_version:
+            values[setting.path] = setting.value
+    return values
+
+
+def nest_settings(settings: Mapping[str, object]) -> Table:
+    """Convert {dotted key: value} to nested tables, without the values that are None."""
+    tables: Table = {}
+    for path, value in settings.items():
+        if value is not None:
+            tables = put(tables, path, value)
+    return tables

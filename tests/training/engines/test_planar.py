@@ -1,0 +1,55 @@
+"""Engine "planar": whose images have their channels first, and when "auto" takes it."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from training_tasks import task_of
+
+from benchmarks.helpers.networks import LeNet5, ResNet8
+from fedgen import registry
+from fedgen.evaluation.losses import cross_entropy
+from fedgen.models.model import Model
+from fedgen.training.engines.choose import choose_engine, normalises_planes
+from fedgen.training.optimizers import Sgd
+
+IMAGES = torch.randn(4, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+CLASSES = torch.arange(4)
+
+
+class Pooled(nn.Sequential):
+    """As much is pooled as normalised."""
+
+    def __init__(self) -> None:
+        body = [nn.Conv2d(3, 8, 3, padding=1), nn.GroupNorm(2, 8), nn.ReLU(), nn.MaxPool2d(2)]
+        super().__init__(*body, nn.Flatten(), nn.Linear(8 * 16 * 16, 10))
+
+
+def model_of(module: type[nn.Module]) -> Model:
+    return Model(module, cross_entropy, {}, channels_last=True)
+
+
+@pytest.mark.parametrize(("module", "planes"), [(ResNet8, True), (Pooled, False), (LeNet5, False)])
+def test_residual_networks_with_group_norm_are_faster_in_planes(module: type[nn.Module], planes: bool) -> None:
+    assert normalises_planes(model_of(module), IMAGES) == planes
+
+
+@pytest.mark.parametrize(
+    ("setting", "torch_for", "engine"),
+    [("auto", "", "planar"), ("sequential", "", "sequential"), ("auto", "training.device = 'cuda'", "sequential")],
+)
+def test_auto_chooses_planar_only_on_the_cpu(setting: str, torch_for: str, engine: str) -> None:
+    choose = partial(choose_engine, setting, model_of(ResNet8), IMAGES, CLASSES, torch_for, largest=1_000)
+    assert choose(batch_size=32) == (engine, "")
+
+
+@pytest.mark.parametrize("engine", ["planar", "sequential"])
+def test_planar_modules_get_contiguous_channels_first_inputs(engine: str) -> None:
+    task = task_of("cnn", [4], Sgd(), 2, (None, 1), 0)
+    seen = []
+    task.model.scratch.register_forward_pre_hook(lambda module, inputs: seen.append(inputs[0].is_contiguous()))
+    registry.build("engine", engine, {}).train(task)
+    assert seen == [engine == "planar"]
