@@ -136,7 +136,7 @@ def _metrics_of_peers(
     model = federation.learner.model
     if not model.local_statistics:
         return _metrics_per_sample(federation, states, evaluation, samples, part.round)
-    initial = {name: value[None] for name, value in model.first_kept.items()}
+    initial = {name: value[None] for name, value in model.initial_client_buffers.items()}
     by_peer = []
     for peer in range(len(states["model"])):
         state = {name: value[peer : peer + 1] for name, value in states.items()}

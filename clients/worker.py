@@ -163,9 +163,13 @@ HASHED_VALUES = 4096
 def _hash_frozen_weights(federation: Federation) -> str:
     """Hash the weights that every process makes for itself, and never receives. A pretrained model has a revision."""
     model = federation.learner.model
-    if ":" not in federation.experiment.model.name or federation.method_traits.own_data or not model.settled:
+    if (
+        ":" not in federation.experiment.model.name
+        or federation.method_traits.own_data
+        or not model.changes_only_weights
+    ):
         return ""
-    changing = {*model.layout.shapes, *model.kept}
+    changing = {*model.layout.shapes, *model.client_buffers}
     samples = []
     for name, weights in model.skeleton.named_parameters():
         is_plain = type(weights) is torch.nn.Parameter and weights.layout == torch.strided  # not quantised on a GPU

@@ -410,7 +410,7 @@ class Components:
         has_custom_metrics = "model.loss" in self.custom_components or "model.metrics" in self.custom_components
         is_custom = has_custom_metrics or has_custom_hook(self.method, "evaluate")
         scores_single_samples = self.whole_batches(1) == 1
-        needs_module_per_client = bool(self.learner.model.remembers)  # training changes a plain attribute
+        needs_module_per_client = bool(self.learner.model.changing_attribute)  # training changes a plain attribute
         return scores_single_samples and not needs_module_per_client and not is_custom
 
     @property

@@ -120,7 +120,7 @@ class CustomEvaluation:
         """Call the function with a new module, so that nothing that it caches or changes reaches another call."""
         module = self._model.module_at(state["model"])
         tensors = list_module_tensors(module)
-        initial_local_tensors = self._model.first_kept
+        initial_local_tensors = self._model.initial_client_buffers
         for name in self._model.local_statistics:  # these buffers stay with the clients, so the state lacks them
             tensors[name].copy_(initial_local_tensors[name])
         with self._model.guard_frozen(KEY, module):

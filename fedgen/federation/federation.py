@@ -466,7 +466,7 @@ class Federation(Components):
     @lazy_property
     def _custom_code_name(self) -> str:
         """The custom code that could change a frozen parameter, such as "the method 'my:Method'", or ""."""
-        changes_only_weights = self.learner.model.settled  # in training: parameters and running statistics
+        changes_only_weights = self.learner.model.changes_only_weights  # in training: parameters and running statistics
         return name_code_that_may_write(self.experiment, module_changes_itself=not changes_only_weights)
 
 

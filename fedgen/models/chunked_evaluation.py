@@ -33,12 +33,12 @@ def evaluation_batch_size(x: Tensor, on_gpu: bool) -> int:
     return max(IMAGES_LEAST, (PIXELS_ON_GPU if on_gpu else PIXELS) // max(1, x[:1].numel()))
 
 
-def samples_at_once(forward: Forward, x: Tensor, remembers: bool = False) -> int:
+def samples_at_once(forward: Forward, x: Tensor, changes_itself: bool = False) -> int:
     """Return the part size for x[s, ...]: all, except for texts and batch-independent images of a stateless module."""
     size = evaluation_batch_size(x, on_gpu=x.device != HOST)
     if _is_text(x):
         return size
-    if x.dim() < 4 or remembers or len(x) <= 2 * size:
+    if x.dim() < 4 or changes_itself or len(x) <= 2 * size:
         return len(x)
     beside_second, beside_last = (forward(torch.cat([x[:1], other]))[0] for other in (x[1:2], x[-1:]))
     return size if torch.equal(beside_second, beside_last) else len(x)

@@ -273,7 +273,7 @@ class TaskModel(Model):
     def _count_by_data_set(self, x: Tensor) -> list[int]:
         """Divide a pooled set by its clients' data sets if the module may cache something of one, such as a graph."""
         store = self.task.samples
-        if self.remembers and isinstance(store, CustomSamples):
+        if self.changing_attribute and isinstance(store, CustomSamples):
             return store.count_by_data_set(unmarked(x.tolist()))
         return [len(x)]
 

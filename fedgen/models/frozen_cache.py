@@ -68,13 +68,13 @@ class FrozenLayers:
     calls: dict[LayerCall, bool] = field(default_factory=dict)
     draws: bool = False
     size_bytes: int = 0
-    still: bool = False
+    without_dropout: bool = False
     weights_digest: bytes = b""
     disk_cache: DiskCacheLocation | None = None
     uncached: tuple[str, ...] = ()
     _together: bool = True
     _is_open: bool = False
-    kept: SampleCache = field(default_factory=SampleCache)
+    cache: SampleCache = field(default_factory=SampleCache)
     _specs: dict[LayerCall, tuple[TreeSpec, list[Any]]] = field(default_factory=dict)
     _batches: dict[Key, list[Tensor]] = field(default_factory=dict)
     _handler: Handler | None = None
@@ -87,26 +87,28 @@ class FrozenLayers:
 
     def with_empty_cache(self) -> FrozenLayers:
         """Return a copy with an empty cache, for another device or process."""
-        return replace(self, _is_open=False, kept=SampleCache(), _specs={}, _batches={}, _counts={})
+        return replace(self, _is_open=False, cache=SampleCache(), _specs={}, _batches={}, _counts={})
 
     def without_cache(self) -> FrozenLayers:
         """Return a copy with the same dropout that computes the layers in every pass."""
-        return FrozenLayers(uncached=(*self.uncached, *dict.fromkeys(call.path for call in self.calls if self.still)))
+        return FrozenLayers(
+            uncached=(*self.uncached, *dict.fromkeys(call.path for call in self.calls if self.without_dropout))
+        )
 
-    def install(self, module: nn.Module, still: bool = False) -> None:
+    def install(self, module: nn.Module, without_dropout: bool = False) -> None:
         """Make a module cache the outputs of its frozen layers. With `still`, they stay in evaluation mode."""
         for path in self.uncached:
             override_members(module.get_submodule(path).eval(), {"train": stay_in_evaluation})
         if self.calls:
-            self.watch(module, {call.path for call in self.calls}, still)
+            self.watch(module, {call.path for call in self.calls}, without_dropout)
             override_members(module, {"forward": _whole(self, type(module).forward)})
 
-    def watch(self, module: nn.Module, paths: Collection[str], still: bool = False) -> None:
+    def watch(self, module: nn.Module, paths: Collection[str], without_dropout: bool = False) -> None:
         """Notify the handler of every call of these layers."""
         for path in paths:
             part = module.get_submodule(path)
             members: dict[str, object] = {"forward": _part(self, path, type(part).forward)}
-            if still:
+            if without_dropout:
                 members["train"] = stay_in_evaluation
                 part.eval()
             override_members(part, members)
@@ -177,10 +179,10 @@ class FrozenLayers:
             self.weights_digest = _digest(repr([*self.calls.items()]), weights)
         with torch.no_grad(), isolated_rng(), evaluating(module):
             module(x)
-            cached = [self.kept.get(key) or () for key in keys_of(x)]
+            cached = [self.cache.get(key) or () for key in keys_of(x)]
         origin = repr((self.weights_digest, x.device.type, gpu_model(x.device.type), precision))
         name = _digest(origin, (tensor for tensors in cached for tensor in tensors if is_solid(tensor))).hex()
-        self.kept.for_later(folder / "frozen" / f"v{CACHE_VERSION}-{name}.sqlite")
+        self.cache.for_later(folder / "frozen" / f"v{CACHE_VERSION}-{name}.sqlite")
 
     def _compute_calls(self, module: nn.Module, forward: Callable[[Tensor], Any], x: Tensor) -> list[list[Tensor]]:
         """Compute the calls' outputs for each of x[b, ...]. Tensors that no other code reads are `hollow`."""
@@ -224,13 +226,13 @@ class FrozenLayers:
         """Return the outputs for each sample, computing only those that are not cached."""
         samples = x.split(1)
         keys = keys_of(x)
-        by_sample = {key: self.kept.get(key) for key in dict.fromkeys(keys)}
+        by_sample = {key: self.cache.get(key) for key in dict.fromkeys(keys)}
         missing = [keys.index(key) for key, tensors in by_sample.items() if tensors is None]
         for places in _alike_in_length(x, missing):
             some = x[places] if x.is_cpu else torch.cat([samples[place] for place in places])
             for place, tensors in zip(places, self._compute_batch(module, forward, some), strict=True):
                 by_sample[keys[place]] = tensors
-                self.kept.keep(keys[place], tensors)
+                self.cache.keep(keys[place], tensors)
         return [by_sample[key] or [] for key in keys]
 
 
@@ -251,7 +253,7 @@ def _alike_in_length(x: Tensor, places: Sequence[int]) -> Iterator[list[int]]:
     rows = x.cpu()[[*places]].flatten(1)
     ends = (rows != rows[:, -1:]).flip(1).byte().argmax(1).tolist()
     for end in sorted({*ends}):
-        alike = [place for place, own in zip(places, ends, strict=True) if own == end]
+        alike = [place for place, sample_end in zip(places, ends, strict=True) if sample_end == end]
         yield from (alike[first : first + TOGETHER] for first in range(0, len(alike), TOGETHER))
 
 

@@ -87,16 +87,16 @@ class TensorPlaces:
     def of(cls, module: nn.Module) -> TensorPlaces:
         homes = {}
         for name, _ in module.named_buffers():
-            path, _, own = name.rpartition(".")
-            homes[name] = (module.get_submodule(path)._buffers, own)
+            path, _, attribute = name.rpartition(".")
+            homes[name] = (module.get_submodule(path)._buffers, attribute)
         return cls(dict(module.named_parameters()), homes)
 
     def buffers(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the current buffers, which the module may have replaced, without any graph that it attached."""
-        for name, (table, own) in self.homes.items():
-            if (buffer := table[own]) is not None:
+        for name, (table, attribute) in self.homes.items():
+            if (buffer := table[attribute]) is not None:
                 if buffer.grad_fn is not None:
-                    buffer = table[own] = buffer.detach()
+                    buffer = table[attribute] = buffer.detach()
                 yield name, buffer
 
 

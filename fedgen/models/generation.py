@@ -72,8 +72,10 @@ def generate(
             some = rows[first : first + at_once]
             tensors = [torch.tensor(prompts[row]) for row in some]
             ids = nn.utils.rnn.pad_sequence(tensors, batch_first=True, padding_value=NO_TOKEN).to(device)
-            own = replace(decoding, max_new_tokens=limit)
-            generated = call(ids, own) if isinstance(module, LanguageModel) else _without_cache(call, width, ids, own)
+            limited = replace(decoding, max_new_tokens=limit)
+            generated = (
+                call(ids, limited) if isinstance(module, LanguageModel) else _without_cache(call, width, ids, limited)
+            )
             for row, tokens in zip(some, generated, strict=True):
                 end = next((place for place, token in enumerate(tokens) if token in decoding.stop), len(tokens))
                 answers[row] = tokens[:end]

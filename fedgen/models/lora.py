@@ -76,10 +76,10 @@ def _adapt(module: nn.Module, adapters: Mapping[int, nn.Module]) -> None:
     """Put the adapters {id of a weight: adapter} wherever the module has their weights, which layers may share."""
     for name, weight in list(module.named_parameters(remove_duplicate=False)):
         if (adapter := adapters.get(id(weight))) is not None:
-            path, _, own = name.rpartition(".")
+            path, _, attribute = name.rpartition(".")
             owner = module.get_submodule(path)
             kind = f"{type(owner).__module__}.{type(owner).__name__}"
-            register_parametrization(owner, own, adapter, unsafe=True)  # its checks would read the whole weight
+            register_parametrization(owner, attribute, adapter, unsafe=True)  # its checks would read the whole weight
             if isinstance(adapter, LowRankUpdate) and kind in BESIDE and getattr(owner, "max_norm", None) is None:
                 type(owner).forward = BESIDE[kind]  # the class is this layer's own until the adapter is taken away
 

@@ -77,9 +77,9 @@ class Model:
     Attributes:
         seed: The seed of replica 0, whose constants all clients have. Modules are initialised on the host.
         policy: Which of the tensors that change without a gradient are aggregated.
-        kept: The names of buffers and frozen parameters that training changes, and that stay with the client.
-        remembers: An attribute other than a buffer that training changes, so that each client needs its own module.
-        settled: Whether training changes only parameters, statistics and the counters of BatchNorm.
+        client_buffers: The names of buffers and frozen parameters that training changes, and that stay with the client.
+        changing_attribute: A plain attribute that training changes, so that each client needs its own module.
+        changes_only_weights: Whether training changes only parameters, statistics and the counters of BatchNorm.
         copies_inputs: Whether the module, the loss or a metric is custom code, which may change its arguments in place.
         has_gradients: Whether the method differentiates the model. If not, neither do the trials.
         reach: Which parameters the gradient of the loss reached in a trial.
@@ -95,9 +95,9 @@ class Model:
     channels_last: bool = False
     xavier: bool = False
     seed: int = 0
-    kept: tuple[str, ...] = ()
-    remembers: str = ""
-    settled: bool = False
+    client_buffers: tuple[str, ...] = ()
+    changing_attribute: str = ""
+    changes_only_weights: bool = False
     smallest_batch: int = 1
     device: torch.device = HOST
     find_last_layer: FindLastLayer = made_last
@@ -156,10 +156,10 @@ class Model:
     def guard_frozen(self, writer: str, module: nn.Module | None = None) -> AbstractContextManager[None]:
         """Return a context that raises if `writer` changes a frozen parameter of `module` (default: the model's)."""
         remedy = f"{MAKE_TRAINABLE}, or {self._where_to_list}" if self.policy.is_checked else MAKE_TRAINABLE
-        guard = partial(guard_frozen, writer, may_change={*self.layout.shapes, *self.kept}, remedy=remedy)
+        guard = partial(guard_frozen, writer, may_change={*self.layout.shapes, *self.client_buffers}, remedy=remedy)
         if module is None:
             return guard(self.module, vars(self).get("scratch", self.module))
-        changes_itself = self.remembers and self.remembers in dict(module.named_parameters())  # and shares nothing
+        changes_itself = self.changing_attribute in dict(module.named_parameters())  # and shares nothing
         return guard() if changes_itself else guard(module)
 
     def check_buffers(self, writer: str, module: nn.Module) -> None:
@@ -181,7 +181,7 @@ class Model:
     def _constant_buffers(self) -> Tensors:
         if not self.policy.is_checked:
             return {}
-        others = {*self.layout.shapes, *self.kept, *unsaved_buffers(self.module)}
+        others = {*self.layout.shapes, *self.client_buffers, *unsaved_buffers(self.module)}
         buffers = {name: each for name, each in self.module.named_buffers() if each.layout == torch.strided}
         return {name: each for name, each in buffers.items() if name not in others and not name.endswith(BATCH_COUNTER)}
 
@@ -222,7 +222,7 @@ class Model:
             # The outputs of two devices must not mix.
             return replace(self, frozen=self.frozen.with_empty_cache(), **fields)
         other = replace(self, **fields)
-        if other.settled and "module" in vars(self):
+        if other.changes_only_weights and "module" in vars(self):
             vars(other)["module"] = self.module
         return other
 
@@ -248,7 +248,7 @@ class Model:
 
     def fresh(self) -> nn.Module:
         """A new module, initialised as replica 0; torch's generator keeps its state."""
-        if self.settled and "module" in vars(self):
+        if self.changes_only_weights and "module" in vars(self):
             with suppress_unless_bug():  # not all can be copied
                 return copy_module(self.module)
         return self._prepare_module(self._place_module(self._new_module(self.device, self.frozen_dtype)))
@@ -261,10 +261,10 @@ class Model:
 
     def _copy_of(self, shared: SharedWeights, device: torch.device, frozen_dtype: torch.dtype) -> nn.Module | None:
         """Copy replica 0, sharing the frozen weights that never change; None if it is unknown which those are."""
-        if self.remembers == "*" or self.remembers in dict(shared.original.named_parameters()):
+        if self.changing_attribute == "*" or self.changing_attribute in dict(shared.original.named_parameters()):
             return None
         try:
-            return shared.copy(device, frozen_dtype, {*self.kept, *self.policy.aggregated})
+            return shared.copy(device, frozen_dtype, {*self.client_buffers, *self.policy.aggregated})
         except torch.OutOfMemoryError as error:
             raise _too_large(shared.original) from error
 
@@ -312,7 +312,7 @@ class Model:
         return module
 
     def _equip(self, module: nn.Module) -> None:
-        self.frozen.install(module, self.frozen.still)
+        self.frozen.install(module, self.frozen.without_dropout)
         self.frozen.open_disk_cache(module, self.device)
         if self.checkpoints:
             checkpoint_blocks(module, {call.path for call in self.frozen.calls})
@@ -382,41 +382,41 @@ class Model:
     def batch_loss(self, call: Call, x: Tensor, y: Tensor) -> Tensor:
         """Return the float64 loss of a batch, as training minimises it, for a forward pass of the module."""
         (objective,) = self.objectives
-        losses = compute_loss_unrounded(self.loss, *self._scored(call, self.own(x), self.own(y)))
+        losses = compute_loss_unrounded(self.loss, *self._scored(call, self.copy_if_needed(x), self.copy_if_needed(y)))
         return weight_losses(losses, objective.shares(y)).double().mean()
 
-    def own(self, tensor: Tensor) -> Tensor:
+    def copy_if_needed(self, tensor: Tensor) -> Tensor:
         """Return a tensor that the module, the loss or a metric may change in place."""
         return tensor.clone() if self.copies_inputs else tensor
 
     @lazy_property
-    def first_kept(self) -> Tensors:
+    def initial_client_buffers(self) -> Tensors:
         """The initial values in replica 0 of the tensors that stay with the client."""
-        return {name: tensor_of(self.module, name).detach().clone() for name in self.kept}
+        return {name: tensor_of(self.module, name).detach().clone() for name in self.client_buffers}
 
     @lazy_property
     def local_statistics(self) -> list[str]:
         """The names of the tensors that stay with the client, and with which its model is evaluated."""
-        if not (self.kept and self.policy.is_checked):
+        if not (self.client_buffers and self.policy.is_checked):
             return []
         vectors = spectral_vectors(self.skeleton)
-        return [name for name in self.kept if name not in vectors and not name.endswith(BATCH_COUNTER)]
+        return [name for name in self.client_buffers if name not in vectors and not name.endswith(BATCH_COUNTER)]
 
     @contextmanager
     def using_local_tensors(self, tensors: Tensors) -> Iterator[None]:
         """Evaluate with one client's values of the `local_statistics`, in place of the initial ones."""
-        initial = self.first_kept
-        vars(self)["first_kept"] = initial | {name: tensors[name] for name in self.local_statistics}
+        initial = self.initial_client_buffers
+        vars(self)["initial_client_buffers"] = initial | {name: tensors[name] for name in self.local_statistics}
         try:
             yield
         finally:
-            vars(self)["first_kept"] = initial
+            vars(self)["initial_client_buffers"] = initial
 
     def initial(self, streams: Streams, replica: int, out: Tensor | None = None) -> Tensor:
         """Initialise row[d] for this experiment and replica, by torch or Xavier's scheme, optionally into `out`."""
         seed = streams.seed_for("initial_model", replica)
         spares_gpu = out is not None and out.device == HOST != self.device
-        is_at_hand = self.settled and not self.xavier and seed == self.seed and not spares_gpu
+        is_at_hand = self.changes_only_weights and not self.xavier and seed == self.seed and not spares_gpu
         row = self.row_of(self.module if is_at_hand else self._initial_module(seed))
         return row.to(self.device) if out is None else out.copy_(row)
 
@@ -460,14 +460,14 @@ class Model:
     def forward(self, tensors: Tensors, *inputs: object, x: Tensor | None = None) -> Tensor:
         """Outputs of the module with these tensors; those that are missing are its own, which stay as they are."""
         inputs = inputs if x is None else (x, *inputs)
-        inputs = tuple(self.own(each) if isinstance(each, Tensor) else each for each in inputs)
+        inputs = tuple(self.copy_if_needed(each) if isinstance(each, Tensor) else each for each in inputs)
         with self._with_own_buffers(tensors) as tensors:
             return functional_call(self.module, tensors, inputs)  # type: ignore[no-any-return]
 
     @contextmanager
     def _with_own_buffers(self, tensors: Tensors) -> Iterator[Tensors]:
         """Yield the tensors for a `functional_call` after which the module is as it was."""
-        kept = {name: value.clone() for name, value in self.first_kept.items()}
+        buffers = {name: value.clone() for name, value in self.initial_client_buffers.items()}
         if self.policy.is_checked and not self.module.training:  # evaluation must not write to the row
             tensors = {name: value.clone() for name, value in tensors.items()}
         changed = {
@@ -476,7 +476,7 @@ class Model:
         }
         shared = self._shared
         try:
-            yield {**kept, **tensors, **changed}
+            yield {**buffers, **tensors, **changed}
         finally:
             for held, name, tensor in shared:
                 held[name] = tensor
@@ -513,7 +513,7 @@ class Model:
 
     def run(self, module: nn.Module, x: Tensor, y: Tensor | None = None) -> None:
         """Pass a batch through a module, for hooks that watch it."""
-        module(self.own(self.arrange(x)))
+        module(self.copy_if_needed(self.arrange(x)))
 
     def check_per_sample(self, what: str) -> None:
         """Raise FedgenError if the model gives no outputs for each sample, which `what` needs."""
@@ -525,9 +525,9 @@ class Model:
     @lazy_property
     def has_own_state(self) -> bool:
         """Whether the module's results may depend on earlier passes, or on the weights that it had at `eval()`."""
-        if self.remembers or not any(map(_has_custom_modes, self.skeleton.modules())):
-            return bool(self.remembers)
-        changes_tensors = bool(self.kept or self.policy.aggregated)
+        if self.changing_attribute or not any(map(_has_custom_modes, self.skeleton.modules())):
+            return bool(self.changing_attribute)
+        changes_tensors = bool(self.client_buffers or self.policy.aggregated)
         return changes_tensors or (self.policy.is_checked and self._eval_writes_trained_weights())
 
     def _eval_writes_trained_weights(self) -> bool:
@@ -545,7 +545,7 @@ class Model:
             with suppress_unless_bug():  # not all can be copied
                 module = self._copy_of(self._scored_weights, self.device, self.frozen_dtype)
         module = self.fresh() if module is None else self._prepare_module(self._place_module(module))
-        for name, value in self.first_kept.items():
+        for name, value in self.initial_client_buffers.items():
             tensor_of(module, name).data = value.clone()
         return self.load_row(module, row).eval()
 
@@ -560,7 +560,7 @@ class Model:
         return self._measure(module, self._forward_of(module), x, y)
 
     def _forward_of(self, module: nn.Module) -> Call:
-        return lambda x, *more: module(self.own(x), *more)
+        return lambda x, *more: module(self.copy_if_needed(x), *more)
 
     def evaluate(self, rows: Tensor, x: Tensor, y: Tensor) -> Tensors:
         """Return the metrics and loss {name: float64[..., s, ...]} of rows[..., d] for each sample x[s, ...], y[s]."""
@@ -580,7 +580,7 @@ class Model:
         head, x = self.last_layer, self.arrange(x)
         with torch.no_grad(), isolated_rng():
             if self.has_own_state:
-                return trace_head_call(partial(self._module_to_score(row), self.own(x)), head)[1]
+                return trace_head_call(partial(self._module_to_score(row), self.copy_if_needed(x)), head)[1]
             with evaluating(self.module):
                 return trace_head_call(partial(self.forward, self.layout.view(row), x), head)[1]
 
@@ -598,7 +598,7 @@ class Model:
         forward = self._forward_of(self.module)
         for row in rows:
             tensors = self._tensors_to_score(row)
-            if self.settled:
+            if self.changes_only_weights:
                 measure = partial(self._measure, self.module, forward, x, y)
             else:  # the passes that choose the size of the parts must not change the tensors that are scored
                 at_once = samples_at_once(partial(self.forward, tensors), x)
@@ -616,7 +616,7 @@ class Model:
             return cast(Tensors, functional_call(Applied(self.module, function), named))
 
     def _measure(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor) -> Tensors:
-        return self._measure_in_parts(module, forward, x, y, samples_at_once(forward, x, bool(self.remembers)))
+        return self._measure_in_parts(module, forward, x, y, samples_at_once(forward, x, bool(self.changing_attribute)))
 
     def _measure_in_parts(self, module: nn.Module, forward: Call, x: Tensor, y: Tensor, at_once: int) -> Tensors:
         seed_rng(self.seed)  # for a module that draws in evaluation too
@@ -629,7 +629,10 @@ class Model:
         return {name: values[order.argsort()] for name, values in by_length.items()} | generated
 
     def _of_outputs(self, outputs: Tensor, y: Tensor) -> Tensors:
-        return {name: measure(self.own(outputs), self.own(y)).double() for name, measure in self.measures.items()}
+        return {
+            name: measure(self.copy_if_needed(outputs), self.copy_if_needed(y)).double()
+            for name, measure in self.measures.items()
+        }
 
     def _of_part(self, call: Call, x: Tensor, y: Tensor) -> Tensors:
         return self._of_outputs(*self._scored(call, x, y))

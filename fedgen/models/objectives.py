@@ -116,7 +116,7 @@ class ObjectiveDraws:
         drawn = (torch.zeros if shape[2] else torch.empty)(shape, device=self._device)  # no kernel for no numbers
         if not self._generators:  # going through the rows of a tensor takes its time
             return drawn
-        for own, generator, size in zip(drawn, self._generators, sizes, strict=False):
-            own[:size, : objective.normals] = generator.normal(size, objective.normals)
-            own[:size, objective.normals :] = generator.uniform(size, objective.uniforms)
+        for client_draws, generator, size in zip(drawn, self._generators, sizes, strict=False):
+            client_draws[:size, : objective.normals] = generator.normal(size, objective.normals)
+            client_draws[:size, objective.normals :] = generator.uniform(size, objective.uniforms)
         return drawn

@@ -68,8 +68,10 @@ def measured_by(module: nn.Module) -> Tensors:
     """Return a module's statistics: floating-point buffers called running_..., or listed in a part's `statistics`."""
     named = set()
     for path, part in module.named_modules():
-        own = [name for name in part._buffers if name.startswith("running_") and not hasattr(part, FROZEN_STATISTICS)]
-        named |= {".".join(filter(None, (path, name))) for name in (*own, *getattr(part, "statistics", ()))}
+        running = [
+            name for name in part._buffers if name.startswith("running_") and not hasattr(part, FROZEN_STATISTICS)
+        ]
+        named |= {".".join(filter(None, (path, name))) for name in (*running, *getattr(part, "statistics", ()))}
     buffers = {name: buffer for name, buffer in module.named_buffers() if name in named}
     return {name: buffer for name, buffer in buffers.items() if buffer.is_floating_point()}
 

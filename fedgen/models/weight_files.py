@@ -25,13 +25,13 @@ def fit_weights(module: nn.Module, find_head: Callable[[nn.Module], set[str]], t
 
 def find_mismatched_head(module: nn.Module, find_head: Callable[[nn.Module], set[str]], tensors: Tensors) -> set[str]:
     """Return the names of the tensors of the last layer that differ from the module's in their number of outputs."""
-    own = module.state_dict(keep_vars=True)
-    shapes = {name: (value.shape, own[name].shape) for name, value in tensors.items() if name in own}
+    state = module.state_dict(keep_vars=True)
+    shapes = {name: (value.shape, state[name].shape) for name, value in tensors.items() if name in state}
     resized = {name for name, (given, needed) in shapes.items() if given != needed}
     is_usable = all(shapes[name][0][1:] == shapes[name][1][1:] for name in resized) and len(resized) < len(tensors)
     head = {id(module.get_parameter(name)) for name in find_head(module)} if resized and is_usable else set()
     embeddings = {id(part.weight) for part in module.modules() if isinstance(part, nn.Embedding)}
-    return {name for name in resized if id(own[name]) in head - embeddings}
+    return {name for name in resized if id(state[name]) in head - embeddings}
 
 
 def _convert_names(module: Pretrained, tensors: Tensors) -> Tensors:

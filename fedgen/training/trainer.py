@@ -195,7 +195,7 @@ class Trainer:
     @lazy_property
     def adds(self) -> bool:
         """Whether `add` can be used: the engine can sum updates without storing them, and clients keep no state."""
-        has_local_buffers = bool(self.model.kept)
+        has_local_buffers = bool(self.model.client_buffers)
         keeps_state = self.keep_optimizer or has_local_buffers
         return isinstance(self.engine, SummingEngine) and self.noisy is None and not keeps_state
 
@@ -295,7 +295,7 @@ class Trainer:
 
     def _repeat_initial_buffers(self, n: int) -> Tensors:
         """Return these buffers as the initial model has them, for n clients."""
-        return {name: value.expand(n, *value.shape) for name, value in self.model.first_kept.items()}
+        return {name: value.expand(n, *value.shape) for name, value in self.model.initial_client_buffers.items()}
 
 
 def _derive_seeds(block: Block, stream: str) -> Tensor:

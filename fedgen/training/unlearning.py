@@ -157,7 +157,7 @@ def unlearn_backdoors(model: Model, row: Tensor, x: Tensor, y: Tensor, classes: 
     def classifier(module: nn.Module) -> Classifier:
         def classify(batch: Tensor) -> Tensor:
             samples = (batch.movedim(1, 3) if channels_last else batch).reshape(-1, *x.shape[1:])
-            logits: Tensor = module(model.own(model.arrange(samples.contiguous())))
+            logits: Tensor = module(model.copy_if_needed(model.arrange(samples.contiguous())))
             return logits if model.form is None else model.form.logits(logits)
 
         return classify

@@ -119,7 +119,7 @@ def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Mo
     config, tensors = custom_adapter(experiment.model, model, module)
 
     files = files_of(module, preparation) if isinstance(module, LanguageModel) else {}
-    exact = model.replace(frozen_dtype=torch.float32, settled=False)
+    exact = model.replace(frozen_dtype=torch.float32, changes_only_weights=False)
     initial = exact.fresh()
     untrained = without_wrapper(initial)
     # Rounding and quantising the base again, perhaps on another device, need not give the same bits.

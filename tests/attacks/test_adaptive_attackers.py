@@ -94,7 +94,7 @@ def test_the_hooks_of_a_subclass_stay_seeded_and_get_the_optimised_trigger(tiny,
 
 
 def test_the_trigger_is_optimised_through_frozen_layers(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgen.models.inspection.find_frozen.FEWEST", 1)
+    monkeypatch.setattr("fedgen.models.inspection.find_frozen.MIN_FROZEN_PARAMETERS", 1)
     monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path))
     model = {"name": "mlp", "hidden": [16, 16], "trained": "head"}
     federation = Federation(tiny(model=model, byzantine={"attack": OPTIMIZED, "clients": 2}))

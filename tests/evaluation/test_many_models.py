@@ -92,7 +92,11 @@ WEIGHTS: list[torch.Tensor] = []
 @pytest.mark.parametrize("settled", [False, True])
 def test_all_parts_of_a_set_are_evaluated_with_one_copy_of_the_weights(settled: bool) -> None:
     model = Model(
-        lambda: RecordsWeights(4096, 2), cross_entropy, {}, policy=StatePolicy(is_checked=True), settled=settled
+        lambda: RecordsWeights(4096, 2),
+        cross_entropy,
+        {},
+        policy=StatePolicy(is_checked=True),
+        changes_only_weights=settled,
     )
     x, y, row = torch.rand(160, 1, 64, 64), torch.arange(160) % 2, torch.randn(model.layout.size) / 64
     WEIGHTS.clear()

@@ -33,7 +33,7 @@ def made_for_inference() -> nn.Module:
 
 @pytest.mark.parametrize("settled", [False, True])
 def test_a_module_that_is_made_in_evaluation_mode_trains_in_training_mode(settled: bool, gpu: torch.device) -> None:
-    model = Model(made_for_inference, cross_entropy, {}, settled=settled)
+    model = Model(made_for_inference, cross_entropy, {}, changes_only_weights=settled)
     for placed in (model, model.replace(device=gpu)):
         assert all(part.training for part in placed.scratch.modules())
 
@@ -137,7 +137,7 @@ class RoundsLikeTf32(pretended.PretendedGpu):
 def test_cached_outputs_of_frozen_layers_stay_with_their_device_and_precision(
     tiny: Tiny, run_in: RunIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(find_frozen, "FEWEST", 1)
+    monkeypatch.setattr(find_frozen, "MIN_FROZEN_PARAMETERS", 1)
 
     def head(folder: str, **training: str) -> Experiment:
         model = {"name": "mlp", "trained": "head"}

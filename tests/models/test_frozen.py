@@ -28,7 +28,7 @@ from fedgen.server.pools.local import process_pool
 @pytest.fixture(autouse=True)
 def _small_layers_too(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
     """And what is kept for later runs lies in no data directory of somebody."""
-    monkeypatch.setattr(find_frozen, "FEWEST", 1)
+    monkeypatch.setattr(find_frozen, "MIN_FROZEN_PARAMETERS", 1)
     monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path_factory.mktemp("data")))
 
 
@@ -209,10 +209,10 @@ def test_frozen_layers_with_dropout_are_cached_in_training_only_if_it_is_disable
     dropping = copy_module(module).train()
     kept.install(dropping)
     assert not torch.equal(dropping(x), dropping(x))
-    still = find_cacheable_layers(module, x, still=True)
-    assert still.in_training
+    cached = find_cacheable_layers(module, x, without_dropout=True)
+    assert cached.in_training
     keeping = copy_module(module).train()
-    still.install(keeping, still=True)
+    cached.install(keeping, without_dropout=True)
     assert [layer.training for layer in keeping.layers] == [False, False, True]  # type: ignore[union-attr]
 
 
@@ -260,7 +260,7 @@ def test_runs_with_and_without_the_cache_reach_the_same_metrics(
     experiment = small(**CASES[case])
     assert Federation(experiment).learner.model.frozen.calls
     kept = run(experiment, tmp_path / "kept")
-    monkeypatch.setattr(find_frozen, "FEWEST", 1 << 60)
+    monkeypatch.setattr(find_frozen, "MIN_FROZEN_PARAMETERS", 1 << 60)
     plain = run(experiment, tmp_path / "plain")
     for name, value in plain.metrics.items():
         assert value is None or kept.metrics[name] == pytest.approx(value, rel=0.02, abs=0.01), name

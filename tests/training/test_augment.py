@@ -130,7 +130,7 @@ def test_methods_with_their_own_steps_are_augmented(name: str, tiny: Tiny) -> No
 def test_frozen_layers_are_cached_only_in_evaluation(
     tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedgen.models.inspection.find_frozen.FEWEST", 1)
+    monkeypatch.setattr("fedgen.models.inspection.find_frozen.MIN_FROZEN_PARAMETERS", 1)
     monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path))
     model = {"name": "mlp", "hidden": [16, 16], "trained": "head"}
     plain, augmented = (Federation(tiny(model=model, data={"augment": each})) for each in ([], ["flip"]))

@@ -211,7 +211,12 @@ def test_running_statistics_can_be_local_and_spectral_vectors_always_are():
     names = {"local_tensors": ["*running_var"], "aggregated_tensors": ["*._u"]}
     model = Federation(experiment_of(net, CLIENTS, TEST, model=names)).learner.model
     assert model.layout.statistics == {"1.running_mean"}
-    assert {name.rpartition(".")[2] for name in model.kept} == {"_u", "_v", "running_var", "num_batches_tracked"}
+    assert {name.rpartition(".")[2] for name in model.client_buffers} == {
+        "_u",
+        "_v",
+        "running_var",
+        "num_batches_tracked",
+    }
 
 
 @pytest.mark.parametrize(("pattern", "advice"), [("center", "'centre'"), ("linear.wieght", "linear.weight")])

@@ -163,7 +163,7 @@ def test_no_micro_batch_is_a_single_sample_where_a_module_normalises_over_its_ba
 def test_checkpointed_activations_change_no_bit(
     model: dict[str, Any], tiny: Tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(find_frozen, "FEWEST", 1)
+    monkeypatch.setattr(find_frozen, "MIN_FROZEN_PARAMETERS", 1)
     monkeypatch.setenv("FEDGEN_DATA_DIR", str(tmp_path))
     results = []
     for checkpoints in (False, True):

@@ -273,7 +273,7 @@ def task_of(specimen: Specimen, clients: tuple[int, ...] = (0, 1, 2)) -> Task:
     optimizer = Sgd(lr=0.2, momentum=0.5)
     state = optimizer.state(start[:, : model.parameters.size])
     batches = draw_batches(block, 3, 2, None, model.smallest_batch)
-    buffers = {name: value.expand(len(chosen), *value.shape) for name, value in model.first_kept.items()}
+    buffers = {name: value.expand(len(chosen), *value.shape) for name, value in model.initial_client_buffers.items()}
     seeds = torch.tensor([7, 8, 9])[chosen]
     return Task(
         model, start, block.samples, batches, optimizer_steps_of(model, optimizer), state, seeds=seeds, buffers=buffers

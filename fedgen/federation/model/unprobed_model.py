@@ -82,7 +82,7 @@ def model_without_measures(
         xavier=section.init == "xavier",
         seed=seed,
         shared_weights=shared_weights,
-        settled=is_pretrained_model,  # training is known to change only its parameters and running statistics
+        changes_only_weights=is_pretrained_model,  # which is known without a trial
         policy=StatePolicy(section.aggregated_tensors, section.local_tensors),
         find_last_layer=find_last_layer,
         has_gradients=has_gradients,

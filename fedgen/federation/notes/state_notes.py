@@ -99,7 +99,7 @@ def trained_local_note(federation: Federation) -> str:
 
 def changed_attribute_note(federation: Federation) -> str:
     model = federation.learner.model
-    changed_attribute = model.remembers  # its name, or "" if the trial step has changed none
+    changed_attribute = model.changing_attribute  # its name, or "" if the trial step has changed none
     return attribute_note(changed_attribute) if changed_attribute and model.policy.is_checked else ""
 
 

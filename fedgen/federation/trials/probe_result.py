@@ -72,9 +72,9 @@ class ProbeResult:
         frozen.disk_cache = None
         return cls(
             last_layer=frozenset(finder.names),
-            local_tensors=model.kept,
-            changing_attribute=model.remembers,
-            changes_only_weights=model.settled,
+            local_tensors=model.client_buffers,
+            changing_attribute=model.changing_attribute,
+            changes_only_weights=model.changes_only_weights,
             channels_last=model.channels_last,
             smallest_batch=model.smallest_batch,
             frozen=frozen,
@@ -119,8 +119,8 @@ class ProbeResult:
         probed = adapt_measures(section, model, self.form, dataset).replace(
             form=self.form,
             kept=self.local_tensors,
-            remembers=self.changing_attribute,
-            settled=self.changes_only_weights and not user_names_changing_tensors,
+            changing_attribute=self.changing_attribute,
+            changes_only_weights=self.changes_only_weights and not user_names_changing_tensors,
             policy=self.policy or configured_policy,
             reach=self.reach,
             channels_last=self.channels_last,

@@ -86,7 +86,7 @@ def probe_model(
     check_measures(section, model, outputs, y[:2])
     model = probe_training(model, x, y).replace(form=form)
     _release_trial_modules(model)
-    module_changes_itself = not model.settled
+    module_changes_itself = not model.changes_only_weights
     if module_changes_itself:  # even its frozen layers may then change
         return model, FrozenLayers()
     return model, find_cacheable_layers(model.module, x, without_dropout, model.has_gradients)

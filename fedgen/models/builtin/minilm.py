@@ -47,9 +47,9 @@ class WordPieces(SavedTokenizer):
 
 
 def minilm_encoder(layers: Sequence[int] = ()) -> SentenceEncoder:
-    still = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
+    no_dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
     with isolated_rng():  # a head's initial weights do not depend on what transformers draws
-        bert = from_folder("AutoModel", minilm_folder(), **still, attn_implementation="sdpa", use_safetensors=True)
+        bert = from_folder("AutoModel", minilm_folder(), **no_dropout, attn_implementation="sdpa", use_safetensors=True)
     return SentenceEncoder(bert, layers)
 
 

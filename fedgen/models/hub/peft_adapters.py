@@ -61,8 +61,8 @@ def _with_head_for(base: Any, adapter: Adapter) -> Tensors:
         return adapter.saved
     order, (path, _) = head_order(base, adapter), head_of(base, base.config.num_labels)
     head = {f"{path}.weight", f"{path}.bias"}
-    kept = {name: value for name, value in adapter.saved.items() if order or name not in head}
-    return {name: value[order] if name in head else value for name, value in kept.items()}
+    usable = {name: value for name, value in adapter.saved.items() if order or name not in head}
+    return {name: value[order] if name in head else value for name, value in usable.items()}
 
 
 def _weight_of(layer: Any) -> Tensor | None:
@@ -113,32 +113,32 @@ def load_factors(module: nn.Module, adapter: Adapter) -> None:
     """Copy an adapter into the LoRA layers of a module. Raises SettingError if they have other settings."""
     rank, alpha = adapter.settings.rank, adapter.settings.alpha
     for name, layer, a, b in _factors(module, adapter):
-        own = _low_rank_of(layer)
-        if own is None:
+        lora = _low_rank_of(layer)
+        if lora is None:
             _refuse(adapter, f"adapts {name!r}, and model.trained does not; leave target_modules and patterns out")
-        if own.a.shape != a.shape or not isclose(own.scale, alpha / rank):
+        if lora.a.shape != a.shape or not isclose(lora.scale, alpha / rank):
             _refuse(adapter, f"has rank {rank} and alpha {alpha:g}; set the same in model.trained, or leave both out")
-        own.a.data, own.b.data = a.contiguous().clone(), b.contiguous().clone()
+        lora.a.data, lora.b.data = a.contiguous().clone(), b.contiguous().clone()
 
 
 def adapter_of(module: Pretrained, trained: Collection[str], alpha: float) -> tuple[dict[str, Json], Tensors]:
     """Return peft's configuration and tensors for a module with LoRA layers and these `trained` tensors."""
     layers = dict(module.model.named_modules())
-    adapted = {name: own for name, layer in layers.items() if (own := _low_rank_of(layer)) is not None}
+    adapted = {name: lora for name, layer in layers.items() if (lora := _low_rank_of(layer)) is not None}
     tensors: Tensors = {}
-    for name, own in adapted.items():
+    for name, lora in adapted.items():
         layer = layers[name]
         if isinstance(layer, nn.Embedding):
-            tensors |= {f"{name}.lora_embedding_A": own.b.T, f"{name}.lora_embedding_B": own.a.T}
+            tensors |= {f"{name}.lora_embedding_A": lora.b.T, f"{name}.lora_embedding_B": lora.a.T}
         elif is_transposed(layer):
-            tensors |= {f"{name}.lora_A.weight": own.b.T, f"{name}.lora_B.weight": own.a.T}
+            tensors |= {f"{name}.lora_A.weight": lora.b.T, f"{name}.lora_B.weight": lora.a.T}
         elif is_ordinary(layer) and getattr(layer, "groups", 1) == 1:
             inner = layer.parametrizations.weight.original.shape[1:]
-            tensors[f"{name}.lora_A.weight"] = own.a.view(-1, *inner)
-            tensors[f"{name}.lora_B.weight"] = own.b.view(*own.b.shape, *[1] * (len(inner) - 1))
+            tensors[f"{name}.lora_A.weight"] = lora.a.view(-1, *inner)
+            tensors[f"{name}.lora_B.weight"] = lora.b.view(*lora.b.shape, *[1] * (len(inner) - 1))
         else:
             _unrepresentable(f"an adapter on {name!r}")
-    if len(ranks := {len(own.a) for own in adapted.values()}) != 1:
+    if len(ranks := {len(lora.a) for lora in adapted.values()}) != 1:
         _unrepresentable("adapters whose rank differs between layers")
     saved = _saved_modules(layers, adapted, [name.removeprefix("model.") for name in trained])
     for name in saved:

@@ -103,8 +103,8 @@ class Prompted(nn.Module):
         self.gap = gap
 
     def forward(self, ids: Tensor) -> Tensor:
-        kept = ~padding_mask(ids.masked_fill(ids == self.end, self.padding), self.padding)
-        lengths = kept.sum(1, keepdim=True)
+        is_text = ~padding_mask(ids.masked_fill(ids == self.end, self.padding), self.padding)
+        lengths = is_text.sum(1, keepdim=True)
         if not torch.compiler.is_compiling() and not torch._C._functorch.is_batchedtensor(ids):
             ids = ids[:, : max(self.first, int(lengths.max()))]
         samples = ids.shape[0]

@@ -40,8 +40,8 @@ def trace_head_call(compute: Callable[[], Tensor], head: Collection[str]) -> tup
 
 def add_term(objective: TrainingObjective, term: LossTerm, head: Collection[str]) -> TrainingObjective:
     def losses(call: Call, x: Tensor, y: Tensor, drawn: Tensor) -> Tensor:
-        own, features, outputs = trace_head_call(lambda: objective.losses(call, x, y, drawn), head)
-        return own + term(features, outputs, y)
+        losses_of_samples, features, outputs = trace_head_call(lambda: objective.losses(call, x, y, drawn), head)
+        return losses_of_samples + term(features, outputs, y)
 
     return replace(objective, losses=losses, term=term)
 

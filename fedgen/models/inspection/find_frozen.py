@@ -19,26 +19,26 @@ from fedgen.models.inspection.tracing import tracing
 from fedgen.models.tensor_kinds import measured_by
 from fedgen.models.weightless_copies import copy_module
 
-FEWEST = 1_000_000
+MIN_FROZEN_PARAMETERS = 1_000_000
 """The number of frozen parameters from which caching their outputs is faster than recomputing them."""
 
-SHARE = 0.1
+MIN_CACHED_SHARE = 0.1
 """The share of a pretrained model's computation that its cached layers must have. Filling the cache costs a pass."""
 
 
 def find_cacheable_layers(
-    module: nn.Module, x: Tensor, still: bool = False, with_autograd: bool = True
+    module: nn.Module, x: Tensor, without_dropout: bool = False, with_autograd: bool = True
 ) -> FrozenLayers:
-    """Find the cacheable layers by a trial on x[s, ...]; none if caching changes the outputs. `still`: no dropout."""
+    """Find the cacheable layers by a trial on x[s, ...]; none if caching changes the outputs."""
     paths = _frozen_paths(module)
     weights = {id(each): each.numel() for path in paths for each in module.get_submodule(path).parameters()}
-    if len(x) < 2 or is_parametrized(module) or (sum(weights.values()) < FEWEST and not still):
+    if len(x) < 2 or is_parametrized(module) or (sum(weights.values()) < MIN_FROZEN_PARAMETERS and not without_dropout):
         return FrozenLayers()
     try:
         with isolated_rng():
-            frozen = _trace_frozen(module, x, paths, still, with_autograd)
-            frozen.still = still
-            return frozen if _agrees(frozen, module, x, still) else FrozenLayers()
+            frozen = _trace_frozen(module, x, paths, without_dropout, with_autograd)
+            frozen.without_dropout = without_dropout
+            return frozen if _gives_same_outputs(frozen, module, x, without_dropout) else FrozenLayers()
     except Exception:  # such as modules that cannot be copied
         raise_if_bug()
         return FrozenLayers()
@@ -49,12 +49,13 @@ def collecting_cacheable_layers(module: nn.Module, with_autograd: bool) -> Itera
     """Collect the frozen layers whose inputs carry no gradient in a pass. Without any, nothing can be cached."""
     layers: set[nn.Module] = set()
 
-    def note(layer: nn.Module, inputs: object, named: object) -> None:
-        if not any(map(tracer.is_followed, tree_leaves((inputs, named)))):
+    def collect_layer(layer: nn.Module, inputs: object, keywords: object) -> None:
+        if not any(map(tracer.is_followed, tree_leaves((inputs, keywords)))):
             layers.add(layer)
 
     hooks = [
-        module.get_submodule(path).register_forward_pre_hook(note, with_kwargs=True) for path in _frozen_paths(module)
+        module.get_submodule(path).register_forward_pre_hook(collect_layer, with_kwargs=True)
+        for path in _frozen_paths(module)
     ]
     try:
         with tracing(module, with_autograd) as tracer:
@@ -71,7 +72,7 @@ def is_worth_caching(module: nn.Module, layers: Collection[nn.Module]) -> bool:
         computing = {each for part in parts for each in part.modules() if not isinstance(each, nn.Embedding)}
         return sum(each.numel() for part in computing for each in part.parameters(recurse=False))
 
-    return bool(layers) and weights(layers) >= SHARE * weights([module])
+    return bool(layers) and weights(layers) >= MIN_CACHED_SHARE * weights([module])
 
 
 def _frozen_paths(module: nn.Module) -> list[str]:
@@ -80,57 +81,57 @@ def _frozen_paths(module: nn.Module) -> list[str]:
 
 def _is_frozen(part: nn.Module) -> bool:
     """Return whether training changes nothing in a layer."""
-    statistics = bool(measured_by(part))
-    named = any(hasattr(each, "statistics") for each in part.modules())
-    return not (statistics or named or any(each.requires_grad for each in part.parameters()))
+    has_statistics = bool(measured_by(part))
+    declares_statistics = any(hasattr(each, "statistics") for each in part.modules())
+    return not (has_statistics or declares_statistics or any(each.requires_grad for each in part.parameters()))
 
 
 def _trace_frozen(
-    module: nn.Module, x: Tensor, paths: Collection[str], still: bool, with_autograd: bool
+    module: nn.Module, x: Tensor, paths: Collection[str], without_dropout: bool, with_autograd: bool
 ) -> FrozenLayers:
-    tried = copy_module(module).eval()
-    watching = FrozenLayers()
-    watching.watch(tried, paths)
+    trial_module = copy_module(module).eval()
+    watcher = FrozenLayers()
+    watcher.watch(trial_module, paths)
 
-    def free(count: int) -> list[LayerCall]:
+    def calls_on_samples_alone(count: int) -> list[LayerCall]:
         """The calls whose inputs follow from the samples alone, and which give a row for each."""
         calls: list[LayerCall] = []
 
-        def note(call: LayerCall, compute: Compute, inputs: object) -> Any:
+        def collect_call(call: LayerCall, compute: Compute, inputs: object) -> Any:
             outputs = compute()
-            trained = any(map(tracer.is_followed, tree_leaves(inputs)))
+            depends_on_training = any(map(tracer.is_followed, tree_leaves(inputs)))
             tensors = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor)]
-            if not trained and tensors and all(each.dim() and len(each) == count for each in tensors):
+            if not depends_on_training and tensors and all(each.dim() and len(each) == count for each in tensors):
                 calls.append(call)
             return outputs
 
-        with tracing(tried, with_autograd) as tracer, watching.with_handler(note):
-            tried(x[:count].clone())
+        with tracing(trial_module, with_autograd) as tracer, watcher.with_handler(collect_call):
+            trial_module(x[:count].clone())
         return calls
 
-    both = free(1)
-    calls = [call for call in free(2) if call in both]
-    cut_off: dict[LayerCall, list[object]] = {}
+    with_one_sample = calls_on_samples_alone(1)
+    calls = [call for call in calls_on_samples_alone(2) if call in with_one_sample]
+    detached_outputs: dict[LayerCall, list[object]] = {}
 
-    def cut(call: LayerCall, compute: Compute, inputs: object) -> Any:
+    def detach_outputs(call: LayerCall, compute: Compute, inputs: object) -> Any:
         """No gradient leads through a call, so that those which reach its outputs come from other code."""
         if call not in calls:
             return compute()
         with torch.no_grad():
             leaves, spec = tree_flatten(compute())
-        own = [tracer.follow(leaf.detach()) if _is_float_tensor(leaf) else leaf for leaf in leaves]
-        cut_off[call] = own
-        return tree_unflatten([leaf.clone() if _is_float_tensor(leaf) else leaf for leaf in own], spec)
+        detached = [tracer.follow(leaf.detach()) if _is_float_tensor(leaf) else leaf for leaf in leaves]
+        detached_outputs[call] = detached
+        return tree_unflatten([leaf.clone() if _is_float_tensor(leaf) else leaf for leaf in detached], spec)
 
-    with tracing(tried, with_autograd) as tracer, watching.with_handler(cut):
-        nodes = nodes_up_to(tracer.node_of(tried(x[:2].clone()).sum()))
+    with tracing(trial_module, with_autograd) as tracer, watcher.with_handler(detach_outputs):
+        nodes = nodes_up_to(tracer.node_of(trial_module(x[:2].clone()).sum()))
     reached = {id(node.variable) for node in nodes if hasattr(node, "variable")}
-    read = {
+    is_read = {
         call: any(not _is_float_tensor(leaf) or id(leaf) in reached for leaf in leaves)
-        for call, leaves in cut_off.items()
+        for call, leaves in detached_outputs.items()
     }
-    frozen = FrozenLayers(read if any(read.values()) else {})
-    frozen.draws = not still and _draws(watching, tried, x[:2], [*read])
+    frozen = FrozenLayers(is_read if any(is_read.values()) else {})
+    frozen.draws = not without_dropout and _draws_random_numbers(watcher, trial_module, x[:2], [*is_read])
     return frozen
 
 
@@ -138,41 +139,43 @@ def _is_float_tensor(leaf: object) -> TypeGuard[Tensor]:
     return isinstance(leaf, Tensor) and leaf.is_floating_point()
 
 
-def _draws(watching: FrozenLayers, tried: nn.Module, x: Tensor, calls: Sequence[LayerCall]) -> bool:
+def _draws_random_numbers(
+    watcher: FrozenLayers, trial_module: nn.Module, x: Tensor, calls: Sequence[LayerCall]
+) -> bool:
     """Whether a training pass draws random numbers up to the last of the calls."""
     before = generator_state(x.device)
-    drawn = False
+    has_drawn = False
 
-    def note(call: LayerCall, compute: Compute, inputs: object) -> Any:
-        nonlocal drawn
+    def compare_generator(call: LayerCall, compute: Compute, inputs: object) -> Any:
+        nonlocal has_drawn
         outputs = compute()
-        drawn |= call in calls and before != generator_state(x.device)
+        has_drawn |= call in calls and before != generator_state(x.device)
         return outputs
 
-    tried.train()
-    with torch.no_grad(), watching.with_handler(note):
-        tried(x.clone())
-    return drawn
+    trial_module.train()
+    with torch.no_grad(), watcher.with_handler(compare_generator):
+        trial_module(x.clone())
+    return has_drawn
 
 
-def _agrees(frozen: FrozenLayers, module: nn.Module, x: Tensor, still: bool) -> bool:
+def _gives_same_outputs(frozen: FrozenLayers, module: nn.Module, x: Tensor, without_dropout: bool) -> bool:
     """Return whether the module gives the same outputs with the cache, even after training has changed it."""
-    plain, keeping = copy_module(module), copy_module(module)
-    if still and frozen.calls:
-        frozen.watch(plain, {call.path for call in frozen.calls}, still)
-    frozen.install(keeping, still)
+    plain, cached = copy_module(module), copy_module(module)
+    if without_dropout and frozen.calls:
+        frozen.watch(plain, {call.path for call in frozen.calls}, without_dropout)
+    frozen.install(cached, without_dropout)
     for round in range(2):
         for training in (False, *([] if frozen.draws else [True])):
             outputs = []
-            for each in (plain, keeping):
+            for each in (plain, cached):
                 seed_rng(round)
                 with torch.no_grad():
                     outputs.append(each.train(training)(x.clone()))
-            near = 1e-4 * float(outputs[0].abs().max())
-            if not torch.allclose(outputs[0], outputs[1], rtol=1e-3, atol=near):
+            tolerance = 1e-4 * float(outputs[0].abs().max())
+            if not torch.allclose(outputs[0], outputs[1], rtol=1e-3, atol=tolerance):
                 return False
-        for parameter in (*plain.parameters(), *keeping.parameters()):
+        for parameter in (*plain.parameters(), *cached.parameters()):
             if parameter.requires_grad:
                 parameter.data = 0.01 - parameter.data  # so different that a trained layer would choose otherwise
-    frozen.size_bytes = frozen.kept.size_bytes // len(x)
+    frozen.size_bytes = frozen.cache.size_bytes // len(x)
     return True

@@ -64,9 +64,9 @@ def made_last(module: nn.Module) -> set[str]:
 def _of(module: nn.Module, owner: str) -> set[str]:
     """Names of a layer's own parameters; of one that has none but shared ones, the names that these have elsewhere."""
     named = dict(module.named_parameters())
-    own = {name for name in named if name.rpartition(".")[0] == owner}
+    of_owner = {name for name in named if name.rpartition(".")[0] == owner}
     shared = {id(each) for each in module.get_submodule(owner).parameters(recurse=False)}
-    return own or {name for name, each in named.items() if id(each) in shared}
+    return of_owner or {name for name, each in named.items() if id(each) in shared}
 
 
 @skipped_when_debugging(set())

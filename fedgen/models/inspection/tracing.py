@@ -76,9 +76,9 @@ class _OperationTracer(Tracer, TorchDispatchMode):
         return False  # importing it takes seconds
 
     def node_of(self, tensor: Tensor) -> Any:
-        own = self._nodes.get(tensor)
+        of_view = self._nodes.get(tensor)
         of_base = None if tensor._base is None else self._nodes.get(tensor._base)
-        if of_base is not None and of_base.next_functions and own is not None and own.time < of_base.time:
+        if of_base is not None and of_base.next_functions and of_view is not None and of_view.time < of_base.time:
             self._nodes[tensor] = _Node([of_base])  # the base of this view has been written to
         return self._nodes.get(tensor)
 

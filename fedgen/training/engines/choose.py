@@ -125,14 +125,14 @@ def _lockstep_obstacle(model: Model) -> str:
         return "its objective has a gradient penalty"
     if getattr(model.loss, "weigh_batch", None):
         return "its loss divides by the total weight of a batch, which model.class_weights does not"
-    if model.remembers:
+    if model.changing_attribute:
         return (
-            f"training changes its attribute {model.remembers!r}, which is reset for each client; register a buffer "
-            "for what is to be kept"
+            f"training changes its attribute {model.changing_attribute!r}, which is reset for each client; "
+            "register a buffer for what is to be kept"
         )
     if name := hooked_parameter(model.skeleton):
         return f"its parameter {name!r} has a hook on its gradient"
-    return f"training changes {model.kept[0]!r}, which stays with each client" if model.kept else ""
+    return f"training changes {model.client_buffers[0]!r}, which stays with each client" if model.client_buffers else ""
 
 
 def _stacked_fails(model: Model, x: Tensor, y: Tensor) -> str:

@@ -87,8 +87,8 @@ class DeferredTask:
         for place, layer in enumerate(network.layers):
             if isinstance(layer, Linear):
                 outputs, inputs = network.columns[layer.weight][1]
-                kept = torch.zeros(n, steps * width, inputs), torch.zeros(n, steps * width, outputs)
-                self.linear[place] = Pending(layer, task.optimizer_steps[0].optimizer.lr, width, *kept)
+                buffers = torch.zeros(n, steps * width, inputs), torch.zeros(n, steps * width, outputs)
+                self.linear[place] = Pending(layer, task.optimizer_steps[0].optimizer.lr, width, *buffers)
         self.network = replace(
             network, layers=tuple(self.linear.get(place, layer) for place, layer in enumerate(network.layers))
         )

@@ -59,18 +59,18 @@ class LockstepStep:
         """Split the step into steps of consecutive clients whose batches have one size."""
         ends = (np.flatnonzero(np.diff(self.sizes)) + 1).tolist()
         for first, last in pairwise([0, *ends, len(self.sizes)]):
-            own = slice(first, last)
-            real = own, slice(int(self.sizes[first]))
+            clients_of_size = slice(first, last)
+            real = clients_of_size, slice(int(self.sizes[first]))
             yield LockstepStep(
-                rows=self.rows[own],
-                gradients=self.gradients[own],
+                rows=self.rows[clients_of_size],
+                gradients=self.gradients[clients_of_size],
                 x=self.x[real],
                 y=self.y[real],
-                sizes=self.sizes[own],
-                counts=self.counts[own],
+                sizes=self.sizes[clients_of_size],
+                counts=self.counts[clients_of_size],
                 common=self.common,
                 drawn=self.drawn[real],
-                generators=self.generators[own],
+                generators=self.generators[clients_of_size],
             )
 
 

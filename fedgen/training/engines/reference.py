@@ -31,14 +31,14 @@ class Reference:
             clients = [_train_one(task, client) for client in range(len(task.start))]
         rows, losses, states, buffers = zip(*clients, strict=True)
         merged = {name: torch.stack([state[name] for state in states]) for name in task.optimizer_state}
-        kept = {name: torch.stack([each[name] for each in buffers]) for name in task.buffers}
-        return Trained(torch.stack(rows), torch.stack(losses), merged, task.batches.steps, kept)
+        client_buffers = {name: torch.stack([each[name] for each in buffers]) for name in task.buffers}
+        return Trained(torch.stack(rows), torch.stack(losses), merged, task.batches.steps, client_buffers)
 
 
 def _train_one(task: Task, client: int) -> tuple[Tensor, Tensor, Tensors, Tensors]:
     module = task.model.fresh()
-    tensors, kept = list_module_tensors(module), {name: value[client] for name, value in task.buffers.items()}
-    for name, value in (task.model.tensors_at(task.start[client]) | kept).items():
+    tensors, client_buffers = list_module_tensors(module), {name: value[client] for name, value in task.buffers.items()}
+    for name, value in (task.model.tensors_at(task.start[client]) | client_buffers).items():
         tensors[name].copy_(value)
     networks = [_Network(task, optimizer_step, client, module) for optimizer_step in task.optimizer_steps]
     task.seed(client)
@@ -97,10 +97,10 @@ class _Network:
         return losses.detach().sum()
 
     def state(self) -> Tensors:
-        own = self.optimizer_step.extract_state(self.task.optimizer_state)
+        stored_state = self.optimizer_step.extract_state(self.task.optimizer_state)
         return {
             self.optimizer_step.objective.prefix + name: self._flatten_state(name, value.shape[1])
-            for name, value in own.items()
+            for name, value in stored_state.items()
         }
 
     def _split(self, value: Tensor) -> Tensors:

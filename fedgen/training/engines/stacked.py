@@ -59,9 +59,9 @@ def _in_turns(model: Model) -> bool:
 
 
 def _train_together(task: Task) -> Trained:
-    from fedgen.training.engines.backward.turns import Game
+    from fedgen.training.engines.backward.turns import GanGradients
 
-    game = Game(task.model)
+    game = GanGradients(task.model)
     return in_lockstep(task, [game.gradients_of(optimizer_step.objective) for optimizer_step in task.optimizer_steps])
 
 
@@ -70,9 +70,9 @@ def gradients_of(model: Model, objective: TrainingObjective) -> StepGradients:
     if not _in_turns(model):
         head = _find_head(model) if objective.term else (0, 0)
         return partial(network_of(model).gradients_of, term=objective.term, head=head)
-    from fedgen.training.engines.backward.turns import Game
+    from fedgen.training.engines.backward.turns import GanGradients
 
-    return Game(model).gradients_of(objective)
+    return GanGradients(model).gradients_of(objective)
 
 
 def _find_head(model: Model) -> tuple[int, int]:
@@ -107,8 +107,8 @@ class StackedNetwork:
         extra: Array | float = 0.0
         added: dict[int, Array] = {}  # layer -> the term's gradient at its output
         for place, layer in enumerate(self.layers):
-            inputs, (x, kept) = x, layer.forward(parameters, x, draws)
-            saved.append(kept)
+            inputs, (x, for_backward) = x, layer.forward(parameters, x, draws)
+            saved.append(for_backward)
             if place == head[0]:
                 features = inputs
             if term and place == head[1]:

@@ -40,7 +40,7 @@ def probe_training(model: Model, x: Tensor, y: Tensor) -> Model:
     """Probe the module on x[s, ...], y[s], and record its properties in the model, unless the module fails."""
     model.policy.check_patterns(model.skeleton)
     if local := model.policy.local_names(model.skeleton):
-        model = model.replace(kept=tuple(local))
+        model = model.replace(client_buffers=tuple(local))
     try:
         model = _with_changes(model, *find_changing(model, x, y))
         model = model.replace(
@@ -54,14 +54,19 @@ def probe_training(model: Model, x: Tensor, y: Tensor) -> Model:
         return model
 
 
-def _with_changes(model: Model, changing: Sequence[str], remembers: str) -> Model:
+def _with_changes(model: Model, changing: Sequence[str], changing_attribute: str) -> Model:
     """Aggregate the `changing` tensors as far as the policy allows, and keep the others with the client."""
     policy = model.policy.with_found(model.skeleton, changing)
     aggregated = policy.aggregated_names(model.skeleton)
-    kept = tuple(name for name in dict.fromkeys([*changing, *model.kept]) if name not in aggregated)
-    keeps_only_counters = all(name.endswith(BATCH_COUNTER) for name in kept)  # which every client loads for itself
-    settled = keeps_only_counters and not (aggregated or remembers)
-    return model.replace(policy=policy, kept=kept, remembers=remembers, settled=settled)
+    client_buffers = tuple(name for name in dict.fromkeys([*changing, *model.client_buffers]) if name not in aggregated)
+    only_counters = all(name.endswith(BATCH_COUNTER) for name in client_buffers)  # which each client loads
+    changes_only_weights = only_counters and not (aggregated or changing_attribute)
+    return model.replace(
+        policy=policy,
+        client_buffers=client_buffers,
+        changing_attribute=changing_attribute,
+        changes_only_weights=changes_only_weights,
+    )
 
 
 def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
@@ -84,8 +89,8 @@ def find_changing(model: Model, x: Tensor, y: Tensor) -> tuple[list[str], str]:
             "keep what changes in buffers of the model, not in the loss, and draw with torch, such as torch.rand"
         )
     if not is_checked:
-        kept = [name for name in constants if not _same(module.get_buffer(name), before[name])]
-        return kept, frozen.first_changed() or first_changed_attribute(memory, memory_of(module))
+        client_buffers = [name for name in constants if not _same(module.get_buffer(name), before[name])]
+        return client_buffers, frozen.first_changed() or first_changed_attribute(memory, memory_of(module))
     if _may_change_later(module, before, memory, frozen):
         with suppress_unless_bug():  # training reports a module that fails
             _losses(model, module, x[:2], y[:2], COUNTED_PASSES)
@@ -229,7 +234,9 @@ def lockstep_fails(
         seed_rng(0)
         drawn = _fixed_draws(objective, count + 1, x.device)
         call = partial(model.forward, model.layout.view(row[0]))
-        (whole,) = torch.autograd.grad(objective.losses(call, real, model.own(y[:2]), drawn[:count]).mean(), row)
+        (whole,) = torch.autograd.grad(
+            objective.losses(call, real, model.copy_if_needed(y[:2]), drawn[:count]).mean(), row
+        )
         expected = whole[:, objective.columns]
     rows = row.detach().expand(2, -1).contiguous()
     gradients = expected.new_empty(2, expected.shape[1])
@@ -258,10 +265,10 @@ def lockstep_fails(
 def _close(gradients: Tensor, expected: Tensor) -> bool:
     """Return whether each row of gradients[n, p] matches expected[1, p], in slices that fit the cache."""
 
-    def near(own: Tensor, other: Tensor) -> bool:
-        within = (own - other).abs_() <= other.abs().mul_(1e-3).add_(1e-5)
+    def near(result: Tensor, other: Tensor) -> bool:
+        within = (result - other).abs_() <= other.abs().mul_(1e-3).add_(1e-5)
         # allclose takes longer, and takes infinite numbers for equal.
-        return bool(within.all()) or torch.allclose(own, other.expand_as(own), rtol=1e-3, atol=1e-5)
+        return bool(within.all()) or torch.allclose(result, other.expand_as(result), rtol=1e-3, atol=1e-5)
 
     return all(near(gradients[:, each], expected[:, each]) for each in columns_of(gradients.shape[1], SLICE))
 
@@ -282,7 +289,7 @@ def length_matters(model: Model, x: Tensor, y: Tensor) -> bool:
 def _first_results(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
     """Return the outputs for the first two samples, or a GAN's losses in all turns."""
     if not isinstance(module, AlternatingModel):
-        outputs: Tensor = module(model.own(model.arrange(x)))
+        outputs: Tensor = module(model.copy_if_needed(model.arrange(x)))
         return outputs[:2]
     drawn = [_fixed_draws(objective, len(x), x.device) for objective in model.objectives]
     each = [
@@ -297,7 +304,10 @@ def _training_losses(model: Model, module: nn.Module, x: Tensor, y: Tensor) -> T
     with torch.set_grad_enabled(may_differentiate):
         losses = [
             objective.losses(
-                module, model.own(model.arrange(x)), model.own(y), _fixed_draws(objective, len(x), x.device)
+                module,
+                model.copy_if_needed(model.arrange(x)),
+                model.copy_if_needed(y),
+                _fixed_draws(objective, len(x), x.device),
             )
             for objective in model.objectives
         ]

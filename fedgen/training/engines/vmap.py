@@ -59,7 +59,7 @@ def gradients_of(model: Model, objective: TrainingObjective, recordings: Recordi
     trained_names = objective.trained(layout)
 
     def loss(trained: Tensors, fixed: Tensors, x: Tensor, y: Tensor, mask: Tensor, drawn: Tensor) -> Tensor:
-        losses = objective.losses(partial(model.forward, {**trained, **fixed}), x, model.own(y), drawn)
+        losses = objective.losses(partial(model.forward, {**trained, **fixed}), x, model.copy_if_needed(y), drawn)
         return (losses * mask).sum() / mask.sum().clamp_min(1)
 
     def compute(common: bool, rows: Tensor, x: Tensor, y: Tensor, counts: Tensor, drawn: Tensor, out: Tensor) -> Tensor:

@@ -60,7 +60,9 @@ class Workspace:
     def load_client(self, row: Tensor, local_tensors: Tensors) -> None:
         """Load a client's row[d] and the tensors that stay with it, which training changes in place."""
         model = self.model
-        if model.remembers or self.module in _CHANGED_MODULES:  # attributes must not pass from client to client
+        if (
+            model.changing_attribute or self.module in _CHANGED_MODULES
+        ):  # attributes must not pass from client to client
             module = model.fresh()
             self._use_module(module, TensorPlaces.of(module))
         self.clear_gradients()  # which a client that failed may have left
@@ -73,7 +75,7 @@ class Workspace:
             buffer.data = model.constant(name).clone() if value is None else value
         for name, value in remaining.items():  # frozen parameters that training changes
             self.module.get_parameter(name).data = value
-        if model.policy.is_checked and not model.remembers:
+        if model.policy.is_checked and not model.changing_attribute:
             self._attributes_before = memory_of(self.module)
             _CHANGED_MODULES.add(self.module)  # until `finish_client` shows otherwise
 
@@ -91,7 +93,7 @@ class Workspace:
                 self._views[name].copy_(model.changed[name].stored(tensor))
             elif tensor.data_ptr() != self._views[name].data_ptr():  # the module has replaced the buffer
                 self._views[name].copy_(tensor)
-        if not model.remembers:
+        if not model.changing_attribute:
             attribute = first_changed_attribute(self._attributes_before, memory_of(self.module))
             if attribute:
                 mark_used(CHANGED_ATTRIBUTE + attribute)  # the run notes it

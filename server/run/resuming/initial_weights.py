@@ -65,7 +65,7 @@ def _hash_structure(module: nn.Module) -> str:
 
 def _hash_frozen(federation: Federation) -> str:
     model = federation.learner.model
-    stored = {*model.layout.shapes, *model.kept}
+    stored = {*model.layout.shapes, *model.client_buffers}
     tensors: Iterable[tuple[str, Tensor]] = (*model.module.named_parameters(), *model.module.named_buffers())
     frozen = {name: tensor for name, tensor in tensors if name not in stored and not name.endswith(SINGULAR_VECTORS)}
     return fingerprint(frozen)[0][:16]

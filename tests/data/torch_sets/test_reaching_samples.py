@@ -76,7 +76,7 @@ def test_the_cache_holds_a_frozen_output_from_before_changes_in_place():
     assert frozen.calls
     nn.init.ones_(module.adapter.weight)
     expected = module(x + 1)
-    frozen.install(module, still=False)
+    frozen.install(module, without_dropout=False)
     torch.testing.assert_close(module(x + 1), expected)
 
 

@@ -70,7 +70,7 @@ def test_copies_share_quantised_weights_and_keep_their_scales(folder, kind):
     given = load_with_lora(folder / "llama", kind).eval()
     expected = compute_loss(given, TEST_BATCH)  # this pass moves the scales of 8-bit weights
     model = Federation(with_own_loss({"name": given})).learner.model
-    copies = [model.fresh().eval(), model.replace(settled=False).fresh().eval(), model.module.eval()]
+    copies = [model.fresh().eval(), model.replace(changes_only_weights=False).fresh().eval(), model.module.eval()]
     assert all(torch.equal(compute_loss(module, TEST_BATCH), expected) for module in [*copies, given])
     places = [[weight.data_ptr() for weight in each.parameters() if not weight.requires_grad] for each in copies]
     assert places[0] == places[1] == places[2]

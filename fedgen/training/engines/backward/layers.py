@@ -34,9 +34,9 @@ class Chain:
 
     def forward(self, ready: list[PreparedLayer], x: Tensor) -> tuple[Tensor, list[Saved]]:
         saved = []
-        for layer, own in zip(self.layers, ready, strict=True):
-            x, kept = layer.forward(own, x)
-            saved.append(kept)
+        for layer, weights in zip(self.layers, ready, strict=True):
+            x, for_backward = layer.forward(weights, x)
+            saved.append(for_backward)
         return x, saved
 
     def backward(

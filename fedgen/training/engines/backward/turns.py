@@ -24,13 +24,13 @@ OUTPUTS: dict[str, nn.Module] = {"unit": nn.Sigmoid(), "symmetric": nn.Tanh(), "
 class KnownHead(nn.Module):
     """A stand-in for the objective's head, which looks up precomputed (features[b, f], outputs) pairs."""
 
-    def __init__(self, known: list[tuple[Tensor, Tensor]]) -> None:
+    def __init__(self, pairs: list[tuple[Tensor, Tensor]]) -> None:
         super().__init__()
-        self._known = known
+        self._pairs = pairs
 
     def forward(self, features: Tensor) -> Tensor:
-        for known, outputs in self._known:
-            if features is known:
+        for known_features, outputs in self._pairs:
+            if features is known_features:
                 return outputs
         raise SettingError(
             "training.engine 'stacked' needs an objective that gives its head the features of all real, or of all "
@@ -38,7 +38,7 @@ class KnownHead(nn.Module):
         )
 
 
-class Threefold(NamedTuple):
+class PerChain(NamedTuple):
     """One value for each of the chains of a discriminator."""
 
     realness: Any
@@ -54,18 +54,18 @@ class Discriminator:
     realness: Chain
     head: Chain
 
-    def ready(self, values: Tensors) -> Threefold:
-        return Threefold(self.realness.ready(values), self.features.ready(values), self.head.ready(values))
+    def ready(self, values: Tensors) -> PerChain:
+        return PerChain(self.realness.ready(values), self.features.ready(values), self.head.ready(values))
 
-    def forward(self, ready: Threefold, x: Tensor) -> tuple[Threefold, Threefold]:
+    def forward(self, ready: PerChain, x: Tensor) -> tuple[PerChain, PerChain]:
         """Return the results for x[b, ...], and the values saved for `backward`."""
         features, of_features = self.features.forward(ready.features, x)
         realness, of_realness = self.realness.forward(ready.realness, features)
         outputs, of_outputs = self.head.forward(ready.outputs, features)
-        return Threefold(realness, features, outputs), Threefold(of_realness, of_features, of_outputs)
+        return PerChain(realness, features, outputs), PerChain(of_realness, of_features, of_outputs)
 
     def backward(
-        self, ready: Threefold, saved: Threefold, dy: Threefold, gradients: Tensors | None, inner: bool
+        self, ready: PerChain, saved: PerChain, dy: PerChain, gradients: Tensors | None, inner: bool
     ) -> Tensor | None:
         """Backpropagate dy. `dy.features` is None if the objective does not use the features directly."""
         total = self.realness.backward(ready.realness, saved.realness, dy.realness, gradients, True)
@@ -84,9 +84,9 @@ class GanClient:
     def __init__(self, discriminator: Discriminator, values: Tensors) -> None:
         self.values = values
         self._discriminator = discriminator
-        self._ready: Threefold | None = None
+        self._ready: PerChain | None = None
 
-    def ready(self, trained: bool) -> Threefold:
+    def ready(self, trained: bool) -> PerChain:
         """Return the prepared discriminator, which stays cached until it is `trained`."""
         ready = self._ready or self._discriminator.ready(self.values)
         self._ready = None if trained else ready
@@ -97,7 +97,7 @@ class GanClient:
 class StepRecord:
     """The clients of a step, with their samples concatenated in y[s], drawn[s, ...] and real[s, ...]."""
 
-    replicas: list[GanClient]
+    clients: list[GanClient]
     gradients: list[Tensors]
     sizes: list[int]
     y: Tensor
@@ -110,102 +110,109 @@ class StepRecord:
         return torch.cat([self.real.new_full((size,), 1 / size) for size in self.sizes])
 
 
-class Game:
+class GanGradients:
     """The gradients of a GAN's turns. Nothing else may change the clients' rows while it is in use."""
 
     def __init__(self, model: Model) -> None:
         gan = model.module
         assert isinstance(gan, Gan)
         self.model, self.gan = model, gan
-        body, judge = _bodies(gan)
+        body, discriminator = _bodies(gan)
         output = chain_of(OUTPUTS[gan.design.form.output], "")
         self.inputs = body.inputs
         self.generator = Chain((*chain_of(body.body, "generator.body.").layers, *output.layers))
         self.discriminator = Discriminator(
-            features=chain_of(judge.body, "discriminator.body."),
-            realness=chain_of(judge.realness, "discriminator.realness."),
+            features=chain_of(discriminator.body, "discriminator.body."),
+            realness=chain_of(discriminator.realness, "discriminator.realness."),
             head=chain_of(gan.head, "head."),
         )
-        self._replicas: dict[int, GanClient] = {}
+        self._clients: dict[int, GanClient] = {}
 
     def gradients_of(self, objective: TrainingObjective) -> StepGradients:
         layout = Layout({name: self.model.layout.shapes[name] for name in objective.trained(self.model.layout)})
         step_of = {"discriminator": self._discriminate, "generator": self._generate}[objective.name]
-        known: dict[int, Tensors] = {}
+        cache: dict[int, Tensors] = {}
 
         def write(step: LockstepStep) -> Tensor:
             sizes = step.sizes.tolist()
             with torch.no_grad():
-                table = StepRecord(
-                    [self._replica(row) for row in step.rows.unbind()],
-                    [_views(layout, gradient, known) for gradient in step.gradients.unbind()],
+                step_record = StepRecord(
+                    [self._client_of(row) for row in step.rows.unbind()],
+                    [_views(layout, gradient, cache) for gradient in step.gradients.unbind()],
                     sizes,
                     *(_concat_samples(values, sizes) for values in (step.y, step.drawn, step.x)),
                 )
-                return torch.stack([losses.sum() for losses in step_of(table).split(sizes)])
+                return torch.stack([losses.sum() for losses in step_of(step_record).split(sizes)])
 
         return write
 
-    def _replica(self, row: Tensor) -> GanClient:
-        place = row.data_ptr()
-        if place not in self._replicas:
-            self._replicas[place] = GanClient(self.discriminator, self.model.layout.view(row))
-        return self._replicas[place]
+    def _client_of(self, row: Tensor) -> GanClient:
+        address = row.data_ptr()
+        if address not in self._clients:
+            self._clients[address] = GanClient(self.discriminator, self.model.layout.view(row))
+        return self._clients[address]
 
-    def _discriminate(self, table: StepRecord) -> Tensor:
+    def _discriminate(self, step: StepRecord) -> Tensor:
         """Run the discriminator's turn, and return its losses [s]."""
-        normals, of_real, of_fake = self.gan.split_draws(table.drawn)
-        inputs = self.inputs(normals[:, : self.gan.design.form.latent], table.y).split(table.sizes)
+        normals, of_real, of_fake = self.gan.split_draws(step.drawn)
+        inputs = self.inputs(normals[:, : self.gan.design.form.latent], step.y).split(step.sizes)
         generated = [
-            self.generator.forward(self.generator.ready(replica.values), own)[0]
-            for replica, own in zip(table.replicas, inputs, strict=True)
+            self.generator.forward(self.generator.ready(client.values), samples)[0]
+            for client, samples in zip(step.clients, inputs, strict=True)
         ]
-        real = self.gan.augment(table.real, of_real).split(table.sizes)
-        fake = self.gan.augment(_cat(generated), of_fake).split(table.sizes)
+        real = self.gan.augment(step.real, of_real).split(step.sizes)
+        fake = self.gan.augment(_cat(generated), of_fake).split(step.sizes)
         both = [torch.cat(pair) for pair in zip(real, fake, strict=True)]
-        return self._score(table, both, self.gan.design.objective.discriminator_losses, 2)[0]
+        return self._score(step, both, trains_discriminator=True)[0]
 
-    def _generate(self, table: StepRecord) -> Tensor:
+    def _generate(self, step: StepRecord) -> Tensor:
         """Run the generator's turn, and return its losses [s]. Diversity appends a second sample per label."""
         design = self.gan.design
-        normals, _, of_fake = self.gan.split_draws(table.drawn)
+        normals, _, of_fake = self.gan.split_draws(step.drawn)
         z = normals.split(design.form.latent, 1)
-        inputs = zip(*(self.inputs(numbers, table.y).split(table.sizes) for numbers in z), strict=True)
-        weights = [self.generator.ready(replica.values) for replica in table.replicas]
+        inputs = zip(*(self.inputs(numbers, step.y).split(step.sizes) for numbers in z), strict=True)
+        weights = [self.generator.ready(client.values) for client in step.clients]
         generated = [self.generator.forward(ready, _cat(noise)) for ready, noise in zip(weights, inputs, strict=True)]
-        halves = zip(*(fake.chunk(len(z)) for fake, _ in generated), strict=True)
-        leaves = [_cat(half).detach().requires_grad_() for half in halves]
+        # Regroup the samples from [client][draw of z] to [draw of z][client], as the losses take all clients at once.
+        sample_sets = zip(*(fake.chunk(len(z)) for fake, _ in generated), strict=True)
+        leaves = [_cat(samples).detach().requires_grad_() for samples in sample_sets]
         with torch.enable_grad():
-            ends = [self.gan.augment(leaves[0], of_fake)]
+            outputs = [self.gan.augment(leaves[0], of_fake)]
             if design.diversity:
-                ends.append(design.diversity * closeness(z[0] - z[1], leaves[0] - leaves[1]))
-        losses, slope = self._score(table, ends[0].detach().split(table.sizes), design.objective.generator_losses, 1)
-        gradients = [_cat([dx for dx in slope if dx is not None]), table.weights][: len(ends)]
-        back = [dx.split(table.sizes) for dx in torch.autograd.grad(ends, leaves, gradients)]
+                outputs.append(design.diversity * closeness(z[0] - z[1], leaves[0] - leaves[1]))
+        losses, derivatives = self._score(step, outputs[0].detach().split(step.sizes), trains_discriminator=False)
+        gradients = [_cat([dx for dx in derivatives if dx is not None]), step.weights][: len(outputs)]
+        sample_gradients = [dx.split(step.sizes) for dx in torch.autograd.grad(outputs, leaves, gradients)]
         for ready, (_, saved), dx, out in zip(
-            weights, generated, zip(*back, strict=True), table.gradients, strict=True
+            weights, generated, zip(*sample_gradients, strict=True), step.gradients, strict=True
         ):
             self.generator.backward(ready, saved, _cat(dx), out, False)
-        return losses + ends[1].detach() if design.diversity else losses
+        return losses + outputs[1].detach() if design.diversity else losses
 
     def _score(
-        self, table: StepRecord, x: Sequence[Tensor], losses: Callable[..., Tensor], parts: int
+        self, step: StepRecord, x: Sequence[Tensor], trains_discriminator: bool
     ) -> tuple[Tensor, list[Tensor | None]]:
-        """Return the losses [s] of x[i][parts * b, ...] and each dx; with two parts, train the discriminator."""
-        trained = parts == 2
-        weights = [replica.ready(trained) for replica in table.replicas]
+        """Return the losses [s] and each client's dx. To train the discriminator, x has real, then fake samples."""
+        weights = [client.ready(trains_discriminator) for client in step.clients]
         passes = [self.discriminator.forward(ready, samples) for ready, samples in zip(weights, x, strict=True)]
-        losses_of, slope = self._objective(table, [judged for judged, _ in passes], losses, parts)
+        sample_losses, derivatives = self._objective(step, [judged for judged, _ in passes], trains_discriminator)
+        destinations = step.gradients if trains_discriminator else [None] * len(weights)
         dx = [
-            self.discriminator.backward(ready, saved, dy, gradients if trained else None, not trained)
-            for ready, (_, saved), dy, gradients in zip(weights, passes, slope, table.gradients, strict=True)
+            self.discriminator.backward(ready, saved, dy, gradients, inner=not trains_discriminator)
+            for ready, (_, saved), dy, gradients in zip(weights, passes, derivatives, destinations, strict=True)
         ]
-        return losses_of, dx
+        return sample_losses, dx
 
     def _objective(
-        self, table: StepRecord, outcomes: list[Threefold], losses: Callable[..., Tensor], parts: int
-    ) -> tuple[Tensor, list[Threefold]]:
+        self, step: StepRecord, outcomes: list[PerChain], trains_discriminator: bool
+    ) -> tuple[Tensor, list[PerChain]]:
         """Return the losses [s], and the gradients of each client's mean loss in its discriminator's results."""
+        objective = self.gan.design.objective
+        losses: Callable[..., Tensor] = (
+            objective.discriminator_losses if trains_discriminator else objective.generator_losses
+        )
+        parts = 2 if trains_discriminator else 1  # real and generated samples, or only the latter
+        # leaves[chain][part] has the values of all clients.
         leaves = [
             [_cat([value.chunk(parts)[part] for value in values]).detach().requires_grad_() for part in range(parts)]
             for values in zip(*outcomes, strict=True)
@@ -213,14 +220,14 @@ class Game:
         realness, features, outputs = leaves
         with torch.enable_grad():
             judged = [Judged(real[:, 0], of) for real, of in zip(realness, features, strict=True)]
-            sample_losses = losses(KnownHead(list(zip(features, outputs, strict=True))), *judged, table.y)
-            mean = torch.dot(sample_losses, table.weights)
-            slope = torch.autograd.grad(mean, [*realness, *features, *outputs], allow_unused=True)
+            sample_losses = losses(KnownHead(list(zip(features, outputs, strict=True))), *judged, step.y)
+            mean = torch.dot(sample_losses, step.weights)
+            derivatives = torch.autograd.grad(mean, [*realness, *features, *outputs], allow_unused=True)
         values = [
-            _regroup(slope[k * parts : (k + 1) * parts], leaves[k], table.sizes, needed)
+            _regroup(derivatives[k * parts : (k + 1) * parts], leaves[k], step.sizes, needed)
             for k, needed in enumerate((True, False, True))
         ]
-        return sample_losses.detach(), [Threefold(*client_gradients) for client_gradients in zip(*values, strict=True)]
+        return sample_losses.detach(), [PerChain(*client_gradients) for client_gradients in zip(*values, strict=True)]
 
 
 def _bodies(gan: Gan) -> tuple[BodyGenerator, BodyDiscriminator]:
@@ -237,19 +244,19 @@ def _bodies(gan: Gan) -> tuple[BodyGenerator, BodyDiscriminator]:
     return generator, discriminator
 
 
-def _views(layout: Layout, row: Tensor, known: dict[int, Tensors]) -> Tensors:
+def _views(layout: Layout, row: Tensor, cache: dict[int, Tensors]) -> Tensors:
     """Return the views of a row, cached by its address, which they keep alive."""
-    place = row.data_ptr()
-    if place not in known:
-        known[place] = layout.view(row)
-    return known[place]
+    address = row.data_ptr()
+    if address not in cache:
+        cache[address] = layout.view(row)
+    return cache[address]
 
 
 def _concat_samples(values: Tensor, sizes: list[int]) -> Tensor:
     """Concatenate the first sizes[i] samples of each client in values[k, b, ...]."""
     if min(sizes) == values.shape[1]:
         return values.flatten(0, 1)
-    return torch.cat([own[:size] for own, size in zip(values, sizes, strict=True)])
+    return torch.cat([samples[:size] for samples, size in zip(values, sizes, strict=True)])
 
 
 def _cat(parts: Sequence[Tensor]) -> Tensor:
@@ -260,7 +267,7 @@ def _regroup(
     gradients: Sequence[Tensor | None], leaves: list[Tensor], sizes: list[int], needed: bool
 ) -> list[Tensor | None]:
     """Regroup gradients from parts to clients. Missing ones become zeros if `needed`, otherwise None."""
-    if not needed and all(slope is None for slope in gradients):
+    if not needed and all(gradient is None for gradient in gradients):
         return [None] * len(sizes)
-    whole = [torch.zeros_like(leaf) if slope is None else slope for slope, leaf in zip(gradients, leaves, strict=True)]
-    return [_cat(own) for own in zip(*(part.split(sizes) for part in whole), strict=True)]
+    whole = [torch.zeros_like(leaf) if dx is None else dx for dx, leaf in zip(gradients, leaves, strict=True)]
+    return [_cat(samples) for samples in zip(*(part.split(sizes) for part in whole), strict=True)]
