@@ -21,8 +21,8 @@ from fedgen.federation.defaults.adapter_settings import with_lora_settings
 from fedgen.federation.defaults.auto_rule import expand_auto_rule
 from fedgen.federation.defaults.block_size import ClientCost, block_size, slice_width
 from fedgen.federation.defaults.consensus_step import with_consensus_step
+from fedgen.federation.defaults.evaluation_interval import choose_evaluation_interval
 from fedgen.federation.defaults.exact_diffusion import with_diffusion_defaults
-from fedgen.federation.evaluation_interval import choose_evaluation_interval
 from fedgen.federation.trials.head_trial import resolve_head
 from fedgen.federation.trials.output_trial import resolve_output_kind
 from fedgen.federation.trials.probe_result import ProbeResult

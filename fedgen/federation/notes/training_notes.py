@@ -9,7 +9,7 @@ from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.data.hub_models import display_name, has_weights
 from fedgen.federation import Federation
-from fedgen.federation.evaluation_interval import relative_evaluation_cost
+from fedgen.federation.defaults.evaluation_interval import relative_evaluation_cost
 from fedgen.models.hub.task_modules import Pretrained
 from fedgen.models.sample_cache import MAX_BYTES_IN_MEMORY
 from fedgen.training.schedules import first_round_of_zero_rate
