@@ -2,8 +2,8 @@
 
 python -m benchmarks.spsa [--tiny] [SEED ...] [PART ...]
 
-Parts: kernel, memory, codes, rates, adapter_rates (needs SST-2), byzantine, flooding (writes
-docs/images/spsa-flooding.svg), adaptation and defences (these two need MNIST and USPS).
+Parts: kernel, memory, codes, byzantine, flooding (writes docs/images/spsa-flooding.svg), adaptation and defences (these
+two need MNIST and USPS), and rates (needs USPS, Adult, Office-Caltech, Banking77, SST-2 and the extra `hub`).
 """
 
 from __future__ import annotations
@@ -16,14 +16,13 @@ from benchmarks.spsa.digits import byzantine, codes
 from benchmarks.spsa.flooding import flooding
 from benchmarks.spsa.kernel import kernel
 from benchmarks.spsa.memory import memory
-from benchmarks.spsa.rates import adapter_rates, rates
+from benchmarks.spsa.rates import rates
 
 PARTS: dict[str, Callable[[list[int], bool], str]] = {
     "kernel": kernel,
     "memory": memory,
     "codes": codes,
     "rates": rates,
-    "adapter_rates": adapter_rates,
     "byzantine": byzantine,
     "flooding": flooding,
     "adaptation": adaptation,

@@ -1,116 +1,122 @@
-"""SPSA's default learning rate beside others, on models that are trained already."""
+"""SPSA's measured learning rate beside the formula, and beside a constant rate that is tuned on validation data."""
 
 from __future__ import annotations
 
-import gzip
+import json
+import sys
 import tempfile
-from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from math import inf, isfinite, log2
 from pathlib import Path
-from random import Random
+from statistics import mean, median
 from typing import Any
+from unittest.mock import patch
 
-import torch
-from sklearn.datasets import load_digits
-from torch import nn
-from torch.utils.data import TensorDataset
+from benchmarks.helpers.harness import ROOT, table
+from benchmarks.spsa import rate_tasks
+from benchmarks.spsa.rate_tasks import Task
+from fedgen import RunFailed, run
+from fedgen.server.store.journal import read_events
+from fedgen.spsa.default_rate import TRANSFORMER_RATE
 
-from benchmarks.helpers.harness import table
-from fedgen import Experiment, RunFailed, run
-from fedgen.federation import Federation
-from fedgen.files.folders import data_folder
+TASKS: dict[str, Task] = {
+    "new CNN, USPS": rate_tasks.new_cnn,
+    "converged MLP, USPS": rate_tasks.converged_mlp,
+    "new MLP, Adult": rate_tasks.census_mlp,
+    "linear head, non-IID Office-Caltech": rate_tasks.non_iid_head,
+    "LoRA on MiniLM, Banking77": rate_tasks.minilm_lora,
+    "LoRA on DistilGPT2, SST-2": rate_tasks.distilgpt2_lora,
+}
+PRETRAINED = (rate_tasks.minilm_lora, rate_tasks.distilgpt2_lora)
+"""The tasks that are too slow to be tuned for each seed. They take the best rate of the first."""
 
-COMMON: dict[str, Any] = {"runtime": {"backend": "serial", "checkpoint_every": 1000}, "tracking": {"report": False}}
-STANDSTILL = 1e-12
-"""A rate that leaves the model as it is."""
-
-
-def mlp() -> nn.Module:
-    hidden = nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 64), nn.ReLU()
-    return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(64, 10))
-
-
-def cnn() -> nn.Module:
-    convolutions = nn.Conv2d(1, 8, 3), nn.ReLU(), nn.Conv2d(8, 16, 3), nn.ReLU()
-    return nn.Sequential(*convolutions, nn.Flatten(), nn.Linear(256, 10))
-
-
-def on_digits(make: Callable[[], nn.Module], seed: int, clients: int, trained: str = "all") -> Experiment:
-    """Pretrain a model on 300 digits. The clients have 1,200 others, of which a quarter is the validation set."""
-    x, y = map(torch.tensor, load_digits(return_X_y=True))
-    x = x.float().view(-1, 1, 8, 8) / 16
-    torch.manual_seed(seed)
-    model = make()
-    optimizer = torch.optim.Adam(model.parameters(), 0.005)
-    for _ in range(60):
-        optimizer.zero_grad()
-        torch.autograd.backward(nn.functional.cross_entropy(model(x[:300]), y[:300]))
-        optimizer.step()
-    splits = {"train": TensorDataset(x[300:1500], y[300:1500]), "test": TensorDataset(x[1500:], y[1500:])}
-    return Experiment(
-        experiment={"seed": seed},
-        data={"dataset": splits, "clients": clients, "partition": "iid", "validation": 0.25},
-        model={"name": model, "trained": trained},
-        training={"method": "spsa"},
-        federation={"rounds": 200, "cohort": 1.0, "evaluate_every": 200},
-        **COMMON,
-    )
+RULE: dict[str, Any] = {}
+FORMULA = {"method": {"name": "spsa", "measure_lr": False}}
+STANDSTILL = {"optimizer": {"lr": 1e-12}}
+"""Changes to [training]."""
 
 
-def on_sentences(seed: int, folder: Path) -> Experiment:
-    """LoRA on a prompted DistilBERT, with 200 short sentences of SST-2, of which half are the validation set."""
-    with gzip.open(data_folder(None) / "sst2/sentence/train.tsv.gz", "rt", encoding="utf-8") as file:
-        short_lines = [line for line in file if len(line) < 42]
-    lines = Random(seed).sample(short_lines, 220)
-    dataset: dict[str, object] = {"name": "tokenised", "text": "text", "label": "label"}
-    for split, part in {"train": lines[:200], "test": lines[200:]}.items():
-        path = folder / f"{split}.tsv"
-        path.write_text("".join(["label\ttext\n", *part]), "utf-8")
-        dataset[split] = path
-    prompt = {"prompt": "{text} It was {gap}.", "words": ["terrible", "great"]}
-    return Experiment(
-        experiment={"seed": seed},
-        data={"dataset": dataset, "clients": 2, "partition": "iid", "validation": 0.5},
-        model={"name": "distilbert/distilbert-base-uncased", "trained": "lora", **prompt},
-        training={"method": "spsa", "batch_size": 8},
-        federation={"rounds": 15, "evaluate_every": 15},
-        **COMMON,
-    )
+@dataclass(frozen=True)
+class Score:
+    """The final losses of a run, which are infinite if it has diverged, and the largest rate that it has measured."""
+
+    validation_loss: float
+    test_loss: float
+    measured_lr: float | None = None
 
 
-def score(experiment: Experiment, lr: float, rounds: int) -> str:
-    """Return the validation accuracy and loss after a run."""
-    changed = experiment.replace(training={"optimizer": {"lr": lr}}, federation={"rounds": rounds})
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            metrics: dict[str, Any] = dict(run(changed, Path(folder) / "run", progress=False).metrics)
-        except RunFailed:
-            return "diverged"
-    return f"{100 * metrics['validation_accuracy']:.1f} ({metrics['validation_loss']:.3g})"
+@dataclass(frozen=True)
+class Runs:
+    """The runs of one task. Their scores are kept in `home`, so that an interrupted benchmark continues."""
 
+    task: Task
+    home: Path
+    rounds: int
 
-def compare_rates(cases: dict[str, Experiment], tiny: bool) -> str:
-    rows = []
-    for name, experiment in cases.items():
-        default = Federation(experiment).experiment.training.optimizer.params["lr"]
-        rounds = 2 if tiny else experiment.federation.rounds
-        cells = [score(experiment, lr, rounds) for lr in (default, 4 * default, 0.1)]
-        rows.append([name, f"{default:g}", score(experiment, STANDSTILL, 1), *cells])
-    return table(("model", "default rate", "before", "default", "four times", "rate 0.1"), rows)
+    def score(self, seed: int, training: dict[str, Any]) -> Score:
+        rounds = 1 if training is STANDSTILL else self.rounds
+        path = self.home / f"{self.task.__name__}.json"
+        scores = json.loads(path.read_text()) if path.exists() else {}
+        key = json.dumps([seed, rounds, training])
+        if key not in scores:
+            scores[key] = asdict(self._train(seed, training, rounds))
+            print(self.task.__name__, key, scores[key], file=sys.stderr, flush=True)
+            self.home.mkdir(parents=True, exist_ok=True)
+            path.write_text(json.dumps(scores, indent=1))
+        return Score(**scores[key])
+
+    def _train(self, seed: int, training: dict[str, Any], rounds: int) -> Score:
+        limit = inf if training is RULE else TRANSFORMER_RATE  # under this limit, the rule would equal the formula
+        with tempfile.TemporaryDirectory() as folder, patch("fedgen.spsa.default_rate.TRANSFORMER_RATE", limit):
+            experiment = self.task(seed, Path(folder)).replace(training=training, federation={"rounds": rounds})
+            try:
+                result = run(experiment, Path(folder) / "run", progress=False)
+            except RunFailed:
+                return Score(inf, inf)
+            rates: list[Any] = [event["rate"] for event in read_events(result.folder) if "rate" in event]
+        losses = [result.metrics.get(name) for name in ("validation_loss", "loss")]
+        validation_loss, test_loss = (loss if loss is not None and isfinite(loss) else inf for loss in losses)
+        return Score(validation_loss, test_loss, rates[0]["lr"] if rates else None)
+
+    def tune(self, seed: int) -> float:
+        """Return a power of two with a lower validation loss than its neighbours, searching from the measured rate."""
+
+        def validate(exponent: int) -> float:
+            return self.score(seed, {"optimizer": {"lr": 2.0**exponent}}).validation_loss
+
+        best = round(log2(self.score(seed, RULE).measured_lr or 1e-3)) - 1
+        untrained_loss = self.score(seed, STANDSTILL).validation_loss
+        while validate(best) > 2 * untrained_loss:
+            best -= 1
+        for direction in (-1, 1):
+            while validate(best + direction) < validate(best):
+                best += direction
+        return 2.0**best
 
 
 def rates(seeds: list[int], tiny: bool) -> str:
-    """Validation accuracy (%) and loss on digits after 200 rounds, with the first seed."""
-    cases = {"MLP, 6 clients": on_digits(mlp, seeds[0], 6)}
-    if not tiny:
-        cases["CNN, 6 clients"] = on_digits(cnn, seeds[0], 6)
-        cases["CNN, 1 client"] = on_digits(cnn, seeds[0], 1)
-        cases["LoRA on the MLP, 6 clients"] = on_digits(mlp, seeds[0], 6, "lora")
-    return compare_rates(cases, tiny)
-
-
-def adapter_rates(seeds: list[int], tiny: bool) -> str:
-    """Validation accuracy (%) and loss on SST-2 after 15 rounds, with the first seed."""
-    if tiny:  # which downloads nothing
-        return compare_rates({"LoRA on the MLP, 6 clients": on_digits(mlp, seeds[0], 6, "lora")}, tiny)
-    with tempfile.TemporaryDirectory() as folder:
-        return compare_rates({"LoRA on DistilBERT, 2 clients": on_sentences(seeds[0], Path(folder))}, tiny)
+    """Mean test loss after 200 rounds, and each seed's share (%) of the tuned rate's mean loss reduction."""
+    rows = []
+    rule_shares: list[float] = []
+    formula_shares: list[float] = []
+    default_shares = []
+    with tempfile.TemporaryDirectory() as scratch:
+        home = Path(scratch) if tiny else ROOT / "runs" / "spsa-rates"
+        for name, task in ({"new linear model, digits": rate_tasks.tiny} if tiny else TASKS).items():
+            runs = Runs(task, home, rounds=5 if tiny else rate_tasks.ROUNDS)
+            rate_by_seed = {seed: runs.tune(seeds[0] if task in PRETRAINED else seed) for seed in seeds}
+            tuned = [runs.score(seed, {"optimizer": {"lr": lr}}).test_loss for seed, lr in rate_by_seed.items()]
+            before, formula, rule = (
+                [runs.score(seed, training).test_loss for seed in seeds] for training in (STANDSTILL, FORMULA, RULE)
+            )
+            cells = []
+            for losses, all_shares in ((formula, formula_shares), (rule, rule_shares)):
+                reductions = [first - last for first, last in zip(before, losses, strict=True)]
+                shares = [100 * reduction / (mean(before) - mean(tuned)) for reduction in reductions]
+                all_shares.append(mean(shares))
+                cells.append(f"{mean(losses):.3f} ({', '.join(f'{share:.0f}' for share in shares)})")
+            default_shares.append(formula_shares[-1] if task in PRETRAINED else rule_shares[-1])
+            rows.append([name, f"{mean(before):.3f}", f"{mean(tuned):.3f}", *cells])
+    rows.append(["median share", "", "", f"{median(formula_shares):.0f}", f"{median(rule_shares):.0f}"])
+    summary = f"With the formula's rate for transformers, as by default, the median is {median(default_shares):.0f} %."
+    return f"{table(('task', 'before', 'tuned', 'formula', 'rule'), rows)}\n\n{summary}"

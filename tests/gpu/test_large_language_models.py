@@ -91,6 +91,8 @@ def test_the_plan_covers_a_whole_run_with_its_final_scoring(folder, tmp_path, qu
     dataset = {"name": "corpus", "train": "train.csv", "test": "test.csv", "length": 32}
     trained = {"name": "lora", "target_modules": ["q_proj", "v_proj"]}
     training = {"steps": 1, "checkpoint_activations": True} if method == "sgd" else {}
+    if method == "spsa" and quantisation:  # measuring the rate takes a minute, so only the slow case does it
+        training = {"optimizer": {"lr": 2.5e-5}}
     experiment = fedgen.Experiment(
         data={"dataset": dataset, "clients": 1, "partition": "iid", "validation": 0.0},
         model={"name": str(folder), "trained": trained, "quantisation": quantisation, "frozen_dtype": "bfloat16"},

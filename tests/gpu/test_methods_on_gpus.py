@@ -84,7 +84,8 @@ def test_spsa_needs_little_more_memory_than_a_forward_pass(tmp_path):
     layers = [layer for _ in range(20) for layer in (nn.Conv2d(4, 4, 1), nn.GELU())]
     net = nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(4, 3))
     clients, test = batches((4, 64, 64), sizes=(16, 16))
-    training = {"method": "spsa", "compute_loss": lambda model, batch: cross_entropy(model(batch[0]), batch[1])}
+    method = {"name": "spsa", "measure_lr": False}  # which saves 192 forward passes
+    training = {"method": method, "compute_loss": lambda model, batch: cross_entropy(model(batch[0]), batch[1])}
     torch.ones(1, 1, device="cuda") @ torch.ones(1, 1, device="cuda")  # the workspace of cuBLAS
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_allocated()
