@@ -118,7 +118,7 @@ class ProbeResult:
         user_names_changing_tensors = bool(configured_policy.aggregated)  # in the setting `model.aggregated_tensors`
         probed = adapt_measures(section, model, self.form, dataset).replace(
             form=self.form,
-            kept=self.local_tensors,
+            client_buffers=self.local_tensors,
             changing_attribute=self.changing_attribute,
             changes_only_weights=self.changes_only_weights and not user_names_changing_tensors,
             policy=self.policy or configured_policy,
