@@ -3,9 +3,7 @@
 Only one process probes, and records the findings in its model. `ProbeResult.of` copies them out, and
 `ProbeResult.apply_to` gives them to the model of another process. Two findings are applied while that model is built:
 `last_layer` in `unprobed_model.py`, and `task` in `model_setup.py`. Those such as `engine` are not part of a model.
-
-`Model` has other, public names for three findings: `kept` for `local_tensors`, `remembers` for `changing_attribute`,
-and `settled` for `changes_only_weights`.
+`local_tensors` becomes the model's `client_buffers`.
 """
 
 from __future__ import annotations
