@@ -217,7 +217,7 @@ class Spsa(SpsaParameters):
         unquantised = replace(replica, recipe=replace(recipe, code=CODES["float32"]))
         derivatives, losses = self.probe.measure(unquantised, block, self.draw_batches(block), check_weights)
         moments = block.stored(MOMENTS_KEY, like=torch.zeros(len(block.clients), 2, dtype=torch.float64))
-        scaled, new_moments = normalise(recipe, np.nan_to_num(derivatives).astype(np.float64), on_host(moments).numpy())
+        scaled, new_moments = normalise(recipe, derivatives.astype(np.float64), on_host(moments).numpy())
         client_state = {MOMENTS_KEY: torch.from_numpy(new_moments).to(block.start.device)}
         return recipe.code.encode(scaled, replica.level), losses, client_state
 

@@ -1,12 +1,14 @@
 """The exchange at the start of round 0 that finds SPSA's learning rate: clients report, and the medians decide.
 
 A *report* is a client's loss and radius (`radius.py`) as two float32 values. It is valid if both are positive and
-finite. Without a server, the reports are flooded, and every peer takes the same medians.
+finite. The server waits for late reports and has lost ones sent again, as attackers could be the majority of the rest.
+Without a server, the reports are flooded, and every peer takes the same medians.
 """
 
 from __future__ import annotations
 
 from dataclasses import asdict
+from itertools import count
 from math import ceil
 
 import numpy as np
@@ -70,6 +72,17 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
     return rate, senders.numpy()
 
 
+def count_transmissions(federation: Federation, senders: Array) -> int:
+    """Return how many reports senders[n] send to a server until none is lost."""
+    pending = torch.from_numpy(senders)
+    transmissions = 0
+    attempts = count()
+    while len(pending):
+        transmissions += len(pending)
+        pending = pending[federation.participants.lost(pending, next(attempts))]
+    return transmissions
+
+
 def _choose_reporters(federation: Federation) -> list[int]:
     """Draw some present clients, in ascending order. With only 2 f + 1, attackers could pick any honest report."""
     f = max(federation.experiment.aggregation.f, int(federation.byzantine.sum()))
@@ -79,9 +92,8 @@ def _choose_reporters(federation: Federation) -> list[int]:
 
 
 def _transmit(federation: Federation, senders: Tensor, reports: Tensor) -> Array:
-    """Return float64[k, 2], what arrives of the reports[n, 2] of senders[n] after attacks and network faults."""
-    participants = federation.participants
-    arrives = ~(participants.lost(senders, 0) | participants.late(senders, 0))
+    """Return float64[k, 2], what arrives of the reports[n, 2] of senders[n] after attacks."""
+    arrives = torch.ones(len(senders), dtype=torch.bool)
     is_byzantine = federation.byzantine_among(senders, 0)
     if is_byzantine.any():
         context = federation.context(torch.zeros(2), REPORT_LAYOUT, senders, round=0)

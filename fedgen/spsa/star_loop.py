@@ -19,7 +19,7 @@ from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.spsa.default_rate import REPORT_BYTES
 from fedgen.spsa.method import Spsa
-from fedgen.spsa.rate_exchange import is_measurement_due, measure_rate
+from fedgen.spsa.rate_exchange import count_transmissions, is_measurement_due, measure_rate
 from fedgen.spsa.replica_pool import ReplicaPool, ReplicatedModel, build_lazy_state
 from fedgen.spsa.rounding_noise import describe_rounding_noise, needs_noise_trial
 from fedgen.spsa.state import build_rate_tensors
@@ -73,7 +73,7 @@ class ReplicatedStarLoop(StarLoop):
         else:
             run_state.state = run_state.state | changes
         record = super().run_round(session, evaluate)
-        up = record.bytes.up + REPORT_BYTES * len(senders)
+        up = record.bytes.up + REPORT_BYTES * count_transmissions(session.federation, senders)
         down = record.bytes.down + REPORT_BYTES * session.federation.run_info.clients
         return replace(record, bytes=replace(record.bytes, up=up, down=down))
 

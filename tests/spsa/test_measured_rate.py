@@ -158,3 +158,22 @@ def test_a_newcomer_gets_the_rate_before_the_log_has_a_step(build, tmp_path):
     experiment = build(faults={"newcomers": [1], "loss": 0.99})
     events = read_events(fedgen.run(experiment, tmp_path / "run").folder)
     assert [event["log_bytes"] for event in events if event["event"] == "newcomers"] == [0]
+
+
+@pytest.mark.extra
+def test_lost_reports_are_sent_again_so_that_attackers_gain_no_majority(build, tmp_path):
+    def run(name, **tables):
+        byzantine = {"clients": 3, "attack": {"name": "constant", "value": 100.0}}
+        return fedgen.run(build(byzantine=byzantine, **tables), tmp_path / name)
+
+    faults = {"loss": 0.6, "late": 0.3}
+    lossy = run("lossy", faults=faults)
+    assert read_measurement(lossy)["rate"] == read_measurement(run("reliable"))["rate"]
+    given = run("given", faults=faults, training={"optimizer": {"lr": 0.1}})
+    assert lossy.records[0].bytes.up - given.records[0].bytes.up > 8 * len(read_measurement(lossy)["clients"])
+
+
+def test_an_infinite_derivative_does_not_silence_its_sender(build):
+    recipe = Federation(build({"commutative": True})).method.recipe.with_rate(RATE)
+    scaled, moments = normalise(recipe, np.array([[np.inf], [np.nan]]), np.array([[1, 4.0], [1, 4.0]]))
+    assert (scaled.tolist(), moments.tolist()) == ([[0], [0]], [[2, 2], [2, 2]])

@@ -45,6 +45,7 @@ def normalise(recipe: Recipe, derivatives: Array, moments: Array) -> tuple[Array
     """
     rate = recipe.rate
     assert rate is not None
+    derivatives = np.where(np.isfinite(derivatives), derivatives, 0.0)  # one overflow would stay in the moments
     counts = moments[:, 0] + recipe.samples
     shares = np.minimum(1.0, recipe.samples / np.minimum(counts, AVERAGED_DERIVATIVES))
     mean_squares = moments[:, 1] + shares * (np.square(derivatives).mean(1) - moments[:, 1])
