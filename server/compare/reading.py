@@ -10,6 +10,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
+from itertools import compress
 from pathlib import Path
 from statistics import fmean
 
@@ -19,7 +20,7 @@ from fedgen.server.compare.differences import complete_settings, result_affectin
 from fedgen.server.compare.grouping import group_by, group_equal
 from fedgen.server.compare.labels import LABEL, NO_LABELS, Labels
 from fedgen.server.compare.placeholders import label_in_study, placeholder_runs
-from fedgen.server.compare.requested_settings import automatic_settings, requested_settings
+from fedgen.server.compare.requested_settings import RATE, automatic_settings, requested_settings
 from fedgen.server.compare.runs import Outnumbered, Run, with_settings
 from fedgen.server.formatting import bound_name, finite
 from fedgen.server.store.code_identity import CHANGED
@@ -115,8 +116,22 @@ def _read_all(folders: Iterable[Path], studies: Iterable[Index]) -> list[Run]:
     for folder in folders:
         study = study_of.get(folder.resolve())
         runs.append(replace(_read(folder, study), superseded_privacy=read_superseded(study.folder) if study else {}))
-    configs = complete_settings([run.config for run in runs], [run.data for run in runs])
+    configs = complete_settings(_with_rate_origin(runs), [run.data for run in runs])
     return [_with_config(run, config) for run, config in zip(runs, configs, strict=True)]
+
+
+def _with_rate_origin(runs: Sequence[Run]) -> list[Mapping[str, object]]:
+    """Return the settings of the runs, where `measure_lr` says what SPSA did if any run has the formula's rate.
+
+    Version 0.5 stored only the rate that the formula gave, which reads as an explicit one with the default `true`.
+    """
+    uses_spsa = [get(run.config, "training.method.name") == "spsa" for run in runs]
+    if not any(RATE in run.automatic and get(run.config, RATE) != "auto" for run in compress(runs, uses_spsa)):
+        return [run.config for run in runs]
+    return [
+        put(run.config, "training.method.measure_lr", get(run.config, RATE) == "auto") if is_spsa else run.config
+        for run, is_spsa in zip(runs, uses_spsa, strict=True)
+    ]
 
 
 def _read(folder: Path, study: Index | None) -> Run:

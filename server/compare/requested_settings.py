@@ -12,22 +12,31 @@ from fedgen.server.store.stored_run import AUTOMATIC, StoredRun
 from fedgen.settings.choice import name_of
 
 RULE, BOUND = "aggregation.rule", "aggregation.f"
+INTERVAL, RATE = "federation.evaluate_every", "training.optimizer.lr"
 
 
 def automatic_settings(run: StoredRun) -> frozenset[str]:
     """Return the settings that a run has derived. Under the rule "auto", versions up to 0.4 wrote f = 0 for that."""
+    automatic = run.automatic_settings
+    if get(_read_written(run), INTERVAL) == "auto":
+        automatic |= {INTERVAL}
     written = {} if AUTOMATIC in run.environment else _written_with_auto_rule(run)
-    return run.automatic_settings | {BOUND} if written and not get(written, BOUND) else run.automatic_settings
+    return automatic | {BOUND} if written and not get(written, BOUND) else automatic
+
+
+def _read_written(run: StoredRun) -> Table:
+    """Return the experiment as it was written, or {} if that cannot be read."""
+    try:
+        return tomllib.loads((run.folder / EXPERIMENT).read_text("utf-8"))
+    except (OSError, ValueError):
+        return {}
 
 
 def _written_with_auto_rule(run: StoredRun) -> Table:
     """Return the experiment as it was written if its rule is "auto", and otherwise {}."""
     if get(run.config, f"{RULE}.name") != "voices":
         return {}
-    try:
-        written = tomllib.loads((run.folder / EXPERIMENT).read_text("utf-8"))
-    except (OSError, ValueError):
-        return {}
+    written = _read_written(run)
     return written if name_of(get(written, RULE)) == "auto" else {}
 
 

@@ -29,6 +29,7 @@ from fedgen.server.compare.labels import (
     names_in,
     short_names,
 )
+from fedgen.server.compare.requested_settings import INTERVAL
 from fedgen.server.early_stopping import Directions, Points, select_round, unlearns
 from fedgen.server.formatting import finite
 from fedgen.server.store.code_identity import CodeIdentity
@@ -210,7 +211,10 @@ def in_reported_units(runs: Sequence[Run], among: Sequence[Run]) -> tuple[Run, .
 def with_settings(runs: Sequence[Run], also: Collection[str] = ()) -> list[Run]:
     """Find the differing settings, add `also`, and sort the runs by them: numbers by value, others by appearance."""
     configs = [run.requested_config for run in runs]
-    columns = hide_automatic(differing(configs, also), [run.automatic - set(also) for run in runs])
+    columns = differing(configs, also)
+    if INTERVAL not in also and _is_interval_incidental(runs, columns):
+        del columns[INTERVAL]
+    columns = hide_automatic(columns, [run.automatic - {*also, INTERVAL} for run in runs])
     columns = merge_labels(columns, configs, also)
     columns.pop(SEED, None)
     labels = {key: format_distinctly(values) for key, values in columns.items()}
@@ -219,6 +223,17 @@ def with_settings(runs: Sequence[Run], also: Collection[str] = ()) -> list[Run]:
     ranks = {key: _ranks(columns[key]) for key in sort_keys}
     order = sorted(range(len(runs)), key=lambda i: (*values_at(ranks, i).values(), runs[i].seed))
     return with_names([runs[i] for i in order])
+
+
+def _is_interval_incidental(runs: Sequence[Run], columns: Mapping[str, Sequence[object]]) -> bool:
+    """Return whether the runs have different automatic evaluation intervals, but other columns tell them apart.
+
+    A continued or stored run keeps its interval, so that can differ between the seeds of one row.
+    """
+    if INTERVAL not in columns or not all(INTERVAL in run.automatic for run in runs):
+        return False
+    others = (map(as_hashable, values) for key, values in columns.items() if key != INTERVAL)
+    return len(set(zip(*others, strict=True))) == len(runs)
 
 
 def with_names(runs: Sequence[Run]) -> list[Run]:

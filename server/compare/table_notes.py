@@ -17,7 +17,7 @@ from fedgen.server.compare.differences import UNSET
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import label_of, named_value
 from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS
-from fedgen.server.compare.requested_settings import BOUND
+from fedgen.server.compare.requested_settings import BOUND, RATE
 from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run
@@ -92,7 +92,7 @@ def automatic_value_notes(table: RunTable) -> list[str]:
     for key in keys:
         for row in table.rows:
             values = (_describe_automatic(run, key) for run in row.runs if key in run.automatic)
-            for value in dict.fromkeys(filter(None, values)):
+            if value := " or ".join(dict.fromkeys(filter(None, values))):
                 rows_by_value.setdefault(value, []).append(row)
     return [f"In {_name_rows(table, rows)} {value}." for value, rows in rows_by_value.items()]
 
@@ -101,6 +101,8 @@ def _describe_automatic(run: Run, key: str) -> str:
     value = automatic_value(run, key)
     if value is UNSET or (key == BOUND and (value == 0 or run.auto_rule)):  # `auto_rule_notes` has that rule's f
         return ""
+    if key == RATE and value == "auto":
+        return "the learning rate is measured by each run"
     if key == "federation.cohort" and isinstance(value, float):
         return "the cohort is all clients" if value == 1 else f"the cohort is {100 * value:g} % of the clients"
     return f"f = {value}" if key == BOUND else f"{key} = {label_of(value)}"

@@ -177,6 +177,30 @@ def test_a_selection_uses_no_run_that_was_not_evaluated_after_its_rounds(tiny, r
     assert str(study("study", rounds, final_rounds, rerun_changed=True)) == str(study("new", rounds, final_rounds))
 
 
+@pytest.mark.extra
+def test_an_automatic_evaluation_interval_does_not_divide_the_seeds_of_a_continued_study(tiny, monkeypatch):
+    monkeypatch.setattr("fedgen.federation.defaults.evaluation_interval.EVALUATIONS_PER_CURVE", 1)
+    for rounds, seeds in ((2, [0]), (20, [0, 1])):
+        experiment = tiny(federation={"rounds": rounds, "evaluate_every": "auto", "cohort": 1}, training={"steps": 1})
+        study = sweep(experiment, out="study", grid={"training.batch_size": [4]}, seeds=seeds)
+    assert [get(each.config, "federation.evaluate_every") for each in study.runs] == [10, 20]
+    assert study.runs[0].settings == study.runs[1].settings
+    assert "federation.evaluate_every = 10 or federation.evaluate_every = 20" in str(study)
+
+
+@pytest.mark.extra
+def test_a_table_tells_a_measured_rate_from_the_formula_of_a_stored_run(tiny):
+    def study(measure_lr, seeds):
+        experiment = tiny(training={"method": "spsa", "steps": None})
+        return sweep(experiment, out="study", grid={"training.method.measure_lr": measure_lr}, seeds=seeds)
+
+    resolved = study([False], [0]).runs[0].folder / "resolved.toml"
+    resolved.write_text(resolved.read_text().replace(", measure_lr = false", ""))  # as version 0.5 wrote it
+    reopened = Study.open("study")
+    assert get(reopened.runs[0].config, "training.method.measure_lr") is False
+    assert "the learning rate is measured" in str(study([False, True], [1]))
+
+
 GENERATOR = torch.Generator().manual_seed(0)
 
 
