@@ -42,13 +42,13 @@ DOCUMENTS = sorted(
 EXAMPLES = sorted(ROOT.glob("examples/*.toml"))
 API_EXAMPLE, MODULE_EXAMPLE = ROOT / "examples/python_api.py", ROOT / "examples/own_module.py"
 
-TUTORIAL = ROOT / "docs/tutorial.md"
-"""Its blocks need those before them: a slow test follows it from the first to the last."""
+TUTORIAL = ROOT / "docs/start.md"
+"""A slow test runs its sweep, and compares the output."""
 
 README = ROOT / "README.md"
 """A test of its own runs its blocks, and compares their output."""
 
-SHORT = ("docs/start.md", *(f"docs/howto/{name}.md" for name in ("own-code", "own-data", "robustness")))
+SHORT = tuple(f"docs/howto/{name}.md" for name in ("debugging", "own-data", "robustness"))
 """Documents whose Python blocks run within seconds; `make extratest` runs the others."""
 
 LANGUAGES = {"console", "json", "python", "sh", "text", "toml"}
@@ -488,22 +488,15 @@ def test_readme_shows_what_its_code_prints(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_tutorial_can_be_followed(tmp_path: Path) -> None:
-    """Its file, its commands and its code, in order; the table has the numbers that it shows, to two points."""
+    """Every shown line has the form of the printed one, and its first accuracy to two points."""
     text = TUTORIAL.read_text()
-    (file,) = fences(text, "toml")
-    (tmp_path / "skew.toml").write_text(file.text)
-    printed: list[str] = []
-    for _, (_, *arguments) in commands("".join(re.findall(r"^```(?:sh|console)\n.*?^```\n", text, re.M | re.S))):
-        done = forked.python(f"sys.exit(fedgen.server.cli.main({arguments}))", tmp_path)
-        assert done.returncode == 0, done.stderr
-        printed = done.stdout.splitlines()
-    (shown,) = (fence.text.partition("\n...\n")[2].splitlines() for fence in fences(text, "console"))
-    for line, real in zip(shown, printed[-len(shown) :], strict=True):
-        assert re.fullmatch(shape_of(line), real), real
-        documented_mean, found = (re.search(r"(\d+\.\d+) ±", each) for each in (line, real))
-        assert documented_mean is None or (found and abs(float(documented_mean[1]) - float(found[1])) < 2), real
     done = execute(TUTORIAL.name, text, tmp_path)
     assert done.returncode == 0, done.stderr
+    shown = "".join(fence.text for fence in fences(text, "text")).splitlines()
+    for line, real in zip(shown, done.stdout.splitlines()[: len(shown)], strict=True):
+        assert re.fullmatch(shape_of(line), real), real
+        documented, found = (re.search(r"(\d+\.\d+)(?: ±|%)", each) for each in (line, real))
+        assert documented is None or (found and abs(float(documented[1]) - float(found[1])) < 2), real
     assert (tmp_path / "label-skew.pdf").exists()
 
 

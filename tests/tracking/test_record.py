@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paths import ROOT
 
 from fedgen.errors import SettingError
 from fedgen.server.report.page import write_report
@@ -116,9 +115,7 @@ def test_a_missing_required_field_is_named(name: str) -> None:
         RoundRecord.from_json(line)
 
 
-def test_the_document_names_every_field() -> None:
-    """docs/reference/run-folder.md, in the order of the class."""
-    text = (ROOT / "docs/reference/run-folder.md").read_text()
-    table = text[text.index("| field |") :].partition("\n\n")[0]
-    named = [name for row in table.splitlines()[2:] for name in re.findall(r"`(\w+)`", row.split("|")[1])]
-    assert named == ["version", *(field.name for field in fields(RoundRecord))]
+def test_the_docstring_names_every_field() -> None:
+    """docs/reference/run-folder.md refers to it for the lines of metrics.jsonl."""
+    named = re.findall(r"^ {4,8}(\w+):", str(RoundRecord.__doc__).partition("Attributes:")[2], re.MULTILINE)
+    assert named == [field.name for field in fields(RoundRecord)]

@@ -13,7 +13,7 @@ from plain_fedavg import assert_same_state, plain_fedavg
 
 import fedgen
 
-PAGE = Path(__file__).parents[2] / "docs" / "howto" / "pytorch.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "pytorch.md"
 
 REFUSALS = {
     'reduction="sum"': lambda program, _: program.task == "summed" and program.path != "compute_loss",
@@ -92,5 +92,5 @@ def test_a_drawn_program_equals_plain_fedavg(seed, tmp_path):
 
 
 def test_the_accepted_refusals_are_documented():
-    exceptions = PAGE.read_text().partition("## The rule")[2].partition("## Limits")[0]
+    exceptions = PAGE.read_text().partition("## The exceptions")[2].partition("\n## ")[0]
     assert [words for words in REFUSALS if words not in exceptions] == []

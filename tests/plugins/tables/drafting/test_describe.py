@@ -220,7 +220,7 @@ def read_alike(cell: object) -> str:
 
 def test_the_documented_schema_reads_its_table(tmp_path: Path) -> None:
     root = ROOT
-    text = (root / "docs/howto/own-data.md").read_text("utf-8")
+    text = (root / "docs/reference/table-files.md").read_text("utf-8")
     (schema,) = (block for block in re.findall("^```toml\n(.*?)^```$", text, re.M | re.S) if "[columns]" in block)
     write(tmp_path, "own.toml", schema)
     made = load(root / "examples", "table", path="patients.csv", schema=str(tmp_path / "own.toml"))

@@ -1,4 +1,4 @@
-"""Each verdict of docs/reference/verdicts.md on a run: the fault is there, it is not, and it cannot be seen."""
+"""Each verdict of docs/reference/warnings.md on a run: the fault is there, it is not, and it cannot be seen."""
 
 from dataclasses import dataclass
 from types import SimpleNamespace

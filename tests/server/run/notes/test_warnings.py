@@ -147,7 +147,8 @@ def test_a_filter_hides_one_topic(caplog, monkeypatch):
 
 
 def test_the_topics_of_warnings_are_documented():
-    documented = re.findall(r"(?m)^\| `(\w+)` \|", (ROOT / "docs/reference/warnings.md").read_text())
+    table = (ROOT / "docs/reference/warnings.md").read_text().partition("| subject |")[2].partition("\n\n")[0]
+    documented = re.findall(r"`(\w+)`", table)
     assert set(documented) == set(Topic) - {Topic.COMMON, Topic.RANDOM_SPLIT, Topic.WAITING}
 
 
