@@ -1,4 +1,13 @@
-"""`runtime.loader_workers`: decides when a training process starts readers, and what they read ahead."""
+"""`runtime.loader_workers`: decides when a training process starts readers, and what they read ahead.
+
+With "auto", there is one reader for each spare core, at most eight, and only as many as half of the free memory allows.
+None starts for a data set that changes when it is read, or that holds GPU tensors. On a Ray cluster, only a given
+number of readers reserves cores. Each reader calls the data function again, or has a copy of the data set.
+
+A `collate` function that draws random numbers, uses a GPU or returns what cannot be pickled runs in the training
+process. With both `fit` and `compute_loss`, a batch's seed comes from torch's CPU generator. If the loop draws from
+that too, as dropout does, samples with random transforms cannot be read ahead.
+"""
 
 from __future__ import annotations
 

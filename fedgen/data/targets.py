@@ -1,4 +1,18 @@
-"""The kinds of targets: classes, numbers, multiple labels, tokens and segmentation masks."""
+"""The kinds of targets: classes, numbers, multiple labels, tokens and segmentation masks.
+
+The targets of an imported data set get the first of these kinds that the loss and all metrics support:
+
+    an integer, a boolean or a name           classes
+    one float, 0 or 1                         numbers, classes, labels
+    a row of one integer                      classes, tokens
+    a row of 0 and 1                          numbers if they are floats, classes if one-hot, labels
+    another row of integers                   masks if the inputs are floats, tokens, numbers
+    two or more axes of integers              masks
+    the same as floats with integer values    numbers, masks
+    other floats                              numbers
+
+If the inputs are integers too, tokens come first.
+"""
 
 from __future__ import annotations
 

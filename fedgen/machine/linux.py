@@ -1,4 +1,9 @@
-"""The calls and paths that only Linux has, with their fallbacks for macOS. No other module uses them directly."""
+"""The calls and paths that only Linux has, with their fallbacks for macOS. No other module uses them directly.
+
+On macOS, runs therefore have no local worker processes with shared memory, encoders and statistics are computed in the
+main process, and a sweep spawns its processes. The allocator is not tuned, the free memory is not checked, and no
+supervisor marks a killed run as failed.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A header line is followed by one record per step: a chained checksum, the step, a bitmap of the senders, their packed
 numbers, and at some steps the SHA-256 of the resulting weights.
+
+The header is JSON, with any measured learning rate. The checksum is a CRC-32, and the step has four bytes,
+little-endian. With shared directions, the log has a single client, whose numbers are the aggregate.
 """
 
 from __future__ import annotations

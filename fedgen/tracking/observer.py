@@ -1,4 +1,9 @@
-"""The interface of observers (callbacks), such as live views, custom logs and experiment trackers."""
+"""The interface of observers (callbacks), such as live views, custom logs and experiment trackers.
+
+Observers are created before the run folder exists, so they open files and connections in `start`. They are called
+synchronously and in list order (`end` in reverse), so a slow service slows the run. A resumed run may repeat the rounds
+after its last checkpoint. Workers do not load observers, which may change between `run` and `resume`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Writes the trained model of a run as a folder that needs torch and no fedgen."""
+"""Writes the trained model of a run as a folder that needs torch and no fedgen.
+
+The folder has model.safetensors, the loader model.py, preparation.json, the network as model.pt2, MLmodel for MLflow,
+and the card as README.md and card.json. If `torch.export` cannot trace a custom module, source/ has its code; such a
+Hugging Face model is exported for transformers only. A custom tokenizer is not included. Without peft, an exported
+adapter is not verified.
+"""
 
 from __future__ import annotations
 

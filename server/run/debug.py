@@ -1,4 +1,9 @@
-"""The settings of a run in debug mode."""
+"""The settings of a run in debug mode.
+
+Without trial batches, a run skips its checks of the model, takes the layer that is created last as the head, sends all
+floating-point buffers and frozen parameters, and does not store `model.output_kind`. Only the trial of bytes and
+unusual labels remains, and two calls of `training.compute_loss` that find the names of its scalars.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The integer targets of a user's data set, for their own module: they keep their values wherever torch would."""
+"""The integer targets of a user's data set, for their own module: they keep their values wherever torch would.
+
+Output k stands for the label k if the labels fit the outputs, even with gaps. A custom loss or loop gets -1, -100 or
+255 without an output, and built-in metrics leave these samples out, unless the module has one output for each label.
+Built-in partitions take an ignored label for one more class, and `label_flip` leaves it as it is.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads a torch Dataset when a batch needs it, so that it may be larger than memory and its random transforms act."""
+"""Reads a torch Dataset when a batch needs it, so that it may be larger than memory and its random transforms act.
+
+Every sample is read once before the run, for its target. Validation and test samples get the same random draw in every
+evaluation. Without random transforms, up to 1 GiB of vectors, bytes or small samples stays in memory.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Unchanged Flower apps: a `ClientApp` as the clients of an experiment, or a whole app with its `ServerApp`."""
+"""Unchanged Flower apps: a `ClientApp` as the clients of an experiment, or a whole app with its `ServerApp`.
+
+Under the method `flower`, `model.name` must build the app's network, which fedgen evaluates on the test set of
+`data.dataset`. An app that trains on all of that data set's training samples needs `data.validation = 0`. fedgen sends
+no evaluate messages, and discards changes to buffers that are not statistics.
+"""
 
 from __future__ import annotations
 

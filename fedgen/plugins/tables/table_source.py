@@ -1,4 +1,10 @@
-"""A custom table as a data set, with numeric and categorical features and a label column."""
+"""A custom table as a data set, with numeric and categorical features and a label column.
+
+Titles, comments and rows of units around the table are skipped and reported. Cells with two numbers (130/85), mixed
+units and mixed date orders are errors, unless at most 20 distinct cells make the column categorical. With imputation,
+missing text is a category, and rows without a label or owner are dropped. A workbook is read with the stored values of
+its formulas, and errors such as #N/A are empty cells. A stored run reads its table as on the day that it began.
+"""
 
 from __future__ import annotations
 

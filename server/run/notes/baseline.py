@@ -1,4 +1,9 @@
-"""Tests whether a final model is better than its simplest baseline, and names the likely cause if it is not."""
+"""Tests whether a final model is better than its simplest baseline, and names the likely cause if it is not.
+
+One metric must be clearly better than that of the best constant prediction. Accuracy, F1, precision, recall, Dice or
+IoU must lead by two standard errors, by `MARGIN`, or by half of the possible gain; without these metrics, the AUC must.
+Without any of them, and for tokens, one of the `LOSSES` suffices. A regression needs a smaller error.
+"""
 
 from __future__ import annotations
 

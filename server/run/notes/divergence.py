@@ -1,4 +1,13 @@
-"""Notices that training has made a model worse, which a learning rate that is too high does."""
+"""Notices that training has made a model worse, which a learning rate that is too high does.
+
+A run has diverged in any of these cases:
+
+- The last loss is not finite, or all last updates were too large.
+- The training loss and the test loss have both risen by half. Without gradients, one suffices.
+- The cross-entropy has `EXPLODED` and ends above that of a uniform guess, unless the model makes `FEW_ERRORS`.
+- A discriminator's loss ends above `DISCRIMINATOR_LIMIT` times the largest weight of its terms, and for a custom
+  objective also as many times its first value.
+"""
 
 from __future__ import annotations
 

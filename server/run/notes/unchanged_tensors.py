@@ -1,4 +1,9 @@
-"""Names the trained tensors that still have their initial values after the last round."""
+"""Names the trained tensors that still have their initial values after the last round.
+
+Tensors are named if the loss does not reach them, or if none has changed. Others may only take steps too small for
+float32, and are named only under a coordinate-wise rule or with `training.fit`, unless the method is personalised. The
+bias of a layer that has changed is exempt. Nothing is said without a common model.
+"""
 
 from __future__ import annotations
 

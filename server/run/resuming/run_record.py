@@ -1,4 +1,9 @@
-"""The record of a run in its folder, and the checks before it is resumed."""
+"""The record of a run in its folder, and the checks before it is resumed.
+
+Besides versions and hashes, environment.json has the `corrections` and `changed_defaults` that preceded the run, and
+the defaults that it has derived (`automatic`). Resumes add `adjustments`, `other_initial_weights` and `changed_code`,
+and a study adds `accepted_code`, the later code for which it keeps the run.
+"""
 
 from __future__ import annotations
 
