@@ -60,11 +60,12 @@ def linked(document: Path, text: str = "", suffixes: Collection[str] = (".md",))
 def sidebar() -> dict[Path, dict[str, list[Path]]]:
     """{document: {caption: the documents below it}}.
 
-    The top level is the manual's table of pages. Any other page lies below the first one that links to it.
+    The top level is the manual's two tables. Any other page lies below the first one that links to it.
     """
     readme = ROOT / "README.md"
     manual = ROOT / "docs/README.md"
-    sections = {caption: linked(manual, lines) for caption, lines in LISTED.findall(manual.read_text("utf-8"))}
+    guides, _, others = manual.read_text("utf-8").partition("## Reference")
+    sections = {caption: linked(manual, lines) for caption, lines in [("Guides", guides), *LISTED.findall(others)]}
     found = {readme: {"": [manual], **sections}}
     listed = [document for documents in sections.values() for document in documents]
     waiting = sorted(listed, key=lambda document: document.stem != "README")

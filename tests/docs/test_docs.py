@@ -10,6 +10,7 @@ import subprocess
 import sys
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import fields
+from functools import cache, partial
 from io import StringIO
 from pathlib import Path
 
@@ -39,6 +40,7 @@ from fedgen.settings.stored_parts import read_parts
 DOCUMENTS = sorted(
     path for folder in (".", "docs/**", "benchmarks", "deploy/**", "examples") for path in ROOT.glob(f"{folder}/*.md")
 )
+GUIDES = [ROOT / "docs/start.md", *sorted(ROOT.glob("docs/howto/*.md"))]
 EXAMPLES = sorted(ROOT.glob("examples/*.toml"))
 API_EXAMPLE, MODULE_EXAMPLE = ROOT / "examples/python_api.py", ROOT / "examples/own_module.py"
 
@@ -213,9 +215,44 @@ def row_name(row: str) -> str:
     return row.lstrip("| ").partition(" |")[0]
 
 
-def configuration_tables() -> str:
-    """The tables of `fedgen schema --markdown`, in which shared parameters are described once."""
-    return "\n\n".join(map(without_repeated_parameters, key_table().split("\n\n")))
+CONFIGURATION_PAGES = {
+    "experiment": (),
+    "data": ("dataset", "partition", "feature_skew", "text_encoder", "tokenizer", "encoder", "augmentation"),
+    "model": ("model", "subset", "loss", "metric", "gan_networks", "objective"),
+    "training": ("method", "wrapper", "optimizer", "schedule", "engine", "compression"),
+    "federation": ("server_optimizer", "selection"),
+    "gossip": ("topology",),
+    "virtual_time": ("distribution",),
+    "faults": (),
+    "aggregation": ("rule", "rule_wrapper"),
+    "privacy": ("release",),
+    "byzantine": ("attack",),
+    "runtime": (),
+    "tracking": ("observer",),
+}
+"""Section of the experiment file -> the kinds of components that its page lists."""
+
+
+@cache
+def configuration_tables() -> dict[str, str]:
+    """The tables of `fedgen schema --markdown` by their headings, with shared parameters described once."""
+    text = "\n\n".join(map(without_repeated_parameters, key_table().split("\n\n")))
+    return {heading: body.strip() for heading, body in re.findall(r"(?ms)^### (\S+)$(.*?)(?=^### |\Z)", text)}
+
+
+def configuration_page(section: str) -> str:
+    tables = configuration_tables()
+    components = [f"## {kind}\n\n{tables[kind]}" for kind in CONFIGURATION_PAGES[section]]
+    return "\n\n".join([tables[f"[{section}]"], *components]) + "\n"
+
+
+def configuration_index() -> str:
+    rows = ["| section | contents | components |", "| --- | --- | --- |"]
+    for section, kinds in CONFIGURATION_PAGES.items():
+        summary = configuration_tables()[f"[{section}]"].partition("\n")[0]
+        links = ", ".join(f"[{kind}](configuration/{section}.md#{kind})" for kind in kinds)
+        rows.append(f"| [`{section}`](configuration/{section}.md) | {summary} | {links} |")
+    return "\n".join(rows) + "\n"
 
 
 def unexplained_historical_table() -> str:
@@ -244,7 +281,11 @@ def reference_lists() -> str:
 
 TABLES = {
     ROOT / "docs/reference/combinations.md": combination_tables,
-    ROOT / "docs/reference/configuration.md": configuration_tables,
+    ROOT / "docs/reference/configuration.md": configuration_index,
+    **{
+        ROOT / f"docs/reference/configuration/{name}.md": partial(configuration_page, name)
+        for name in CONFIGURATION_PAGES
+    },
     ROOT / "docs/reference/python.md": name_table,
     ROOT / "docs/references.md": reference_lists,
     ROOT / "docs/upgrading.md": unexplained_historical_table,
@@ -326,8 +367,26 @@ def test_every_document_is_reached_from_the_readme() -> None:
     assert set(DOCUMENTS) - reached == set()
 
 
-def test_the_readme_is_short() -> None:
-    assert len(README.read_text().split()) <= 1200
+def test_the_documents_stay_short() -> None:
+    def words(paths: list[Path]) -> int:
+        return sum(len(TABLE.sub("", path.read_text()).split()) for path in paths)
+
+    assert words([README]) <= 1200
+    assert words([ROOT / "CONTRIBUTING.md"]) <= 4400
+    assert words(GUIDES) <= 20_000
+    assert words([path for path in ROOT.glob("docs/**/*.md") if path.name != "references.md"]) <= 50_000
+
+
+def test_the_configuration_pages_have_every_section_and_kind() -> None:
+    listed = [heading for section, kinds in CONFIGURATION_PAGES.items() for heading in (f"[{section}]", *kinds)]
+    assert sorted(listed) == sorted(configuration_tables())
+
+
+@pytest.mark.parametrize("guide", GUIDES, ids=names(GUIDES))
+def test_a_guide_begins_with_a_program_and_ends_with_its_limits(guide: Path) -> None:
+    text = guide.read_text()
+    assert fences(text)[0].language in ("python", "console", "sh")
+    assert re.findall(r"(?m)^## .*", FENCED.sub("", text))[-1] == "## Limits"
 
 
 @pytest.mark.parametrize("document", TABLES, ids=names([*TABLES]))
