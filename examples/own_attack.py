@@ -1,4 +1,4 @@
-"""Two attacks and a layer-wise rule as plain functions; docs/howto/own-attack.md explains them.
+"""Two attacks and a layer-wise rule as plain functions; see docs/howto/own-attack.md.
 
 fedgen stress examples/stress.toml --attacks own_attack:alie,own_attack:rewind --rules median,own_attack:clip_layers
 """

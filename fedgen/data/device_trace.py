@@ -1,4 +1,12 @@
-"""Reads a trace: a CSV file with the speed, the links and the availability of each client's device."""
+"""Reads a trace: a CSV file with the speed, the links and the availability of each client's device.
+
+Its columns are any of `step_s`, `uplink_mbps`, `downlink_mbps`, `latency_s` and `availability`, and these:
+
+- `client` holds numbers from 0 or from 1, or names. Names are matched with those of the data set's clients, or else
+  taken in order. Without this column, each row is one client. Every client needs a row, and further ones are ignored.
+- `online_from_s` and `online_until_s` replace `availability` by one row per window. A client without a window is always
+  online. Times count from `virtual_time.trace_start_s`, and repeat after `virtual_time.availability_period_s`.
+"""
 
 from __future__ import annotations
 

@@ -456,7 +456,7 @@ def test_custom_module_example_learns(tmp_path: Path) -> None:
     assert histories["train_loss"][-1] < histories["train_loss"][0]
 
 
-@pytest.mark.parametrize("page", ["fedsyn", "embeddings", "spsa", "robustness", "gossip"])
+@pytest.mark.parametrize("page", ["fedsyn", "embeddings", "spsa", "flag", "robustness", "gossip"])
 def test_the_page_of_a_method_begins_with_a_short_program(page: str) -> None:
     first = fences((ROOT / f"docs/howto/{page}.md").read_text())[0]
     assert first.language == "python"

@@ -1,6 +1,10 @@
 """Applies an omniscient attack to the messages of a gossip round, once all peers have trained.
 
 Of the N peers, n have trained in this round, and k of these are attackers. A message has d values.
+
+In gossip, every attack acts on the sent model, or with `byzantine.per_neighbour` on its difference from the receiver's.
+Attacks such as `sign_flip`, `scaling` and `gaussian` therefore scale or replace the model instead of the update, and
+those such as `ipm`, `drift` and `veiled` push against the mean model. Only a backdoor's `boost` scales the update.
 """
 
 from __future__ import annotations

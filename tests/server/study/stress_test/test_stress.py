@@ -52,7 +52,7 @@ def file(tmp_path, monkeypatch):
 def test_a_change_to_the_suite_needs_a_new_version():
     digest = hashlib.sha256(repr((SUITE, QUICK_ROUNDS)).encode()).hexdigest()[:12]
     assert (VERSION, digest) == (3, "5dadbd5822f6")
-    assert all(f"`{name}`" in (ROOT / "docs/howto/stress.md").read_text() for name in SUITE)
+    assert all(f"`{name}`" in (ROOT / "docs/reference/rules-and-attacks.md").read_text() for name in SUITE)
 
 
 @pytest.mark.extra
