@@ -50,7 +50,7 @@ TUTORIAL = ROOT / "docs/start.md"
 README = ROOT / "README.md"
 """A test of its own runs its blocks, and compares their output."""
 
-SHORT = tuple(f"docs/howto/{name}.md" for name in ("debugging", "own-data", "robustness"))
+SHORT = tuple(f"docs/howto/{name}.md" for name in ("debugging", "own-attack", "own-data"))
 """Documents whose Python blocks run within seconds; `make extratest` runs the others."""
 
 LANGUAGES = {"console", "json", "python", "sh", "text", "toml"}
