@@ -51,7 +51,7 @@ def study(random: Random, rows: int) -> Cells:
 
 
 def people(random: Random, rows: int) -> Cells:
-    """As in docs/howto/tables.md."""
+    """Draw people whose visits and illness depend on their age."""
     age = random.integers(18, 90, rows)
     ill = np.where(random.random(rows) < age / 100, "yes", "no")
     return {"age": age, "visits": random.poisson(age / 20), "land": np.full(rows, "CH"), "ill": ill}

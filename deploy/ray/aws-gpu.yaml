@@ -1,5 +1,5 @@
 # Ray's cluster launcher on AWS, with GPUs: ray up deploy/ray/aws-gpu.yaml
-# A head without a GPU and 2 to 4 workers with 4 GPUs each, sized for 7 billion parameters (docs/howto/gpus.md).
+# A head without a GPU and 2 to 4 workers with 4 GPUs each, sized for 7 billion parameters (docs/reference/clusters.md).
 # They cost money until `ray down deploy/ray/aws-gpu.yaml`.
 cluster_name: fedgen-gpu
 provider:

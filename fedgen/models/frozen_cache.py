@@ -1,4 +1,9 @@
-"""Caches the outputs of frozen layers per sample."""
+"""Caches the outputs of frozen layers per sample.
+
+Outputs of up to 64 kB per sample are kept for later runs. A Hugging Face model is cached only if these layers have a
+tenth of its weights besides the embeddings, and never with the data set `chat` or in 4 bits. From a billion parameters
+upwards, a GPU run caches no layers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`fedgen doctor --gpu`: a few rounds of each method on every GPU, twice, and beside the CPU."""
+"""`fedgen doctor --gpu`: a few rounds of each method on every GPU, twice, and beside the CPU.
+
+A GPU passes if its two runs have the same hash, and its model is within a relative L2 distance of 0.01 of the CPU's.
+The exit code is 0 if all checks pass, 1 if one fails, and 2 if there is no GPU.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Estimates the memory per node and the traffic per link that a run needs on a cluster."""
+"""Estimates the memory per node and the traffic per link that a run needs on a cluster.
+
+Blocks are added pairwise in a fixed order, so a node can only add complete groups of 2, 4, 8 and so on: with the first
+eight blocks it sends one partial sum, and with the first seven it sends three.
+"""
 
 from __future__ import annotations
 

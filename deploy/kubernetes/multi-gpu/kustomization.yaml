@@ -1,4 +1,4 @@
-# A head without a GPU and 2 to 4 workers with 4 GPUs each, sized for 7 billion parameters (docs/howto/gpus.md).
+# A head without a GPU and 2 to 4 workers with 4 GPUs each, sized for 7 billion parameters (docs/reference/clusters.md).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]

@@ -1,4 +1,9 @@
-"""Turns conversations into tokens with a model's chat template, and generated tokens back into text."""
+"""Turns conversations into tokens with a model's chat template, and generated tokens back into text.
+
+Without a template, a message begins with "System: ", "User: " or "Assistant: ", and an answer ends with the end-of-text
+token. The loss covers the answers and what the template writes to end them, unless the template has `generation` tags.
+A template gets a fixed date, so that a run has the same samples when it is resumed on another day.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Converts the records of instruction data, in any of the usual layouts, to conversations."""
+"""Converts the records of instruction data, in any of the usual layouts, to conversations.
+
+A record has `messages`, ShareGPT's `conversations`, `prompt` and `completion` (texts or lists of messages), Alpaca's
+`instruction`, `input`, `output` and `history`, or Dolly's `context` and `response`. A column `system` adds a system
+message. Texts are normalised to NFC, and cells of a table lose their surrounding blanks unless they are indented or
+have several lines.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The folders of a project: its root, and those in which its code looks for files."""
+"""The folders of a project: its root, and those in which its code looks for files.
+
+The root is the nearest folder with `.git`, `pyproject.toml`, `setup.py` or `.project-root`, or else the outermost one
+on `sys.path`. From a home folder, only imported code and named files travel.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Compares the trials of the driver and of another process, and explains a difference."""
+"""Compares the trials of the driver and of another process, and explains a difference.
+
+A difference beyond rounding and measured randomness ends the run. Unlike machines may draw other random numbers, so a
+difference between them only warns, unless the update's size differs more than fourfold, or the loss by over 30 %.
+"""
 
 from __future__ import annotations
 

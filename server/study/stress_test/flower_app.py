@@ -1,4 +1,8 @@
-"""Adapts a stress test to a Flower app, whose cohorts and rounds are known only from its attack-free runs."""
+"""Adapts a stress test to a Flower app, whose cohorts and rounds are known only from its attack-free runs.
+
+An unset f becomes the most attackers that any round samples, or the most that the rule tolerates in the smallest
+cohort. The result's "mean" is the app's own strategy.
+"""
 
 from __future__ import annotations
 

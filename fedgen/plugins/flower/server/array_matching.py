@@ -1,4 +1,8 @@
-"""Splits a training reply into parts, and matches them with the arrays that its client received."""
+"""Splits a training reply into parts, and matches them with the arrays that its client received.
+
+Arrays match by name or by the order of their shapes, and may be a part of the model. Those that match nothing, or only
+arrays that were zeros at first, bypass the attack and the rule, as do integers, bytes, lists and long strings.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Applies the attack, admission and the rule to the training replies of an app, before its strategy sees them."""
+"""Applies the attack, admission and the rule to the training replies of an app, before its strategy sees them.
+
+Without an attack, a rule or an admission limit, no reply is changed, and only models that are not finite are rejected.
+Weights named `running_...` are running statistics; in a list of arrays, and as changes, they count as parameters.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Names the metrics of an app, so that each series has one source, and finds its held-out accuracy and loss."""
+"""Names the metrics of an app, so that each series has one source, and finds its held-out accuracy and loss.
+
+A metric keeps the app's name, with the prefix `train_` in training replies. If both the server and the clients report a
+name, the later source gets the prefix `server_` or `client_`. For the aliases, the server's metric comes before the
+clients', and test before validation. An accuracy above 1 is in per cent, and is recorded as a fraction.
+"""
 
 from __future__ import annotations
 
