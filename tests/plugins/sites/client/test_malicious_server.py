@@ -1,8 +1,4 @@
-"""The claims of the threat model in docs/reference/threat-model.md, each against the attack that would break it.
-
-Further claims are tested in test_secure_aggregation.py, test_secure_evaluation.py, test_encrypted_gossip.py,
-test_site_policy.py, test_site_gate.py and test_neighbours.py.
-"""
+"""The claims of the threat model in docs/reference/threat-model.md, each against the attack that would break it."""
 
 from __future__ import annotations
 
