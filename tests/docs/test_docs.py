@@ -12,6 +12,7 @@ from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import fields
 from functools import cache, partial
 from io import StringIO
+from itertools import pairwise
 from pathlib import Path
 
 import forked
@@ -49,9 +50,6 @@ TUTORIAL = ROOT / "docs/start.md"
 
 README = ROOT / "README.md"
 """A test of its own runs its blocks, and compares their output."""
-
-SHORT = tuple(f"docs/howto/{name}.md" for name in ("debugging", "own-attack", "own-data"))
-"""Documents whose Python blocks run within seconds; `make extratest` runs the others."""
 
 LANGUAGES = {"console", "json", "python", "sh", "text", "toml"}
 FOLDERS = ("benchmarks", "clients", "deploy", "docs", "examples", "fedgen", "server", "tests")
@@ -325,12 +323,17 @@ WITH_PYTHON = [path for path in DOCUMENTS if path not in (README, TUTORIAL) and 
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize(
-    "name", [name if name in SHORT else pytest.param(name, marks=pytest.mark.extra) for name in names(WITH_PYTHON)]
-)
+@pytest.mark.parametrize("name", names(WITH_PYTHON))
 def test_python_blocks_run(name: str, tmp_path: Path) -> None:
-    done = execute(name, (ROOT / name).read_text(), tmp_path)
+    """The output that follows a block has the form of what the blocks print."""
+    text = (ROOT / name).read_text()
+    done = execute(name, text, tmp_path)
     assert done.returncode == 0, done.stderr
+    printed = [" ".join(line.split()) for line in (done.stdout + done.stderr).splitlines()]
+    for block, output in pairwise(fences(text)):
+        if (block.language, output.language) == ("python", "text"):
+            for line in filter(None, (" ".join(line.split()) for line in output.text.splitlines())):
+                assert any(re.fullmatch(shape_of(line), real) for real in printed), line
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=names(DOCUMENTS))
