@@ -34,6 +34,7 @@ class PrivateSteps:
     gradient = (sum_s g_s min(1, clip / |g_s|) + multiplier clip z) / batch_size, s: each sample with probability `rate`
     The sum has the sensitivity `clip`. All clients share `rate` and `batch_size`, so no step reveals a sample count.
     With `repeatable`, batches and noise come from the task's seeds. `step_counts` logs each call of `train`.
+    Repeatable noise also depends on `training.block`.
 
     Source: M. Abadi et al., arXiv 1607.00133 (2016), algorithm 1, dividing by the expected batch size.
     """

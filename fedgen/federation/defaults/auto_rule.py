@@ -6,6 +6,9 @@ noise.
 
 Version 2 is more lenient towards clients with unusual data, and version 3 also towards clients that take different
 numbers of steps, whose honest updates differ in length. Earlier versions stay, so that stored runs keep their results.
+
+Two alternatives did worse. Comparing updates layer by layer finds no backdoors, because honest clients can be further
+from the median than the attackers in every layer. Weighted Flag learns much more slowly from non-IID data.
 """
 
 from __future__ import annotations
