@@ -229,8 +229,7 @@ class ModelSection(Choice):
         Since("0.2", before="legacy", where=conditions.may_return_probabilities),
     ] = Field(
         "auto",
-        description="what a classifier returns; auto: found by a trial; legacy: one logit per class, unchecked, as in "
-        "older runs",
+        description="what a classifier returns; auto: found by a trial",
     )
     weights: str | None = Field(
         None, description="initial weights: a .safetensors file, or the folder of an earlier run"

@@ -116,7 +116,8 @@ def _words(node: Schema, schema: Schema) -> str:
         return _words(schema["$defs"][node["$ref"].rpartition("/")[2]], schema)
     values = [node["const"]] if "const" in node else node.get("enum")
     if values:
-        return " or ".join(f"`{_toml(value)}`" for value in values)
+        current = (value for value in values if value != "legacy")  # docs/upgrading.md explains that one
+        return " or ".join(f"`{_toml(value)}`" for value in current)
     kind = node.get("type", "")
     bounds = ", ".join(words.format(node[key]) for key, words in _BOUNDS.items() if key in node)
     number = kind if kind in ("integer", "number") else _TYPES.get(kind, "any")

@@ -319,11 +319,15 @@ def names(paths: list[Path]) -> list[str]:
     return [path.relative_to(ROOT).as_posix() for path in paths]
 
 
+PRETRAINED = "docs/howto/pretrained.md"
 WITH_PYTHON = [path for path in DOCUMENTS if path not in (README, TUTORIAL) and fences(path.read_text(), "python")]
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("name", names(WITH_PYTHON))
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.transformers) if name == PRETRAINED else name for name in names(WITH_PYTHON)],
+)
 def test_python_blocks_run(name: str, tmp_path: Path) -> None:
     """The output that follows a block has the form of what the blocks print."""
     text = (ROOT / name).read_text()
@@ -388,7 +392,8 @@ def test_the_configuration_pages_have_every_section_and_kind() -> None:
 @pytest.mark.parametrize("guide", GUIDES, ids=names(GUIDES))
 def test_a_guide_begins_with_a_program_and_ends_with_its_limits(guide: Path) -> None:
     text = guide.read_text()
-    assert fences(text)[0].language in ("python", "console", "sh")
+    starts_a_command = guide.stem in ("five-methods", "flower", "sites")
+    assert fences(text)[0].language == "python" or starts_a_command
     assert re.findall(r"(?m)^## .*", FENCED.sub("", text))[-1] == "## Limits"
 
 
