@@ -32,7 +32,7 @@ from fedgen.data.partition import Labels, Shards
 from fedgen.federation import Federation
 from fedgen.federation.data.reading import read_dataset
 from fedgen.federation.samples import reusing_data
-from fedgen.geometry.effects import remove_client_effects
+from fedgen.geometry.client_effects import remove_client_effects
 from fedgen.geometry.heads import Head, lda, ridge
 from fedgen.geometry.pooling import robust_pooled
 from fedgen.geometry.statistics import Statistics, pooled, statistics_of

@@ -25,7 +25,7 @@ from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.machine.device import device_name, device_of
 from fedgen.machine.process import prepare_process
-from fedgen.models.builtin.networks import Cnn, Mlp, Network
+from fedgen.models.builtin.logistic_mlp_cnn import Cnn, Mlp, Network
 from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.engines.stacking_trial import probe_training

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from fedgen.plugins.tables.audit.audit import audit as audit
     from fedgen.server.compare.stress_test.result import StressResult as StressResult
     from fedgen.server.experiment_file import load_experiment as load_experiment
-    from fedgen.server.exports.folder import predict as predict
+    from fedgen.server.exports.export_model import predict as predict
     from fedgen.server.run.check import check as check
     from fedgen.server.run.check import load_data as load_data
     from fedgen.server.run.replay import replay as replay
@@ -61,7 +61,7 @@ _HOMES = {
     "RunFailed": "fedgen.server.run.result",
     "RunStopped": "fedgen.server.run.result",
     "SettingError": "fedgen.errors",
-    "predict": "fedgen.server.exports.folder",
+    "predict": "fedgen.server.exports.export_model",
     "replay": "fedgen.server.run.replay",
     "resume": "fedgen.server.run.start",
     "run": "fedgen.server.run.start",

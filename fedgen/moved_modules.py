@@ -17,7 +17,7 @@ _OLD_PATHS = {current: old for old, current in CURRENT_PATHS.items()}
 def stable_path(module: str) -> str:
     """Return the path under which a module is hashed and stored, which does not change when the module moves.
 
-    >>> stable_path("fedgen.network.topology.lattices"), stable_path("torch.nn")
+    >>> stable_path("fedgen.network.topology.ring_and_lattices"), stable_path("torch.nn")
     ('fedgen.topology.lattices', 'torch.nn')
     """
     return _OLD_PATHS.get(module, module)

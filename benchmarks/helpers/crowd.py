@@ -9,7 +9,7 @@ from pathlib import Path
 
 from fedgen.plugins.sites.client.site import Site
 from fedgen.plugins.sites.client.site_file import SiteFile
-from fedgen.plugins.sites.superlink.node import serve
+from fedgen.plugins.sites.superlink.site_connection import serve
 
 
 def join(path: Path) -> None:

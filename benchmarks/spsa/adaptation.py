@@ -13,7 +13,7 @@ from benchmarks.helpers.kept_runs import kept_run
 from fedgen import Result, load_experiment, registry
 from fedgen.basics.cached_property import lazy_property
 from fedgen.spsa.method import Spsa
-from fedgen.spsa.probe import GroupedProbe, Probe
+from fedgen.spsa.perturbed_losses import GroupedProbe, Probe
 
 EXAMPLE = ROOT / "examples" / "five_methods"
 SCRATCH = TemporaryDirectory()

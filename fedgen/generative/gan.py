@@ -170,7 +170,7 @@ class Gan(nn.Module):
 
 
 def _takes_labels(network: nn.Module, default: bool) -> bool:
-    """Return what the adapters of ordinary modules declare (fedgen/generative/plain.py)."""
+    """Return what the adapters of ordinary modules declare (fedgen/generative/custom_networks.py)."""
     return bool(vars(network).get("takes_labels", default))
 
 

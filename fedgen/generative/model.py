@@ -18,10 +18,10 @@ from fedgen.custom.origin import is_custom
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Objective, Shape
+from fedgen.generative.custom_networks import PlainNetworks
 from fedgen.generative.gan import Design, Gan, Output, SampleForm
 from fedgen.generative.module_tensors import load_into
 from fedgen.generative.objectives.adc import Adc
-from fedgen.generative.plain import PlainNetworks
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.registry import register
 from fedgen.settings.choice import Choice, Count, PartKind, build_nested, name_of

@@ -9,9 +9,9 @@ from torch import Tensor
 
 from fedgen.basics.notes import Topic
 from fedgen.custom.bugs import suppress_unless_bug
-from fedgen.generative.bounds import output_range
+from fedgen.generative.custom_networks import PlainGenerator
 from fedgen.generative.gan import RANGES, Gan, Output
-from fedgen.generative.plain import PlainGenerator
+from fedgen.generative.output_range import output_range
 
 ACTIVATIONS = {"unit": "sigmoid", "symmetric": "tanh"}
 

@@ -10,5 +10,5 @@ This package runs the method in a federation, and `fedgen.geometry` has its math
    `method.py`, with `geometry/sampler.py`.
 
 `parameters.py` has the settings and their checks, and `exhibits.py` the items of the report. The closed-form heads
-(`geometry/heads.py`) and the removal of client effects (`geometry/effects.py`) are not in the paper.
+(`geometry/heads.py`) and the removal of client effects (`geometry/client_effects.py`) are not in the paper.
 """

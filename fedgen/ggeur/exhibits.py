@@ -1,6 +1,6 @@
 """The report items of GGEUR, which compare the clients' samples before and after augmentation.
 
-The shape of a class is its covariance. `fedgen.geometry.changes` computes the numbers that are shown.
+The shape of a class is its covariance. `fedgen.geometry.augmentation_effects` computes the numbers that are shown.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from torch import Tensor
 from fedgen.basics.amounts import format_count, human_bytes, human_count
 from fedgen.contracts import ReportContext
 from fedgen.exhibits import Curve, Curves, Heatmap, Points, ReportItem, Table, Text
-from fedgen.geometry.changes import COMPARED_CLASSES, AugmentationEffects
+from fedgen.geometry.augmentation_effects import COMPARED_CLASSES, AugmentationEffects
 
 SECTION = "Generated samples"
 MAX_REPORTED_CLIENTS = 100

@@ -23,7 +23,7 @@ from torch.nn.utils.rnn import pad_sequence
 from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Broadcast, Inbox, PrivacyCost, ReportContext, Samples, Update
 from fedgen.exhibits import ReportItem
-from fedgen.geometry.changes import changes_of
+from fedgen.geometry.augmentation_effects import changes_of
 from fedgen.geometry.heads import Head, lda, nearest_mean, ridge, row_of
 from fedgen.geometry.sampler import AugmentationCache, AugmentedSet, Centre, augment
 from fedgen.geometry.shapes import Geometry, Scale, geometry_of

@@ -22,7 +22,7 @@ from fedgen.contracts import RunInfo
 from fedgen.contracts.targets import TargetKind
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import SettingError
-from fedgen.geometry.effects import MAX_CLASSES, MAX_MEAN_VALUES
+from fedgen.geometry.client_effects import MAX_CLASSES, MAX_MEAN_VALUES
 from fedgen.geometry.heads import linear_names
 from fedgen.ggeur.setup_exchange import describe_withheld
 from fedgen.machine.random_generator import own_global_generators

@@ -16,7 +16,7 @@ from fedgen.basics.duplicates import is_distinct
 from fedgen.contracts import Block, Broadcast, Inbox, RunInfo, Samples
 from fedgen.contracts.exchange import Reduce
 from fedgen.errors import FedgenError
-from fedgen.geometry.effects import remove_client_effects
+from fedgen.geometry.client_effects import remove_client_effects
 from fedgen.geometry.pooling import Pooled, plain_pooled, possible_classes, robust_pooled
 from fedgen.geometry.statistics import Statistics, statistics_of
 from fedgen.geometry.uploads import Upload

@@ -13,7 +13,7 @@ from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, max_pool2d, 
 
 from fedgen.judging.cache import ResultCache
 from fedgen.machine.random_generator import isolated_rng, seed_rng
-from fedgen.models.builtin.networks import Cnn, Mlp
+from fedgen.models.builtin.logistic_mlp_cnn import Cnn, Mlp
 from fedgen.parameters import Array
 from fedgen.training.optimizers import Adam
 

@@ -1,7 +1,7 @@
 """SPSA's default learning rate: the rule that derives it from a measurement, and the formula for runs without one.
 
 Steps along K random directions are stable while the rate stays below about 2 K / trace(H), for the Hessian H of the
-loss. The *radius* r is the size of a random perturbation that raises the initial loss L by half (`radius.py`), so
+loss. The *radius* r is the size of a random perturbation that raises the initial loss L by half, so
 L / r^2 is that trace, measured over the distance that training covers. With T planned rounds, the rule is
 
     rate = min(K r^2 / (4 L), r sqrt(K / T) / G)

@@ -45,7 +45,7 @@ from fedgen.spsa.exhibits import (
 )
 from fedgen.spsa.gossip.commutative_step import normalise
 from fedgen.spsa.parameters import SpsaParameters
-from fedgen.spsa.probe import GroupedProbe, ModuleProbe, Probe, StackedProbe, WeightsCheck
+from fedgen.spsa.perturbed_losses import GroupedProbe, ModuleProbe, Probe, StackedProbe, WeightsCheck
 from fedgen.spsa.recipe import Recipe
 from fedgen.spsa.replica import Replica, SpsaMessages
 from fedgen.spsa.shared_directions import (

@@ -1,6 +1,6 @@
 """The exchange at the start of round 0 that finds SPSA's learning rate: clients report, and the medians decide.
 
-A *report* is a client's loss and radius (`radius.py`) as two float32 values. It is valid if both are positive and
+A *report* is a client's loss and radius (`rate_measurement.py`) in float32. It is valid if both are positive and
 finite. The server waits for late reports and has lost ones sent again, as attackers could be the majority of the rest.
 Without a server, the reports are flooded, and every peer takes the same medians.
 """
@@ -24,7 +24,7 @@ from fedgen.rows import LocalRows
 from fedgen.server.rounds.session import Session
 from fedgen.spsa.default_rate import MeasuredRate, count_directions
 from fedgen.spsa.method import Spsa, unwrap_spsa
-from fedgen.spsa.radius import RadiusRequest, report_radius
+from fedgen.spsa.rate_measurement import RadiusRequest, report_radius
 
 BATCHES = 8
 """The batches that the clients measure together. So many clients report, unless they are fewer or f requires more."""

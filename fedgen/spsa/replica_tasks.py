@@ -8,7 +8,7 @@ and all steps since.
 The worker's *replica* is here a `WorkerState`: the method's tensors, from which SPSA builds a `Replica` for each step.
 
 To hold a large model only once, SPSA's replica keeps its weights in the memory of the *probe*, which measures the
-losses (`probe.py`). Other work, such as an evaluation, can overwrite that memory, and the replica is then rebuilt.
+losses. Other work, such as an evaluation, can overwrite that memory, and the replica is then rebuilt.
 Other methods have no probe, and their replicas have memory of their own.
 """
 

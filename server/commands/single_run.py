@@ -194,7 +194,7 @@ def _add_format(parser: argparse.ArgumentParser, source: str) -> None:
 def _predict(parsed: argparse.Namespace) -> int:
     from fedgen.basics.table_file_format import PLAIN
     from fedgen.files.table_file import TableFile, lines_of
-    from fedgen.server.exports.folder import open_model
+    from fedgen.server.exports.export_model import open_model
 
     target = None if parsed.out is None else TableFile(Path(parsed.out))
     trained = open_model(Path(parsed.folder), parsed.client, parsed.best)

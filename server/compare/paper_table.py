@@ -18,7 +18,7 @@ from fedgen.files.keys import get
 from fedgen.server.compare.caveats import Footnotes, caveats_of, describe_rounds
 from fedgen.server.compare.grouping import group_by
 from fedgen.server.compare.labels import without_hashes
-from fedgen.server.compare.latex import column_width, latex, latex_row, multicolumn, superscript, table_float
+from fedgen.server.compare.latex_helpers import column_width, latex, latex_row, multicolumn, superscript, table_float
 from fedgen.server.compare.plots.scales import NO_SIDES, Axis, Sides, leading_scales, scales, sort_rows
 from fedgen.server.compare.run_warnings import describe_warnings
 from fedgen.server.compare.runs import Run

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from fedgen.files import delimited
 from fedgen.server.compare.caveats import caveats_of, with_other_warnings
 from fedgen.server.compare.labels import label_of
-from fedgen.server.compare.latex import latex, latex_row, note_rows
+from fedgen.server.compare.latex_helpers import latex, latex_row, note_rows
 from fedgen.server.compare.resolved_settings import automatic_value, differing_automatic_keys, with_expanded_settings
 from fedgen.server.compare.run_rows import run_rows
 from fedgen.server.compare.runs import factor_in_files

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fedgen.errors import FedgenError, SettingError
 from fedgen.server.doctor.gpu import ANSWER_S, EVERYONE, Tables, experiment_of
-from fedgen.server.doctor.quiet import quietly
+from fedgen.server.doctor.trial_runs import quietly
 from fedgen.server.run.start import run
 from fedgen.server.store import file_names, run_folder
 from fedgen.settings.experiment import Experiment

@@ -30,7 +30,7 @@ from fedgen.machine.linux import nvidia_driver_version, rdma_devices
 from fedgen.machine.random_generator import drawing_on_host
 from fedgen.machine.torch_build import describe_build
 from fedgen.server.doctor.machine import node_names
-from fedgen.server.doctor.quiet import quietly
+from fedgen.server.doctor.trial_runs import quietly
 from fedgen.server.pools.system_limits import soft_limit
 from fedgen.server.run.start import run
 from fedgen.server.store import file_names

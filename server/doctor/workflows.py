@@ -15,7 +15,7 @@ from typing import Any
 
 from fedgen.errors import FedgenError
 from fedgen.server.doctor.gpu import ANSWER_S, EVERYONE, ROUNDS, experiment_of
-from fedgen.server.doctor.quiet import quietly
+from fedgen.server.doctor.trial_runs import quietly
 from fedgen.server.run.start import resume, run
 from fedgen.server.study.sweep import sweep
 from fedgen.tracking.result import Result

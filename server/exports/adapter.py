@@ -42,7 +42,7 @@ from fedgen.server.exports.adapter_check import (
     without_adapters,
 )
 from fedgen.server.exports.custom_adapter import custom_adapter, custom_usage
-from fedgen.server.exports.folder import check_new_folder, origin_of, write_card
+from fedgen.server.exports.export_model import check_new_folder, origin_of, write_card
 from fedgen.server.exports.model_card import LIMIT, page_of
 from fedgen.server.exports.pretrained import files_of, loader_of
 from fedgen.server.exports.verify import TOLERANCE, example_inputs, verify_pretrained, verifying

@@ -15,11 +15,11 @@ from fedgen.contracts.generators import StandaloneGenerator
 from fedgen.errors import SettingError
 from fedgen.files.atomic import write_files, write_json
 from fedgen.files.local_path import local_path
+from fedgen.generative.custom_networks import MODULES
 from fedgen.generative.labels import normalise_distribution
-from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Generators, Sampler
 from fedgen.server.exports.adapter import export_adapter
-from fedgen.server.exports.folder import check_new_folder, digests_of, export_model, final_metrics, training_of
+from fedgen.server.exports.export_model import check_new_folder, digests_of, export_model, final_metrics, training_of
 from fedgen.server.exports.model_card import UNMEASURED, needed_torch, page_of
 from fedgen.server.exports.private_card import public_origin
 from fedgen.server.exports.verify import compare, verifying

@@ -25,12 +25,12 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.generative.base import GanNetworks, Objective
+from fedgen.generative.custom_networks import MODULES
 from fedgen.generative.discriminator_filter import DiscriminatorFilter, LoadedFilter
 from fedgen.generative.gan import Design, Gan, Output, SampleForm
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.model import GanModel
 from fedgen.generative.module_tensors import load_into
-from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Sampler
 from fedgen.machine.device import HOST
 from fedgen.machine.random_generator import isolated_rng

@@ -15,17 +15,17 @@ from fedgen.basics.json_types import Json
 from fedgen.basics.scaling import Scaling
 from fedgen.custom.module_copy import deep_copy
 from fedgen.federation.model.module_factory import build_module_factory
+from fedgen.generative.custom_networks import MODULES
 from fedgen.generative.discriminator_filter import DiscriminatorFilter, LoadedFilter
 from fedgen.generative.gan import Gan, SampleForm
 from fedgen.generative.gaussian import gaussian_buffer_names
 from fedgen.generative.module_tensors import load_into
-from fedgen.generative.plain import MODULES
 from fedgen.generative.sampling import Generators, Sampler, build_gan
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.lora import merge_adapters
 from fedgen.models.tensor_kinds import travelling
 from fedgen.parameters import Layout, Tensors
-from fedgen.server.exports.program import VERSION, program_of
+from fedgen.server.exports.torch_program import VERSION, program_of
 from fedgen.server.samples.exported import COUNTS, DISCRIMINATOR, GENERATOR, JURY, OF_NETWORKS, SCALING
 from fedgen.server.samples.trained import RunGenerators
 from fedgen.settings.choice import Choice, PartKind

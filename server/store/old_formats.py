@@ -241,7 +241,7 @@ def _lines(record: Mapping[str, Any], classes: Sequence[str], members: str) -> l
     import torch
 
     from fedgen.contracts import ReportContext
-    from fedgen.geometry.changes import AugmentationEffects
+    from fedgen.geometry.augmentation_effects import AugmentationEffects
     from fedgen.ggeur.exhibits import UploadSummary, build_report_items
 
     arrays = {

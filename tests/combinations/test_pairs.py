@@ -27,7 +27,7 @@ from paired import FEATURES, KINDS, UNPAIRED_KEYS, UNPAIRED_KINDS, experiment_of
 import fedgen
 from fedgen import Experiment, Result, registry
 from fedgen.federation import Federation
-from fedgen.server.exports.program import layers_of, program_of
+from fedgen.server.exports.torch_program import layers_of, program_of
 from fedgen.training.trainer import Trainer
 
 pytestmark = pytest.mark.usefixtures("brief_features")
@@ -87,7 +87,7 @@ def check_saved_model(experiment: Experiment, result: Result) -> None:
     def program_if_needed(module: Any, x: Any) -> Any:
         return None if layers_of(module, x) else program_of(module, x)  # tracing takes longer than the run
 
-    with patch("fedgen.server.exports.folder.program_of", program_if_needed):
+    with patch("fedgen.server.exports.export_model.program_of", program_if_needed):
         exported = fedgen.export(result.folder, result.folder.with_name("exported"))
     stated = json.loads((exported / "card.json").read_text())["metrics"]["accuracy"]
     assert stated == result.saved_metrics["accuracy"]

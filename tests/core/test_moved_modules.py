@@ -12,7 +12,7 @@ from paths import ROOT
 from fedgen import Experiment
 from fedgen.custom.analysis.fingerprint import fingerprint
 from fedgen.moved_modules import CURRENT_PATHS
-from fedgen.network.topology import lattices
+from fedgen.network.topology import ring_and_lattices
 from fedgen.old_names import OLD, OldName
 
 
@@ -54,6 +54,6 @@ def test_a_pickle_with_an_old_path_loads_without_a_warning(old, name):
 
 
 def test_a_moved_class_keeps_the_hash_and_the_name_that_version_0_5_stored():
-    assert fingerprint([lattices, lattices.Ring])[0][:16] == "153217ad49d4e4de"
-    experiment = Experiment(federation={"mode": "gossip"}, gossip={"topology": lattices.Ring})
+    assert fingerprint([ring_and_lattices, ring_and_lattices.Ring])[0][:16] == "153217ad49d4e4de"
+    experiment = Experiment(federation={"mode": "gossip"}, gossip={"topology": ring_and_lattices.Ring})
     assert experiment.gossip.topology.name == "fedgen.topology.lattices:Ring"

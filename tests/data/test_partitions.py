@@ -14,7 +14,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgen.data.client_dirichlet import ClientDirichlet
+from fedgen.data.equal_size_skew import ClientDirichlet
 from fedgen.data.feature_skew import Noise, Rotation, apply_feature_skew, rotate
 from fedgen.data.index_lists import IndexLists
 from fedgen.data.partition import Natural, SortedShards

@@ -15,8 +15,8 @@ import fedgen
 from fedgen.custom import objects
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
-from fedgen.generative.bounds import output_range
 from fedgen.generative.gan import BodyDiscriminator, BodyGenerator
+from fedgen.generative.output_range import output_range
 from fedgen.judging import judge
 from fedgen.judging.cache import ResultCache
 from fedgen.judging.classifiers import NetworkClassifier

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedgen.geometry import effects
-from fedgen.geometry.effects import fit_effects, remove_client_effects
+from fedgen.geometry import client_effects as effects
+from fedgen.geometry.client_effects import fit_effects, remove_client_effects
 from fedgen.geometry.heads import lda
 from fedgen.geometry.statistics import pooled, statistics_of
 

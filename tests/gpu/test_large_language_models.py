@@ -15,7 +15,7 @@ import fedgen
 from fedgen.federation import Federation
 from fedgen.federation.notes.step_memory import memory_plan
 from fedgen.models.quantised import is_packed, quantised_layers
-from fedgen.server.exports.folder import open_model
+from fedgen.server.exports.export_model import open_model
 
 pytestmark = [pytest.mark.usefixtures("one_gpu")]
 

@@ -12,8 +12,8 @@ from fedgen.basics.json_types import Json
 from fedgen.data.preparation import Preparation
 from fedgen.plugins.tables.schema import Missing
 from fedgen.plugins.tables.table_source import OwnTable
-from fedgen.server.exports.folder import write_model
-from fedgen.server.exports.program import layers_of
+from fedgen.server.exports.export_model import write_model
+from fedgen.server.exports.torch_program import layers_of
 from fedgen.server.run.trained.trained_model import TrainedModel
 from fedgen.server.store.file_names import WEIGHTS
 

@@ -39,7 +39,7 @@ def test_each_client_descends_on_its_own_samples_without_traffic(tiny, run_in):
 
 
 def test_the_card_of_a_client_names_its_local_test_set(tiny, run_in, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgen.server.exports.folder.program_of", lambda *_: None)  # tracing takes seconds
+    monkeypatch.setattr("fedgen.server.exports.export_model.program_of", lambda *_: None)  # tracing takes seconds
     result = run_in(tiny(data={"client_test": 0.2}, training=LOCAL))
     assert "client_accuracy" in result.metrics
     folder = fedgen.export(result.folder, tmp_path / "own", client=2)

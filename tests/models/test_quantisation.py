@@ -18,7 +18,7 @@ from fedgen.federation.notes.step_memory import memory_plan
 from fedgen.models.quantised import is_packed, quantised_layers
 from fedgen.server.cli import main
 from fedgen.server.experiment_file import dump
-from fedgen.server.exports.folder import open_model
+from fedgen.server.exports.export_model import open_model
 
 peft = pytest.importorskip("peft", reason='pip install "fedgen[quantisation]" runs this test')
 pytest.importorskip("bitsandbytes", reason='pip install "fedgen[quantisation]" runs this test')

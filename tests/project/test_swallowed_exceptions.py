@@ -22,7 +22,7 @@ EXEMPT = {
     "fedgen/files/measurements.py": "it reads a cache that may be damaged in any way",
     "fedgen/machine/process.py": "it raises all errors but those about deterministic kernels",
     "fedgen/data/torch_sets/single_opening.py": "it raises all errors but those about a file in use",
-    "fedgen/spsa/probe.py": "it raises the error once the perturbation is undone",
+    "fedgen/spsa/perturbed_losses.py": "it raises the error once the perturbation is undone",
     "server/cli.py": "the command fails",
     "server/drawing/page.py": "it reads a cache that may be damaged in any way",
     "server/pools/forks.py": "the process fails",

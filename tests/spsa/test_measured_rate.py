@@ -13,7 +13,7 @@ from fedgen.federation import Federation
 from fedgen.server.store.logs import read_events, read_rounds
 from fedgen.spsa.default_rate import MeasuredRate
 from fedgen.spsa.gossip.commutative_step import normalise
-from fedgen.spsa.radius import RadiusRequest, find_radius, report_radius
+from fedgen.spsa.rate_measurement import RadiusRequest, find_radius, report_radius
 from fedgen.spsa.replica import Replica, SpsaMessages
 
 RATE = MeasuredRate(lr=0.5, max_step=0.01, radius=0.1, loss=1.0, directions=4)

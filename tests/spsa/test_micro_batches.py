@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from fedgen.federation import Federation
-from fedgen.spsa.probe import ModuleProbe
+from fedgen.spsa.perturbed_losses import ModuleProbe
 
 
 def test_a_micro_batch_whose_samples_all_have_weight_zero_adds_nothing(tiny):

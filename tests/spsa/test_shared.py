@@ -21,7 +21,7 @@ from fedgen.server.store.logs import read_lines
 from fedgen.spsa.gossip.commutative_step import add_units
 from fedgen.spsa.gossip.flooding import Flood, Hop
 from fedgen.spsa.gossip.shared_directions import build_round_message, decide_round, find_moves_with_rule
-from fedgen.spsa.probe import GroupedProbe, ModuleProbe
+from fedgen.spsa.perturbed_losses import GroupedProbe, ModuleProbe
 from fedgen.spsa.replica import Replica
 from fedgen.spsa.shared_directions import decode, encode, read_derivatives
 from fedgen.spsa.update_log import read_records

@@ -19,7 +19,7 @@ from fedgen.contracts import Block, Samples
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.machine.native.library import missing
-from fedgen.models.builtin.networks import Cnn
+from fedgen.models.builtin.logistic_mlp_cnn import Cnn
 from fedgen.models.model import Model
 from fedgen.streams import Streams
 from fedgen.training.batches import draw_batches

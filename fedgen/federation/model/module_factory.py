@@ -25,7 +25,7 @@ from fedgen.federation.model.hugging_face_objects import dataset_kind, prepare_m
 from fedgen.federation.model.quantisation import check_start_weights, mark_quantised
 from fedgen.machine.compilation import notice_compiler
 from fedgen.machine.random_generator import isolated_rng, seed_rng
-from fedgen.models.builtin.networks import Network, TokenNetwork
+from fedgen.models.builtin.logistic_mlp_cnn import Network, TokenNetwork
 from fedgen.models.hub.peft_adapters import load_factors, load_saved_modules, merge_adapter
 from fedgen.models.hub.pretrained import SavedNetwork
 from fedgen.models.inspection.last_layer import LastLayer

@@ -1,4 +1,4 @@
 """The architectures that an experiment can name.
 
-Read `networks.py` first.
+Read `logistic_mlp_cnn.py` first.
 """

@@ -198,7 +198,7 @@ def _explain(site: Site, trial: Trial) -> None:
 
 
 def _site_join(parsed: argparse.Namespace) -> int:
-    from fedgen.plugins.sites.superlink.node import serve
+    from fedgen.plugins.sites.superlink.site_connection import serve
 
     site = _site(parsed)
     file = site.file

@@ -23,7 +23,7 @@ from fedgen.plugins.sites.client.offer import RunManifest, parse_offer
 from fedgen.plugins.sites.client.peer import PeerState
 from fedgen.plugins.sites.client.site import Site
 from fedgen.plugins.sites.client.states import round_of
-from fedgen.server.exports.folder import (
+from fedgen.server.exports.export_model import (
     NOTICE,
     NOTICE_OF_NOISE,
     check_new_folder,

@@ -16,7 +16,7 @@ from fedgen.files.numerals import Mark
 from fedgen.files.table import CellTable, are_numbers
 from fedgen.files.toml_json import toml_key
 from fedgen.plugins.tables.inference.reader_versions import CURRENT_READER, TableReader
-from fedgen.plugins.tables.same import Same
+from fedgen.plugins.tables.value_replacements import Same
 
 if TYPE_CHECKING:
     from fedgen.plugins.tables.schema import Column

@@ -24,8 +24,8 @@ from fedgen.plugins.tables.declared.declared_table import numbers_of, replacemen
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.inference.missing_value_codes import new_sentinels
 from fedgen.plugins.tables.inference.reader_versions import READERS, TableReader
-from fedgen.plugins.tables.same import with_same_numbers
 from fedgen.plugins.tables.schema import FILLED
+from fedgen.plugins.tables.value_replacements import with_same_numbers
 
 
 @dataclass(frozen=True)

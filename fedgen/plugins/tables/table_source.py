@@ -49,9 +49,14 @@ from fedgen.plugins.tables.inference.infer_columns import MissingValuePolicy, al
 from fedgen.plugins.tables.inference.missing_value_codes import with_sentinels, without_sentinels
 from fedgen.plugins.tables.inference.reader_versions import CURRENT_READER
 from fedgen.plugins.tables.inference.totals import samples_of
-from fedgen.plugins.tables.same import Same, note_near_duplicates, replace_equivalent_cells, with_same_numbers
 from fedgen.plugins.tables.schema import FIRST_MISSING, MISSING, Column, Missing, Schema
 from fedgen.plugins.tables.table_dataset import DeclaredTable, dataset_of, test_rows, with_test_rows
+from fedgen.plugins.tables.value_replacements import (
+    Same,
+    note_near_duplicates,
+    replace_equivalent_cells,
+    with_same_numbers,
+)
 from fedgen.registry import register
 from fedgen.settings.history import Historical
 

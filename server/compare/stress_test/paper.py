@@ -8,7 +8,7 @@ from pathlib import Path
 from fedgen.evaluation.metric_names import ATTACK_PREFIXES, SUCCESS_METRICS, MetricName, Split
 from fedgen.files.atomic import write_text, writing
 from fedgen.server.compare.caveats import Footnotes
-from fedgen.server.compare.latex import (
+from fedgen.server.compare.latex_helpers import (
     LETTER,
     column_width,
     latex,

@@ -13,9 +13,9 @@ from fedgen.custom.cuda_redirection import cuda_as_host
 from fedgen.custom.module_copy import deep_copy
 from fedgen.custom.tracebacks import format_exception
 from fedgen.federation import Federation
+from fedgen.generative.custom_networks import PlainGenerator
 from fedgen.generative.gan import SampleForm
 from fedgen.generative.module_tensors import load_into
-from fedgen.generative.plain import PlainGenerator
 from fedgen.generative.sampling import Sampler
 from fedgen.machine.random_generator import evaluating, own_global_generators, seed_global_generators
 from fedgen.server.run.best_round import generators_of

@@ -17,7 +17,7 @@ from fedgen import Experiment, SettingError
 from fedgen.federation import Federation
 from fedgen.federation.samples import load_dataset, reusing_data
 from fedgen.server.exports import standalone
-from fedgen.server.exports.folder import export_model
+from fedgen.server.exports.export_model import export_model
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(0))
 

@@ -218,7 +218,7 @@ def test_masks_are_segmented(which, model, experiment, run_in):
     ],
 )
 def test_an_export_predicts_as_the_run_does(which, model, experiment, run_in, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgen.server.exports.folder.program_of", lambda *_: None)  # tracing takes seconds
+    monkeypatch.setattr("fedgen.server.exports.export_model.program_of", lambda *_: None)  # tracing takes seconds
     result = run_in(experiment(which, **model, training={"method": "ditto"}))
     folder, x = fedgen.export(result.folder, tmp_path / "model", client=1), DATA[which][0][:3]
     found = [each["probabilities"] for each in ExportedModel(folder).predict(x)]

@@ -13,7 +13,7 @@ from fedgen import Experiment, Result, run
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.models.hub.prompt import CERTAINTY, Prompted
-from fedgen.server.exports.folder import export_model
+from fedgen.server.exports.export_model import export_model
 
 transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
 

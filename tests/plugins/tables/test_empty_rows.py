@@ -17,7 +17,7 @@ from fedgen.data.preparation import Preparation, read_labelled
 from fedgen.errors import SettingError
 from fedgen.files.table import table_blocks
 from fedgen.plugins.tables.table_source import OwnTable
-from fedgen.server.exports.folder import export_model
+from fedgen.server.exports.export_model import export_model
 from fedgen.server.exports.standalone import load
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run

@@ -21,7 +21,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import Source
 from fedgen.errors import SettingError
 from fedgen.models.encoders import Patches
-from fedgen.server.exports.folder import export_model
+from fedgen.server.exports.export_model import export_model
 from fedgen.server.exports.standalone import load
 from fedgen.server.run.result import Result
 from fedgen.server.run.start import run

@@ -94,7 +94,7 @@ def test_a_prompted_model_predicts_in_transformers_and_with_model_py(name, folde
         (of_model_py,), of_transformers = run_card(exported, text, monkeypatch)
         for found in (of_model_py["probabilities"], of_transformers):
             np.testing.assert_allclose([found["x"], found["y"]], expected, atol=1e-4)
-    monkeypatch.setattr("fedgen.server.exports.folder.program_of", lambda *given: None)
+    monkeypatch.setattr("fedgen.server.exports.export_model.program_of", lambda *given: None)
     untraced = fedgen.export(result.folder, exported.with_name("untraced"))
     assert run_card(untraced, TEXTS[-1], monkeypatch) == [of_transformers]
 
@@ -174,7 +174,7 @@ def test_the_eos_token_and_the_generation_config_are_exported(tmp_path):
 
 
 def test_an_untraceable_model_is_exported_for_transformers_and_verified(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgen.server.exports.folder.program_of", lambda *given: None)
+    monkeypatch.setattr("fedgen.server.exports.export_model.program_of", lambda *given: None)
     run = fedgen.run(finetuning(save_language_models(tmp_path), "llama", CLASSES), tmp_path / "run").folder
     with pytest.raises(fedgen.SettingError, match="holds a model for transformers"):
         fedgen.predict(fedgen.export(run, tmp_path / "out"), ["w1"])

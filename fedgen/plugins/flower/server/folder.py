@@ -12,7 +12,7 @@ from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
 from fedgen.files.keys import get
 from fedgen.files.text import read_text
-from fedgen.plugins.flower.method import flatten_config
+from fedgen.plugins.flower.client_app_method import flatten_config
 from fedgen.plugins.flower.private import get_flwr_home
 from fedgen.server.formatting import format_count
 from fedgen.settings.experiment import tables_of

@@ -20,8 +20,8 @@ from fedgen.custom.tracebacks import format_exception
 from fedgen.federation import Federation
 from fedgen.machine.random_generator import own_global_generators
 from fedgen.plugins.flower import private
+from fedgen.plugins.flower.client_app_method import FlowerApp
 from fedgen.plugins.flower.messages import call, context_of
-from fedgen.plugins.flower.method import FlowerApp
 from fedgen.server.pools.pool import BlockFailure, TaskItems
 from fedgen.server.rounds.session import Session
 

@@ -24,8 +24,8 @@ from fedgen.federation import Federation
 from fedgen.machine.random_generator import seed_global_generators
 from fedgen.parameters import Tensors
 from fedgen.plugins.flower import private
+from fedgen.plugins.flower.client_app_method import FlowerApp
 from fedgen.plugins.flower.messages import WEIGHTS, arrays_of, decode_array, metrics_of, payload_bytes
-from fedgen.plugins.flower.method import FlowerApp
 from fedgen.plugins.flower.server.folder import nodes_note
 from fedgen.plugins.flower.server.grid import Deliver, SimulatedGrid, error_reply, start_workers
 from fedgen.plugins.flower.server.outputs import ServerOutputs

@@ -23,6 +23,7 @@ from fedgen.contracts import Context
 from fedgen.errors import SettingError
 from fedgen.parameters import Layout, Tensors
 from fedgen.plugins.flower import private
+from fedgen.plugins.flower.client_app_method import FlowerApp
 from fedgen.plugins.flower.messages import (
     WEIGHTS,
     arrays_of,
@@ -31,7 +32,6 @@ from fedgen.plugins.flower.messages import (
     payload_bytes,
     vectors_beside_arrays,
 )
-from fedgen.plugins.flower.method import FlowerApp
 from fedgen.plugins.flower.server.array_matching import MatchedReply, Matcher
 from fedgen.plugins.flower.server.coverage import Coverage
 from fedgen.plugins.flower.server.model import ModelArrays, flat_row

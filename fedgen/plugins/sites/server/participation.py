@@ -189,6 +189,6 @@ def _roster(folder: Path) -> Roster:
 
 
 def open_transport(file: SitesFile) -> SiteTransport:
-    from fedgen.plugins.sites.superlink.link import SuperLinkTransport
+    from fedgen.plugins.sites.superlink.server_connection import SuperLinkTransport
 
     return SuperLinkTransport(file.keys.address, file.beside(file.keys.root_certificates), file.public_keys)

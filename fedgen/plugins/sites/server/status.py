@@ -8,8 +8,8 @@ from pathlib import Path
 
 from fedgen.plugins.sites.client.keys import read_certificate
 from fedgen.plugins.sites.server.sites_file import SitesFile
-from fedgen.plugins.sites.superlink.link import connection_errors, key_bytes, register
 from fedgen.plugins.sites.superlink.presence import Presence, presences
+from fedgen.plugins.sites.superlink.server_connection import connection_errors, key_bytes, register
 from fedgen.server.formatting import align_columns, join_words
 from fedgen.server.store.logs import read_events
 from fedgen.server.store.stored_run import StoredRun

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from fedgen.plugins.flower.versions import importing_flower
-from fedgen.plugins.sites.superlink.link import connection_errors
+from fedgen.plugins.sites.superlink.server_connection import connection_errors
 
 with importing_flower():
     from flwr.proto.control_pb2 import ListNodesRequest

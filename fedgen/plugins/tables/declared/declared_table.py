@@ -15,7 +15,7 @@ from fedgen.plugins.tables.column_kind import NotationKind, ReadingHints
 from fedgen.plugins.tables.columns import NOTATION_PARSERS, kind_of, plain_numbers
 from fedgen.plugins.tables.dates import BIRTH_SERIALS, SERIALS, serials_of
 from fedgen.plugins.tables.declared.schema_file import Declaration, DeclaredColumn
-from fedgen.plugins.tables.same import Same, replace_equivalent_cells, with_same_numbers
+from fedgen.plugins.tables.value_replacements import Same, replace_equivalent_cells, with_same_numbers
 
 CELLS_FOR_FORMAT = 1000
 """The number of cells from which a column's date format is inferred."""

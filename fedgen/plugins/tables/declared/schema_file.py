@@ -40,8 +40,8 @@ from fedgen.plugins.tables.declared.schema_keys import (
 from fedgen.plugins.tables.formulas import Formula
 from fedgen.plugins.tables.hours import HOURS
 from fedgen.plugins.tables.rules import Implication, read_rule
-from fedgen.plugins.tables.same import Same
 from fedgen.plugins.tables.schema import CellLookup, Column
+from fedgen.plugins.tables.value_replacements import Same
 from fedgen.settings.error_messages import explain
 
 Model = TypeVar("Model", bound=BaseModel)

@@ -14,8 +14,8 @@ from fedgen.files.categories import FEW, are_codes, most_categories
 from fedgen.files.numerals import Mark
 from fedgen.files.table import CellTable, are_numbers, matching_name, number
 from fedgen.plugins.tables.inference.reader_versions import READERS, TableReader
-from fedgen.plugins.tables.same import Same
 from fedgen.plugins.tables.schema import Missing
+from fedgen.plugins.tables.value_replacements import Same
 
 WORDS = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[0-9]+")
 

@@ -25,8 +25,8 @@ from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.inference.cleaning import unify_categories, usable_rows
 from fedgen.plugins.tables.inference.column_roles import Roles, TableSettings, roles_of
 from fedgen.plugins.tables.inference.reader_versions import TableReader
-from fedgen.plugins.tables.same import Same
 from fedgen.plugins.tables.schema import FILLED, OWN_CATEGORY, Column, Missing, empty_line, impute_missing, missing_mask
+from fedgen.plugins.tables.value_replacements import Same
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from fedgen.plugins.sites.client.keys import write_keys
 from fedgen.plugins.sites.client.offer import Offer
 from fedgen.plugins.sites.client.request import Answer, Request, step_request
 from fedgen.plugins.sites.export import export_own_model
-from fedgen.server.exports.folder import predict
+from fedgen.server.exports.export_model import predict
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint
 from fedgen.wire import Malformed, bundle, unbundle

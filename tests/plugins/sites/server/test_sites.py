@@ -36,7 +36,7 @@ from fedgen.plugins.sites.export import export_own_model
 from fedgen.plugins.sites.server import answers as waits
 from fedgen.plugins.sites.server import participation
 from fedgen.plugins.sites.server.deployment import CrossSilo
-from fedgen.server.exports.folder import predict
+from fedgen.server.exports.export_model import predict
 from fedgen.server.run.loop_choice import check_federation
 from fedgen.server.run.result import RunFailed
 from fedgen.server.store import checkpoint

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedgen.plugins.sites.superlink import link
+from fedgen.plugins.sites.superlink import server_connection
 
 
 @pytest.mark.parametrize(
@@ -19,10 +19,10 @@ def test_the_server_does_not_wait_for_a_site_that_has_restarted(restart_s, expec
         replies=lambda numbers: [("message", "answer")] * (now[0] > 100 and now[0] < restart_s),
         activations=lambda: {7: "second" if now[0] > restart_s else "first"},
     )
-    monkeypatch.setattr(link, "time", clock)
-    monkeypatch.setattr(link, "read_certificate", lambda path: b"")
-    monkeypatch.setattr(link, "SuperLinkRun", lambda *arguments: fake)
-    transport = link.SuperLinkTransport("address", None, {})
+    monkeypatch.setattr(server_connection, "time", clock)
+    monkeypatch.setattr(server_connection, "read_certificate", lambda path: b"")
+    monkeypatch.setattr(server_connection, "SuperLinkRun", lambda *arguments: fake)
+    transport = server_connection.SuperLinkTransport("address", None, {})
     transport.present()
     assert [*transport.ask({"site": None}, 600, lambda: None)] == [("site", expected)]
     assert now[0] < end_s

@@ -292,7 +292,7 @@ def test_garbage_gets_only_its_sender_rejected(run_in: Callable[..., Result]) ->
 
 FRAGILE = """
 import torch
-from fedgen.models.builtin.networks import Mlp
+from fedgen.models.builtin.logistic_mlp_cnn import Mlp
 class Fragile(torch.nn.Module):
     def __init__(self):
         super().__init__()

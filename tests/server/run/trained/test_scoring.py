@@ -26,7 +26,7 @@ GOSSIP = {
 @pytest.fixture(autouse=True)
 def without_programs(monkeypatch):
     """Export the layers only; tracing takes longer than these runs."""
-    monkeypatch.setattr("fedgen.server.exports.folder.program_of", lambda *given: None)
+    monkeypatch.setattr("fedgen.server.exports.export_model.program_of", lambda *given: None)
 
 
 @pytest.fixture(scope="module")

@@ -38,13 +38,13 @@ from fedgen.models.hub.pretrained import text_generator
 from fedgen.models.hub.prompt import Prompted
 from fedgen.models.hub.task_modules import CustomLanguageModel, LanguageModel, Pretrained
 from fedgen.server.exports.example import example_of
-from fedgen.server.exports.excerpt import excerpt
 from fedgen.server.exports.model_card import LIMIT, measured_on, model_of_mlflow, page_of, readme_of, remark_of
 from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
 from fedgen.server.exports.private_card import public_metrics, public_origin
-from fedgen.server.exports.program import VERSION, layers_of, program_of, source_of
 from fedgen.server.exports.prompted import PromptedExport
+from fedgen.server.exports.source_excerpt import excerpt
 from fedgen.server.exports.standalone import ExportedModel
+from fedgen.server.exports.torch_program import VERSION, layers_of, program_of, source_of
 from fedgen.server.exports.verify import verify_network, verify_pretrained, verifying
 from fedgen.server.run.result import Result
 from fedgen.server.run.resuming.code_changes import ALL_SAMPLES

@@ -21,7 +21,7 @@ from fedgen.custom.torchscript import refuse_compiled
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.generative.base import GanNetworks, Shape, one_hot
-from fedgen.generative.bounds import output_range
+from fedgen.generative.output_range import output_range
 from fedgen.machine.random_generator import own_global_generators
 from fedgen.settings.choice import Choice, build_nested
 
