@@ -13,7 +13,7 @@ from operator import attrgetter
 from types import ModuleType
 from typing import Any, Literal, NamedTuple, TypeVar
 
-from fedgen.moved_modules import CURRENT_PATHS
+from fedgen.moved_modules import CURRENT_PATHS, stable_path
 
 Made = TypeVar("Made", bound=Callable[..., Any])
 
@@ -494,7 +494,10 @@ class OldModules(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        return ModuleSpec(fullname, _RenamedLoader(_MODULES[fullname])) if fullname in _MODULES else None
+        # `from old_package import module` asks for the module's old name under the package's current path.
+        package, _, name = fullname.rpartition(".")
+        current = _MODULES.get(fullname) or _MODULES.get(f"{stable_path(package)}.{name}", fullname)
+        return None if current == fullname else ModuleSpec(fullname, _RenamedLoader(current))
 
 
 class _RenamedLoader(Loader):

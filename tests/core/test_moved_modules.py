@@ -43,6 +43,19 @@ def test_every_old_path_leads_to_one_module_and_hides_none():
     for old, current in CURRENT_PATHS.items():
         assert source_of(current), current
         assert not source_of(old) or current.startswith(f"{old}."), old
+        package, _, name = old.rpartition(".")
+        if package in CURRENT_PATHS and (in_moved_package := f"{CURRENT_PATHS[package]}.{name}") != current:
+            assert not source_of(in_moved_package), old
+
+
+@pytest.mark.parametrize("old", ["fedgen.topology.lattices", "fedgen.tables.draft", "fedgen.models.resnet"])
+def test_a_moved_module_is_imported_from_its_old_package(old, monkeypatch):
+    package, _, name = old.rpartition(".")
+    monkeypatch.delitem(sys.modules, old, raising=False)
+    monkeypatch.delattr(import_module(package), name, raising=False)
+    imported = {}
+    exec(f"from {package} import {name}", imported)
+    assert imported[name] is import_module(CURRENT_PATHS[old])
 
 
 @pytest.mark.parametrize(
