@@ -24,7 +24,7 @@ import pytest
 import tiers
 import torch
 from bug_log import ADVICE, BugLog
-from hypothesis import settings
+from hypothesis import is_hypothesis_test, settings
 from hypothesis.internal.conjecture import providers
 from passed_log import PassedLog
 from paths import ROOT
@@ -105,7 +105,9 @@ def select_release_form(items: list[pytest.Item]) -> list[pytest.Item]:
             required = [values for values, item in by_values.items() if item in in_ci]
             selected.difference_update(cases)
             selected.update(by_values[values] for values in covering.covering_set(by_values, required))
-    return [item for item in items if item in selected and (item not in in_ci or item.get_closest_marker("hypothesis"))]
+    # Hypothesis adds its marker only after this selection.
+    selected -= {item for item in in_ci if not is_hypothesis_test(getattr(item, "obj", None))}
+    return [item for item in items if item in selected]
 
 
 def is_never_in_ci(item: pytest.Item) -> bool:
@@ -255,7 +257,7 @@ def tolerating_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def evaluation_in_process() -> Iterator[None]:
-    """Evaluate samples without forks, which cost more than they save on tiny data. test_spread.py covers them."""
+    """Evaluate samples without forks, which cost more than they save on tiny data. See test_parallel_map.py."""
     with patch("fedgen.server.pools.local.parallel_map.can_fork", lambda threads: False):
         yield
 

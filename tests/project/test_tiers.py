@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 import tiers
 from covering import covering_set
-from paths import HELPERS
+from paths import HELPERS, ROOT
 
 
 @pytest.mark.parametrize("case", ["listed", "other", pytest.param("kept", marks=pytest.mark.quick)])
@@ -32,6 +32,15 @@ def test_a_covering_set_has_every_value_in_the_fewest_cases(sizes):
     assert cases[1] in chosen
     assert len(chosen) == max(sizes)
     assert tuple(len(set(values)) for values in zip(*chosen, strict=True)) == sizes
+
+
+@pytest.mark.extra
+def test_the_release_test_repeats_only_the_hypothesis_tests_of_ci():
+    drawn = "tests/aggregation/test_admission_decisions.py::test_f_is_the_largest_that_the_rows_allow"
+    fixed = "tests/project/test_tiers.py::test_slow_cases_are_added_and_deleted_functions_dropped"
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "", "--release", drawn, fixed]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert [line for line in ended.stdout.splitlines() if "::" in line] == [drawn]
 
 
 TESTS = """
