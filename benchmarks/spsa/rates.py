@@ -16,7 +16,7 @@ from benchmarks.helpers.harness import ROOT, table
 from benchmarks.spsa import rate_tasks
 from benchmarks.spsa.rate_tasks import Task
 from fedgen import RunFailed, run
-from fedgen.server.store.journal import read_events
+from fedgen.server.store.logs import read_events
 from fedgen.spsa.default_rate import TRANSFORMER_RATE
 
 TASKS: dict[str, Task] = {

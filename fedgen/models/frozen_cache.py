@@ -66,8 +66,8 @@ class FrozenLayers:
     batch: they are computed alone, or with others of their length as long as that changes nothing.
 
     `calls` maps the cached calls, in order, to whether other code reads their output. If training `draws` random
-    numbers in them, only evaluation uses the cache. `size_bytes` is per sample. `still` layers stay in evaluation mode,
-    as do the `uncached` ones.
+    numbers in them, only evaluation uses the cache. `size_bytes` is per sample. With `without_dropout`, the layers stay
+    in evaluation mode, as the `uncached` ones always do.
     """
 
     calls: dict[LayerCall, bool] = field(default_factory=dict)
@@ -101,7 +101,7 @@ class FrozenLayers:
         )
 
     def install(self, module: nn.Module, without_dropout: bool = False) -> None:
-        """Make a module cache the outputs of its frozen layers. With `still`, they stay in evaluation mode."""
+        """Make a module cache the outputs of its frozen layers. `without_dropout` turns their dropout off."""
         for path in self.uncached:
             override_members(module.get_submodule(path).eval(), {"train": stay_in_evaluation})
         if self.calls:

@@ -217,7 +217,7 @@ class Model:
         return TensorPlaces.of(self.scratch)
 
     def replace(self, **fields: Any) -> Model:
-        """Return a copy with other fields. It shares a `settled` module, as large ones take seconds to initialise."""
+        """Return a copy with other fields. It shares the module if `changes_only_weights`, as building one is slow."""
         if fields.get("device", self.device) != self.device:
             # The outputs of two devices must not mix.
             return replace(self, frozen=self.frozen.with_empty_cache(), **fields)
