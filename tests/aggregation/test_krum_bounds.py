@@ -13,9 +13,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from fedgen.aggregation import distance_bounds as bounds
-from fedgen.aggregation import distance_bounds as near_ties
-from fedgen.aggregation import krum
+from fedgen.aggregation import distance_bounds, krum
 from fedgen.aggregation.base import GramRule, finite_gram, squared_distances
 from fedgen.aggregation.distance_bounds import PIECE, Rough, bound_distances, plain
 from fedgen.aggregation.krum import Krum, MultiKrum, best_rows, krum_order
@@ -52,7 +50,7 @@ def rows_of(kind: str, n: int, d: int, seed: int) -> Tensor:
 def _multiplied_by(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patched:
         if request.param == "numpy":
-            patched.setattr(bounds, "missing", lambda: "not asked for")
+            patched.setattr(distance_bounds, "missing", lambda: "not asked for")
         yield
 
 
@@ -143,7 +141,7 @@ def test_near_ties_are_resolved_without_computing_all_distances(monkeypatch: pyt
     data[1] = data[0] + np.float32(0.02) * draw.standard_normal(3_000).astype(np.float32)
     data[:2] *= 0.3
     rows = LocalRows(torch.from_numpy(data), slice=1_024)
-    asked = Mock(side_effect=near_ties.least_of)
+    asked = Mock(side_effect=distance_bounds.least_of)
     monkeypatch.setattr(krum, "least_of", asked)
     found = best_rows(rows, 2, 1)
     asked.assert_called_once()

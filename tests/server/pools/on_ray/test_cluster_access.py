@@ -11,7 +11,7 @@ import pytest
 from heads import free_port, ray_head, wait_for_port
 
 from fedgen.errors import FedgenError
-from fedgen.server.pools.on_ray import ray_cluster as cluster_door
+from fedgen.server.pools.on_ray import ray_cluster
 from fedgen.server.pools.on_ray.ray_cluster import cluster_credentials, connect
 from fedgen.server.store.run_folder import ray_home
 
@@ -72,7 +72,7 @@ def test_a_port_of_another_service_of_ray_is_named(doors: dict[str, str], monkey
 
 @pytest.mark.extra
 def test_a_listener_that_is_not_ray_is_reported_within_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster_door, "PROBE_S", 0.5)
+    monkeypatch.setattr(ray_cluster, "PROBE_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = time.monotonic()
         with pytest.raises(FedgenError, match="not answer as Ray"):
