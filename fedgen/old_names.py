@@ -214,6 +214,7 @@ _ARGUMENTS = {
     **{name: {"said": "values"} for name in ("finish_metric", "finish_metrics", "mean", "tally_of")},
     "Attack.corrupt": {"rows": "updates", "view": "attack_context"},
     "build": {FACTS: RUN_INFO},
+    "Model.replace": _FIELDS["Model"],
     "PrivacyMechanism.combined": {"leaving": "context"},
     "PrivacyMechanism.sent": {"leaving": "context", "rows": "updates"},
     "PrivacyMechanism.spent": {"leaving": "context"},
