@@ -468,7 +468,9 @@ class Model:
     def _with_own_buffers(self, tensors: Tensors) -> Iterator[Tensors]:
         """Yield the tensors for a `functional_call` after which the module is as it was."""
         buffers = {name: value.clone() for name, value in self.initial_client_buffers.items()}
-        if self.policy.is_checked and not self.module.training:  # evaluation must not write to the row
+        if self.module.training:
+            buffers |= {name: self.module.get_buffer(name).clone() for name in self._unlisted_counters}
+        elif self.policy.is_checked:  # evaluation must not write to the row
             tensors = {name: value.clone() for name, value in tensors.items()}
         changed = {
             name: form.loaded(tensors[name]) if name in tensors else tensor_of(self.module, name).detach().clone()
@@ -480,6 +482,12 @@ class Model:
         finally:
             for held, name, tensor in shared:
                 held[name] = tensor
+
+    @lazy_property
+    def _unlisted_counters(self) -> list[str]:
+        """BatchNorm's counters, until a trial has listed them in `client_buffers`. Later models share the module."""
+        names = (name for name, _ in self.module.named_buffers() if name.endswith(BATCH_COUNTER))
+        return [name for name in names if name not in self.client_buffers]
 
     @lazy_property
     def _shared(self) -> list[tuple[dict[str, Tensor | None], str, Tensor | None]]:

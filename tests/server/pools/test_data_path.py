@@ -165,13 +165,17 @@ def test_the_traffic_of_a_round_stays_within_its_limits(changes, coordinator, no
 
 
 @pytest.mark.parametrize("engine", ["stacked", "sequential"])
-def test_workers_make_their_replica_once(engine, tmp_path, monkeypatch):
+@pytest.mark.parametrize("measure_lr", [False, True])
+def test_workers_make_their_replica_once(engine, measure_lr, tmp_path, monkeypatch):
+    """A measurement of the learning rate has a replica of its own, which precedes round 0."""
     restored = []
     plain = replica._restore_replica
     monkeypatch.setattr(replica, "_restore_replica", lambda *arguments: restored.append(1) or plain(*arguments))
     simulate(monkeypatch)
-    run(experiment([*TABLE["spsa"], {"training": {"engine": engine}}]), tmp_path / "run")
-    assert len(restored) == 3
+    chosen = experiment([*TABLE["spsa"], {"training": {"engine": engine}}])
+    method = {**chosen.training.method.model_dump(), "measure_lr": measure_lr}
+    run(chosen.replace(training={"method": method}), tmp_path / "run")
+    assert len(restored) == 3 * (1 + measure_lr)
 
 
 def test_the_evaluation_of_peers_fetches_only_the_best_mean(tmp_path, monkeypatch):

@@ -222,7 +222,7 @@ class Recorded(SerialPool):
     def map(self, task: Callable[..., Any], items: Sequence[Any], shared: Any, keep: int = 0) -> Iterator[Any]:
         items, shared = deepcopy((list(items), shared))  # their memory is used again
         results = list(super().map(task, items, shared, keep))
-        self.trace.append((task, items, shared, results))
+        self.trace.append((task, items, shared, deepcopy(results)))  # the client store takes over their memory
         return iter(results)
 
 
