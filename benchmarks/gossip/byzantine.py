@@ -51,6 +51,7 @@ def byzantine(seeds: list[int], tiny: bool) -> str:
             for seed in seeds:
                 changes = {
                     "experiment": {"seed": seed},
+                    "data": {"standardise_images": "channel"},
                     "federation": {"rounds": 5 if tiny else 150},
                     "gossip": {"topology": TOPOLOGIES["8-regular"]},
                     "aggregation": aggregation,
