@@ -181,8 +181,9 @@ class Spsa(SpsaParameters):
             updates.append(self._measure(broadcast.tensors, peer_model, peer_block))
         rows = torch.cat([update.rows for update in updates])
         losses = torch.cat([update.metrics["train_loss"] for update in updates])
-        kept = {name: torch.cat([update.client_state[name] for update in updates]) for name in updates[0].client_state}
-        return Update(rows, block.counts.double(), client_state=kept, metrics={"train_loss": losses})
+        states = [update.client_state for update in updates]
+        client_state = {name: torch.cat([state[name] for state in states]) for name in states[0]}
+        return Update(rows, block.counts.double(), client_state, metrics={"train_loss": losses})
 
     def _measure(self, replicated_state: Tensors, start: Tensor, block: Block) -> Update:
         """Measure the derivatives of a block at the weights start[d], or at each client's own start[n, d]."""

@@ -85,7 +85,7 @@ class Recipe:
         """Return the rate at which receivers apply the numbers, before the schedule and any limit on the step."""
         if not (self.commutative and rate.radius):
             return rate.lr
-        # Senders scale their derivatives (`commutative.normalise`), so any rate would give the same steps. With this
+        # Senders scale their derivatives (`commutative_step.normalise`), so any rate gives the same steps. With this
         # one, what they send is about as large as the code expects, as derivatives are of the order of loss / radius.
         return min(rate.lr * rate.loss / rate.radius, rate.max_step * sqrt(rate.directions)) / self.typical
 

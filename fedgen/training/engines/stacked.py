@@ -61,8 +61,10 @@ def _in_turns(model: Model) -> bool:
 def _train_together(task: Task) -> Trained:
     from fedgen.training.engines.backward.turns import GanGradients
 
-    game = GanGradients(task.model)
-    return in_lockstep(task, [game.gradients_of(optimizer_step.objective) for optimizer_step in task.optimizer_steps])
+    gan_gradients = GanGradients(task.model)
+    return in_lockstep(
+        task, [gan_gradients.gradients_of(optimizer_step.objective) for optimizer_step in task.optimizer_steps]
+    )
 
 
 def gradients_of(model: Model, objective: TrainingObjective) -> StepGradients:

@@ -60,9 +60,8 @@ class Workspace:
     def load_client(self, row: Tensor, local_tensors: Tensors) -> None:
         """Load a client's row[d] and the tensors that stay with it, which training changes in place."""
         model = self.model
-        if (
-            model.changing_attribute or self.module in _CHANGED_MODULES
-        ):  # attributes must not pass from client to client
+        # Attributes must not pass from client to client.
+        if model.changing_attribute or self.module in _CHANGED_MODULES:
             module = model.fresh()
             self._use_module(module, TensorPlaces.of(module))
         self.clear_gradients()  # which a client that failed may have left
