@@ -50,6 +50,8 @@ settings.register_profile("release", settings.get_profile("slow"), max_examples=
 LARGE_PRODUCT = 20
 """The number of cases from which the release test runs only a covering set of a cross product."""
 
+LONG_MARKERS = ("cluster", "container", "install", "participants", "ray", "slurm")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="of the slow tests, run only the cases that CI runs")
@@ -143,8 +145,8 @@ def group_of(item: pytest.Item) -> str:
 
 
 def long_groups_first(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Start with the groups that run clusters and sites, then the largest, so that none runs alone at the end."""
-    long = {group_of(item) for item in items if any(map(item.get_closest_marker, ("cluster", "participants", "ray")))}
+    """Start with the groups whose cases take minutes, then the largest, so that none runs alone at the end."""
+    long = {group_of(item) for item in items if any(map(item.get_closest_marker, LONG_MARKERS))}
     sizes = Counter(map(group_of, items))
     return sorted(items, key=lambda item: (group_of(item) not in long, -sizes[group_of(item)]))
 
