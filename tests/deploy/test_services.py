@@ -6,10 +6,10 @@ import os
 import re
 import subprocess
 import sys
-import sysconfig
 from pathlib import Path
 
 import pytest
+import torch
 from apart import SITES
 from programs import needs
 from site_tables import write_table
@@ -69,7 +69,8 @@ def test_the_services_complete_a_run_and_restart_when_they_are_killed(tmp_path: 
     )
     (root / "etc/systemd/system/multi-user.target.wants/play.service").symlink_to("../play.service")
     alone = ("--private-network", "--register=no", "--keep-unit", "--console=passive", "--link-journal=no")
-    mounts = (f"--bind-ro={ROOT}:/opt/source", f"--bind-ro={sysconfig.get_path('purelib')}:/opt/packages")
+    required_packages = Path(torch.__file__).parents[1]  # the environment of the extras only refers to them
+    mounts = (f"--bind-ro={ROOT}:/opt/source", f"--bind-ro={required_packages}:/opt/packages")
     subprocess.run([boot, "--boot", f"--directory={root}", *alone, *mounts], stdin=subprocess.DEVNULL, check=True)
     output = (root / "opt/said").read_text()
     assert output.count("completed after 2 rounds") == 2, output
