@@ -5,6 +5,7 @@ The experiments are in tests/helpers/hash_cases.py. Each has one serial referenc
 
 import shutil
 from functools import cache
+from unittest.mock import patch
 
 import pytest
 from hash_cases import CASES, RULES
@@ -104,7 +105,9 @@ def test_a_completed_run_that_is_given_more_rounds_equals_the_longer_run(name, r
 @pytest.mark.parametrize("name", CASES)
 def test_the_number_of_workers_may_change_with_a_resume(name, reference, tmp_path):
     experiment, expected = CASES[name].experiment(), outcome(reference(name))
-    there = run(experiment.replace(runtime={"backend": "ray", "workers": 1}), tmp_path / "run", search_path=HELPERS)
+    # The resume reuses the other three workers of the last case, which take far longer to start than to compute.
+    with patch("fedgen.server.pools.on_ray.ray_supervisor.end_idle_workers"):
+        there = run(experiment.replace(runtime={"backend": "ray", "workers": 1}), tmp_path / "run", search_path=HELPERS)
     assert outcome(there) == expected
     interrupt(tmp_path / "run", experiment.federation.rounds)
     assert outcome(resume(tmp_path / "run", overrides={"runtime.workers": 4})) == expected
