@@ -8,6 +8,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -41,7 +42,8 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
     if not Path(wheels).is_dir():
         pytest.skip("PIP_FIND_LINKS names no folder with a CPU wheel of torch")
     folder = tmp_path_factory.mktemp("podman")
-    own = ["--root", f"{folder}/root", "--runroot", f"{folder}/runroot", "--cgroup-manager=cgroupfs", "--runtime=runc"]
+    runroot = tempfile.mkdtemp(prefix="fedgen-", dir="/tmp")  # podman refuses a path of over 50 characters
+    own = ["--root", f"{folder}/root", "--runroot", runroot, "--cgroup-manager=cgroupfs", "--runtime=runc"]
 
     def ask(*words: str) -> str:
         done = subprocess.run(["podman", *own, *words], capture_output=True, text=True, check=False)
@@ -64,6 +66,7 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
     yield ask
     ask("rm", "--all", "--force", "--time=0")
     subprocess.run(["podman", *own, "rmi", "--all", "--force"], capture_output=True, check=False)
+    shutil.rmtree(runroot, ignore_errors=True)
 
 
 def outside(folder: Path, **changes: object) -> str:
