@@ -34,11 +34,14 @@ def arguments_of(item):
 
 
 def cross_products(items, values_of=values_of):
-    """Yield the cases of each test in which at least two parameters vary independently."""
-    by_function = defaultdict(list)
+    """Yield the cases of each test in which at least two parameters vary independently.
+
+    Its GPU cases count as a test of their own, since `make gputest` runs no other case of a covering set.
+    """
+    by_test = defaultdict(list)
     for item in items:
-        by_function[name_of(item)[0]].append(item)
-    for cases in by_function.values():
+        by_test[name_of(item)[0], bool(item.get_closest_marker("gpu"))].append(item)
+    for cases in by_test.values():
         parameters = zip(*map(values_of, cases), strict=True)
         if sum(len(set(values)) > 1 for values in parameters) > 1:
             yield cases

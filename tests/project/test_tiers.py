@@ -4,10 +4,11 @@ import json
 import subprocess
 import sys
 from itertools import product
+from types import SimpleNamespace
 
 import pytest
 import tiers
-from covering import covering_set
+from covering import covering_set, cross_products
 from paths import HELPERS, ROOT
 
 
@@ -32,6 +33,15 @@ def test_a_covering_set_has_every_value_in_the_fewest_cases(sizes):
     assert cases[1] in chosen
     assert len(chosen) == max(sizes)
     assert tuple(len(set(values)) for values in zip(*chosen, strict=True)) == sizes
+
+
+def test_cases_on_a_gpu_form_no_product_with_the_others():
+    def case(device, rule):
+        callspec = SimpleNamespace(id=f"{device}-{rule}", _idlist=[device, rule])
+        return SimpleNamespace(nodeid="test_rules", callspec=callspec, get_closest_marker=lambda name: name == device)
+
+    on_cpu, on_mock, on_gpu = ([case(device, rule) for rule in ("flag", "krum")] for device in ("cpu", "mock", "gpu"))
+    assert list(cross_products(on_cpu + on_mock + on_gpu)) == [on_cpu + on_mock]
 
 
 @pytest.mark.extra
