@@ -42,8 +42,12 @@ def parameters():
             marks = [pytest.mark.ray] if backend in ("ray", "collective") else []
             if (name, backend) in QUICK:
                 marks.append(pytest.mark.quick)
-            else:
-                marks.append(pytest.mark.extra if backend in in_ci else pytest.mark.slow)
+            elif backend in in_ci:
+                marks.append(pytest.mark.extra)
+            elif backend == "processes":
+                marks.append(pytest.mark.slow)
+            else:  # the release test has each case on Ray in the test of the number of workers
+                marks += [pytest.mark.slow, pytest.mark.whole_product]
             yield pytest.param(name, backend, marks=marks)
 
 
@@ -70,7 +74,6 @@ def interrupt(folder, rounds):
     return run_state
 
 
-@pytest.mark.cross_product
 @pytest.mark.parametrize(("name", "backend"), list(parameters()))
 def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, reference, tmp_path):
     expected, experiment, folder = reference(name), CASES[name].experiment(), tmp_path / "run"
