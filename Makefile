@@ -144,7 +144,8 @@ gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU te
 	  -m 'gpu$(if $(ONLY), and ($(ONLY)))' $(RELEASE)
 
 # The log of passed cases is named by the commit, the uncommitted changes and SLOW, so any edit starts the test anew.
-STATE_OF_CODE = $$({ git rev-parse HEAD; git diff HEAD; echo '$(SLOW)'; } | git hash-object --stdin | cut -c 1-12)
+UNTRACKED_CODE := git ls-files --others --exclude-standard '*.py' | git hash-object --stdin-paths
+STATE_OF_CODE = $$({ git rev-parse HEAD; git diff HEAD; $(UNTRACKED_CODE); echo '$(SLOW)'; } | git hash-object --stdin | cut -c 1-12)
 releasetest: ## run what .ci/run leaves out, in about two hours, or with SLOW=1 every case; continues where it stopped
 	$(MAKE) -k extratest gputest MARKERS='not gpu' PASSED=.venv/passed-$(STATE_OF_CODE).txt
 
