@@ -190,8 +190,9 @@ class Sentences(Source):
             with errors.collecting():
                 clients, client = owners(paths[0], self.client, self.reading)
         errors.check()
+        both_files = f"{paths[0]} with the test file {paths[1]}"
         classes, (y, test_y) = labels_as_read(
-            self.reading, checked_class_indices(labels[0], labels[1], str(paths[0])), *labels
+            self.reading, checked_class_indices(labels[0], labels[1], both_files), *labels
         )
         if ReadingRules(self.reading).sorts_text_labels_by_value and are_numbers(classes):
             order = sorted(range(len(classes)), key=lambda index: float(classes[index]))
