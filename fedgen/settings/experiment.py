@@ -392,8 +392,9 @@ class Experiment(SettingsInUse, Section):
         return self.training.optimizer == suggested.optimizer
 
     def replace(self, **tables: Any) -> Experiment:
-        """Return a validated copy with some keys changed. A new model starts from its own defaults.
+        """Return a validated copy with some keys changed.
 
+        Another `model.name` resets the keys of `model`, except for `loss`, `metrics`, `trained` and `init`.
         Unchanged tables are not validated again, so workers need not import a module that only an observer uses.
 
         Args:
