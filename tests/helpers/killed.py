@@ -18,6 +18,9 @@ from fedgen.server.store.logs import read_lines
 from fedgen.tracking.observer import Observer
 from fedgen.tracking.record import RoundRecord
 
+ENDLESS = 100_000
+"""The rounds that are planned for a run that will be killed."""
+
 SCRIPT = "import json, sys; from fedgen import Experiment, run; run(Experiment(**json.loads(sys.argv[1])), sys.argv[2])"
 
 
@@ -28,13 +31,14 @@ def wait_for_rounds(folder: Path, rounds: int, running: Callable[[], bool]) -> N
 
 
 class Acting(Observer):
-    """Does something after the second round."""
+    """Does something after a number of rounds."""
 
-    def __init__(self, act: Callable[[], None]) -> None:
+    def __init__(self, act: Callable[[], None], rounds: int = 2) -> None:
         self.act = act
+        self.rounds = rounds
 
     def round(self, record: RoundRecord) -> None:
-        if record.round == 1:
+        if record.round + 1 == self.rounds:
             self.act()
 
 
@@ -61,7 +65,7 @@ def killed_run(tables: Mapping[str, Mapping[str, Any]], folder: Path, after: int
 
     Returns the rounds that it is planned for from then on: `more` than it has played.
     """
-    endless = {**tables, "federation": {**tables["federation"], "rounds": 100_000}}
+    endless = {**tables, "federation": {**tables["federation"], "rounds": ENDLESS}}
     command = [sys.executable, "-c", before + SCRIPT, json.dumps(endless), str(folder)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     wait_for_rounds(folder, after, lambda: process.poll() is None)
@@ -69,5 +73,5 @@ def killed_run(tables: Mapping[str, Mapping[str, Any]], folder: Path, after: int
     process.wait()
     rounds = len(read_lines(folder / "metrics.jsonl")) + more
     resolved = folder / "resolved.toml"  # nobody waits for 100,000 rounds
-    resolved.write_text(resolved.read_text().replace("rounds = 100000", f"rounds = {rounds}"))
+    resolved.write_text(resolved.read_text().replace(f"rounds = {ENDLESS}", f"rounds = {rounds}"))
     return rounds

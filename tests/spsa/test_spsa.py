@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -9,14 +10,14 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from killed import killed_run
+from killed import ENDLESS, Acting, killed_run
 from safetensors.torch import load_file
 
 import fedgen
 from fedgen import Experiment, Result, resume, run
 from fedgen.errors import FedgenError, SettingError
 from fedgen.federation import Federation
-from fedgen.server.run.result import RunFailed
+from fedgen.server.run.result import RunFailed, RunStopped
 from fedgen.server.store.logs import read_lines, read_rounds
 from fedgen.spsa.exhibits import tabulate_last_step
 from fedgen.spsa.replica import Replica, SpsaMessages
@@ -77,7 +78,11 @@ def test_two_workers_and_a_killed_driver_end_in_the_same_state(cluster: None, tm
     expected = run(build_experiment(), tmp_path / "whole").sha256
     assert run(build_experiment(runtime={"backend": "ray", "workers": 2}), tmp_path / "ray").sha256 == expected
     rounds = killed_run(build_tables(), tmp_path / "killed", after=7, more=3)
-    whole = run(build_experiment(federation={"rounds": rounds}), tmp_path / "as long")
+    # The default rate depends on the planned rounds, so the reference has the same plan, and is stopped.
+    stop = Acting(lambda: signal.raise_signal(signal.SIGINT), rounds)
+    with pytest.raises(RunStopped) as stopped:
+        run(build_experiment(federation={"rounds": ENDLESS}), tmp_path / "as long", observers=[stop])
+    whole = stopped.value.result
     assert resume(tmp_path / "killed").sha256 == whole.sha256
     assert (tmp_path / "killed" / "updates.log").read_bytes() == (whole.folder / "updates.log").read_bytes()
 
