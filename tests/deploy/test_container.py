@@ -88,7 +88,7 @@ def test_a_container_gives_the_same_hash_as_the_host(podman: Podman, tmp_path: P
     assert sha256(printed) == outside(tmp_path)
 
 
-def test_the_launcher_of_ray_starts_a_container_and_finds_what_it_needs(podman: Podman) -> None:
+def test_the_launcher_of_ray_starts_a_container_and_finds_what_it_needs(podman: Podman, tmp_path: Path) -> None:
     """Its own commands, for deploy/ray/aws.yaml; on the head they start other machines by ssh."""
     from ray.autoscaler._private.command_runner import _with_interactive
     from ray.autoscaler._private.docker import docker_start_cmds
@@ -96,7 +96,8 @@ def test_the_launcher_of_ray_starts_a_container_and_finds_what_it_needs(podman: 
     cluster = yaml.safe_load((ROOT / "deploy/ray/aws.yaml").read_text())
     options = [*cluster["docker"]["run_options"], *LIMITS]
     command = docker_start_cmds("ubuntu", "fedgen:test", {}, "launched", options, "fedgen", "/tmp", "podman")
-    podman(*shlex.split(command.replace("--net=host", "--network=none"))[1:])
+    assert "sudo mkdir -p /mnt/runs" in cluster["initialization_commands"]
+    podman(*shlex.split(command.replace("--net=host", "--network=none").replace("/mnt/runs", str(tmp_path)))[1:])
     start = cluster["head_start_ray_commands"][-1]
     assert start.startswith("RAY_AUTH_MODE=token /opt/fedgen/bin/python -m fedgen.server.ray_start")
     for needed in ("/opt/fedgen/bin/ray --version", "/opt/fedgen/bin/python -c 'import boto3'", "rsync -V", "ssh -V"):
