@@ -29,6 +29,7 @@ from fedgen.server.run.loop_choice import loop_of
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.logs import Journal
 from fedgen.settings.experiment import Experiment
+from fedgen.spsa.rate_measurement import RadiusRequest, report_radius
 
 pytestmark = pytest.mark.usefixtures("brief_features")
 
@@ -70,6 +71,8 @@ def experiment(training: dict[str, Any], mode: str) -> Experiment:
         model = {"name": "gan", "networks": {"name": "mlp", "hidden": [8]}, "latent": 4}
     elif "wrappers" in training:
         model = {"name": "logistic"}
+    if training["method"] == "spsa":  # real sites do not measure the rate, so the simulation must not either
+        training = {"method": {"name": "spsa", "measure_lr": False}}
     return Experiment(
         data={"clients": CLIENTS, "partition": {"name": "dirichlet", "alpha": 0.5}, "validation": 0.2},
         model=model,
@@ -186,6 +189,15 @@ def test_participants_with_only_their_own_samples_reach_the_same_model(
         assert torch.equal(value, found[name]), name
     assert expected_metrics == found_metrics
     assert (whole.method.state_evaluator() is not None) == (training["method"] in JUDGED_BY_ALL)
+
+
+@pytest.mark.extra
+def test_a_client_measures_the_radius_of_spsa_on_its_own_samples() -> None:
+    whole = Federation(experiment({"method": "spsa"}, "star"))
+    request = RadiusRequest(whole.method.initial_state(0)["model"], batch_count=2)
+    report = report_radius(whole, request, 1)
+    assert report == report_radius(apart(whole, 1), request, 1)
+    assert report != report_radius(whole, request, 2)
 
 
 def test_a_method_that_looks_at_samples_of_others_is_found(registered: Callable[..., Any], tmp_path: Path) -> None:
