@@ -271,6 +271,12 @@ def no_waiting_for_the_disk() -> Iterator[None]:
         yield
 
 
+@pytest.fixture
+def no_note_on_slow_reading(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy machine from adding the note on the time spent waiting for samples."""
+    monkeypatch.setattr("fedgen.server.run.notes.utilisation.WAITED_S", float("inf"))
+
+
 @pytest.fixture(scope="session", autouse=True)
 def one_git_status() -> Iterator[None]:
     """Ask git for the commit once, instead of for 30 ms in every run. test_environment.py covers the function."""

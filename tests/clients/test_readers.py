@@ -127,6 +127,7 @@ def are_alive(pids):
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_readers_read_all_samples_for_the_same_result(case, tmp_path, run_in):
     alone = run_in(experiment(tmp_path, 0, **CASES[case]), "alone")
     assert reads(tmp_path) == ({}, set())
@@ -429,6 +430,7 @@ def test_auto_ends_its_readers_when_the_users_code_changes_a_data_set(training, 
     assert "has changed during the run" in notes_of(results[1])
 
 
+@pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_auto_starts_no_reader_for_quick_samples_or_those_in_memory(tiny, tmp_path, run_in, monkeypatch):
     monkeypatch.setattr(SHARE, "cores", 8)
     monkeypatch.setattr(readers, "RequestLoader", None)

@@ -74,6 +74,7 @@ def test_a_data_set_of_gpu_tensors_is_read_in_the_training_process(count, note, 
 @needs_two_gpus
 @pytest.mark.slow
 @pytest.mark.parametrize("transport", ["object_store", "collective"])
+@pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_ray_workers_on_gpus_have_readers(transport, tmp_path, run_in):
     runtime = {"backend": "ray", "workers": 2, "transport": transport}
     alone, result = (

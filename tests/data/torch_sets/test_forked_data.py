@@ -154,6 +154,7 @@ def test_forks_are_kept_if_the_data_function_is_slow_everywhere(runtime, run_in)
 @pytest.mark.parametrize("training", [{}, {"compute_loss": cross_entropy_of}], ids=["plain", "custom"])
 @pytest.mark.parametrize("runtime", [WORKERS, READERS], ids=["workers", "readers"])
 @pytest.mark.parametrize("lazily", [False, True], ids=["eager", "lazy"])
+@pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_each_process_opens_a_database_once(lazily, runtime, training, run_in, tmp_path):
     notes = run_beside_serial(run_in, named(database, path=str(tmp_path), lazily=lazily), runtime, **training)
     assert "loader_workers" not in notes
@@ -162,6 +163,7 @@ def test_each_process_opens_a_database_once(lazily, runtime, training, run_in, t
     assert str(tmp_path) not in OPEN, "fedgen does not keep it open"
 
 
+@pytest.mark.usefixtures("no_note_on_slow_reading")
 def test_readers_need_no_room_in_dev_shm(run_in, monkeypatch):
     def no_room(*arguments, **options):
         raise RuntimeError("unable to allocate shared memory(shm): No space left on device (28)")
