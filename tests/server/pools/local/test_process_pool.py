@@ -71,7 +71,7 @@ CASES: dict[str, dict[str, Any]] = {
     "sliced rows": {"aggregation": {"rule": "median"}, "byzantine": {"attack": "alie", "clients": 2}},
     "what clients keep": {"training": {"method": "scaffold"}},
     "gossip": {"federation": {"mode": "gossip"}},
-    "virtual time": {"federation": {"mode": "gossip"}, "gossip": {"clock": "events"}},
+    "virtual time": {"federation": {"mode": "gossip", "rounds": 30}, "gossip": {"clock": "events"}},
 }
 
 
