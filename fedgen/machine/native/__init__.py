@@ -1,1 +1,4 @@
-"""Compiled kernels in C, and what Python needs to call them."""
+"""Compiled kernels in C, and what Python needs to call them.
+
+Read `library.py` first.
+"""

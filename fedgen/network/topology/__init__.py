@@ -1,1 +1,4 @@
-"""Communication graphs of gossip, mixing matrices, and how fast they reach consensus."""
+"""Communication graphs of gossip, mixing matrices, and how fast they reach consensus.
+
+Read `base.py` first.
+"""

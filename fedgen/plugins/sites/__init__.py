@@ -1,1 +1,4 @@
-"""Cross-silo runs: the code at each site, the code at the server, and the SuperLink transport between them."""
+"""Cross-silo runs: the code at each site, the code at the server, and the SuperLink transport between them.
+
+Read `commands.py` first.
+"""

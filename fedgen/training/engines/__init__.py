@@ -1,1 +1,4 @@
-"""The training engines: interchangeable ways to compute the local steps of a block of clients."""
+"""The training engines: interchangeable ways to compute the local steps of a block of clients.
+
+Read `reference.py` first.
+"""

@@ -1,1 +1,4 @@
-"""The parts of Flower apps that run at the coordinator."""
+"""The parts of Flower apps that run at the coordinator.
+
+Read `loop.py` first.
+"""

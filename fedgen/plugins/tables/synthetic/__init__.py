@@ -1,3 +1,6 @@
-"""Synthetic tables from marginals: counting values, fitting a mixture to the counts, and sampling rows."""
+"""Synthetic tables from marginals: counting values, fitting a mixture to the counts, and sampling rows.
+
+Read `method.py` first.
+"""
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""Explicit backward passes for GANs, with which the engine "stacked" trains them without autograd."""
+"""Explicit backward passes for GANs, with which the engine "stacked" trains them without autograd.
+
+Read `turns.py` first.
+"""
