@@ -196,6 +196,7 @@ def test_a_client_measures_the_radius_of_spsa_on_its_own_samples() -> None:
     whole = Federation(experiment({"method": "spsa"}, "star"))
     request = RadiusRequest(whole.method.initial_state(0)["model"], batch_count=2)
     report = report_radius(whole, request, 1)
+    assert min(report) > 0
     assert report == report_radius(apart(whole, 1), request, 1)
     assert report != report_radius(whole, request, 2)
 
