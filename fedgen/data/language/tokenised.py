@@ -139,6 +139,9 @@ class Corpus(Source):
         (x, y), whose = self._cut(rows, client, len(clients))
         test_x, test_y = sequences(test_rows, self.length)
         text_owners = owner_indices(clients, read_test_owners(test_path, [self.text], self.client, self.reading))
+        remarks = remarks_on_texts([path, test_path], [self.text], self.client, self.reading)
+        if self.test == Corpus.test and path.parent != test_path.parent:
+            remarks += (f"the test texts are the default, {self.test}; set data.dataset.test to use your own",)
         return Dataset(
             name=Path(self.train).stem,
             x=x,
@@ -150,7 +153,7 @@ class Corpus(Source):
             client=whose,
             clients=clients,
             test_owner=None if text_owners is None else self._find_sequence_owners(test_rows, text_owners),
-            remarks=remarks_on_texts([path, test_path], [self.text], self.client, self.reading),
+            remarks=remarks,
         )
 
     def _find_sequence_owners(self, rows: Sequence[list[int]], text_owners: Tensor) -> Tensor | None:

@@ -62,6 +62,24 @@ def test_byte_pair_encoding_round_trips_and_is_shared_by_corpora(folder: Path) -
         BytePairs(files=("texts.csv",)).names(folder)
 
 
+@pytest.mark.parametrize(
+    ("files", "has_note"),
+    [
+        ({"train": "texts.csv"}, True),
+        ({"train": "texts.csv", "test": "texts.csv"}, False),
+        ({"train": "banking77/part.csv"}, False),
+        ({}, False),
+    ],
+    ids=["only train", "both", "part of banking77", "defaults"],
+)
+def test_a_custom_corpus_says_if_it_is_tested_on_banking77(files, has_note, folder):
+    (folder / "banking77").mkdir()
+    for name in ("train", "part", "test"):
+        (folder / f"banking77/{name}.csv").write_text("text\nmy card is lost\n")
+    corpus = Corpus(**files, parameters={"files": ["texts.csv:text"], "pairs": 0}).load(folder)
+    assert any("data.dataset.test" in remark for remark in corpus.remarks) == has_note
+
+
 def test_a_corpus_is_split_into_sequences_per_client(folder: Path) -> None:
     tokens = {"tokenizer": "byte_pairs", "parameters": {"files": ["texts.csv:text"], "pairs": 0}}
     files = {"train": "texts.csv", "test": "texts.csv"}
