@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from functools import wraps
+from functools import cache, wraps
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -355,8 +355,13 @@ def _defines(part: type, old: str) -> bool:
     return old in vars(part) and not isinstance(vars(part)[old], _OldMember)
 
 
+@cache
+def _rows_of(name: str) -> tuple[OldName, ...]:
+    return tuple(row for row in OLD if row.of == name)
+
+
 def _members_of(name: str) -> list[OldName]:
-    return [row for row in OLD if row.kind in ("member", "field") and row.of == name]
+    return [row for row in _rows_of(name) if row.kind in ("member", "field")]
 
 
 def _adopt_overrides(part: type, rows: Sequence[OldName]) -> None:
@@ -372,7 +377,7 @@ def _accept_old_arguments(part: type, base: str) -> None:
     """Let the methods that a class defines accept the old argument names of the methods of `base`."""
     for name, member in list(vars(part).items()):
         if (method := f"{base}.{name}") in _ARGUMENTS:
-            setattr(part, name, _with_old_arguments(member, [row for row in OLD if row.of == method], method))
+            setattr(part, name, _with_old_arguments(member, _rows_of(method), method))
 
 
 def with_old_members(part: Made) -> Made:
@@ -425,7 +430,7 @@ def with_old_names(part: Made, name: str = "") -> Made:
     `name` is that under which `OLD` lists it, if it is not its own.
     """
     name = name or part.__qualname__
-    rows = [row for row in OLD if row.of == name]
+    rows = _rows_of(name)
     if not isinstance(part, type):
         return _with_old_arguments(part, rows, name)  # type: ignore[return-value]
     part.__init__ = _with_old_arguments(part.__init__, rows, part.__name__)  # type: ignore[misc]
@@ -476,8 +481,8 @@ def with_new_abilities(base: type, part: type) -> type:
 
 
 def _abilities(base: type, part: type) -> Iterator[tuple[str, Any]]:
-    for row in OLD:
-        if row.of == base.__name__ and row.kind in ("ability", "joined"):
+    for row in _rows_of(base.__name__):
+        if row.kind in ("ability", "joined"):
             names = (row.old, row.new) if row.kind == "joined" else (row.new, row.old)
             if next((name for each in part.__mro__ for name in names if name in vars(each)), "") == row.old:
                 yield row.new, _translation(row)(part)
