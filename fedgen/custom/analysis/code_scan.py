@@ -9,7 +9,7 @@ from __future__ import annotations
 import dis
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from types import CodeType, FunctionType, ModuleType
 
 from fedgen.custom.analysis.bytecode import global_names_in, walk_code
@@ -27,14 +27,14 @@ class CodeScan:
     """What has been found in the functions that were scanned so far.
 
     Attributes:
-        user_modules: The names of all of the user's modules. Imports of other modules are ignored.
+        user_modules: The names of all of the user's modules. Imports of others, except `__main__`, are ignored.
         accessible_modules: The user's modules that the code holds in a variable or imports, by name.
         imported_in_functions: The names of the user's modules that are imported inside a function.
         unknown_inputs: Descriptions of the inputs that only running the code would reveal, such as "fit calls open".
     """
 
-    def __init__(self, user_modules: Iterable[str]) -> None:
-        self.user_modules = {*user_modules, "__main__"}
+    def __init__(self, user_modules: Container[str]) -> None:
+        self.user_modules = user_modules
         self.accessible_modules: dict[str, ModuleType] = {}
         self.imported_in_functions = set[str]()
         self.unknown_inputs = set[str]()
@@ -51,7 +51,9 @@ class CodeScan:
         """Record the user's modules that a function imports. This imports none of them."""
         package = function.__globals__.get("__package__") or ""
         for code in walk_code(function.__code__):
-            for module in sorted(_possible_imports(code, package) & self.user_modules):
+            for module in sorted(_possible_imports(code, package)):
+                if module != "__main__" and module not in self.user_modules:
+                    continue
                 self.imported_in_functions.add(module)
                 if module in sys.modules:
                     self.accessible_modules[module] = sys.modules[module]

@@ -77,7 +77,8 @@ class _Walker:
         self._found_variables = {str(index): root for index, root in enumerate(roots)}  # values by name
         self._visited_ids: set[int] = set()
         self._graph = ObjectGraph()
-        self._scan = CodeScan(user_modules)  # finds in bytecode what is imported, or read as `module.name`
+        self._user_modules = set(user_modules)
+        self._scan = CodeScan(self._user_modules)  # finds in bytecode what is imported, or read as `module.name`
         self._functions_with_unscanned_imports: list[FunctionType] = []
         self._has_dynamic_imports = False
 
@@ -168,7 +169,7 @@ class _Walker:
 
     def _follow_strings(self) -> None:
         """Reach what a string names as in "lab.nets.Dense", and the modules whose names the code may compute."""
-        imported = (self._scan.user_modules - {"__main__"}) & sys.modules.keys()
+        imported = (self._user_modules - {"__main__"}) & sys.modules.keys()
         for string in self.reach.strings:
             dotted_path = string.replace(":", ".")  # it may be written as "lab.nets:Dense"
             module, _, name = dotted_path.rpartition(".")

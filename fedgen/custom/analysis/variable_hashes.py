@@ -50,7 +50,7 @@ class Variables:
 
 def variables_read_by(
     roots: Mapping[str, object],
-    user_modules: Iterable[str] = (),
+    user_modules: Container[str] = (),
     moved_folder: tuple[str, str] | None = None,
     hashed_whole: Container[str] = (),
     job_values: JobValues | None = None,
@@ -79,6 +79,16 @@ def is_user_module(module: object) -> bool:
     return module.__name__ == "__main__" or any(path and is_user_code(path) for path in paths)
 
 
+@dataclass(frozen=True)
+class UserModules(Container[str]):
+    """The names of the user's imported modules, and `others`. Listing them would examine thousands of modules."""
+
+    others: Container[str] = ()
+
+    def __contains__(self, name: Any) -> bool:
+        return name in self.others or is_user_module(sys.modules.get(name))
+
+
 class VariableReader(Hasher):
     """Hashes a work list of variables, which grows by those that each function on it reads.
 
@@ -89,7 +99,7 @@ class VariableReader(Hasher):
     def __init__(
         self,
         roots: Mapping[str, object],
-        user_modules: Iterable[str] = (),
+        user_modules: Container[str] = (),
         moved_folder: tuple[str, str] | None = None,
         hashed_whole: Container[str] = (),
     ) -> None:

@@ -6,7 +6,6 @@ import base64
 import hashlib
 import inspect
 import json
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -23,7 +22,7 @@ from torch import Tensor, nn
 from fedgen import registry
 from fedgen.basics.json_types import Json
 from fedgen.contracts.intake import InputReader, RawSamples
-from fedgen.custom.analysis.variable_hashes import is_user_module, variables_read_by
+from fedgen.custom.analysis.variable_hashes import UserModules, variables_read_by
 from fedgen.custom.cuda_redirection import cuda_as_host, make_anywhere
 from fedgen.custom.origin import is_custom, is_user_code
 from fedgen.custom.torchscript import refuse_exported
@@ -134,7 +133,7 @@ class Encoding:
                 source = inspect.getfile(kind)
                 digest.update(b"" if is_user_code(source) else Path(source).read_bytes())
         if isinstance(encoder, nn.Module) or is_custom(encoder):
-            variables = variables_read_by({"encoder": encoder}, _user_modules())
+            variables = variables_read_by({"encoder": encoder}, UserModules())
             if variables.unknown:
                 return ""
             digest.update(json.dumps(variables.hashes, sort_keys=True).encode())
@@ -148,10 +147,6 @@ class Encoding:
                 f"expected one row of numbers a {samples}, [{samples}s, features]"
             )
         return rows.float()
-
-
-def _user_modules() -> list[str]:
-    return [name for name, module in [*sys.modules.items()] if is_user_module(module)]
 
 
 def encoder_of(name: str, parameters: Mapping[str, object], key: str = "data.dataset.encoder") -> Any:

@@ -24,7 +24,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.custom.analysis.reachable_code import find_reach
-from fedgen.custom.analysis.variable_hashes import Variables, is_user_module, variables_read_by
+from fedgen.custom.analysis.variable_hashes import UserModules, Variables, variables_read_by
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.torch_sets.custom_samples import CustomSamples
@@ -211,11 +211,10 @@ def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: fro
     roots = import_all(names) | patched_values(own_sources.custom_modules({"": names}))
     if not roots:
         return variables_read_by({})
-    imported = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
     files = own_sources.modules_of(own_sources.custom_modules({"": names}))
     project_folders = {str(file.absolute().parent) for file in (*files.values(), script_file()) if file}
     moved_folder = (str(move.new), str(move.old)) if move else None
-    return variables_read_by(roots, {*imported, *files}, moved_folder, hashed_whole, JobValues(project_folders))
+    return variables_read_by(roots, UserModules(files), moved_folder, hashed_whole, JobValues(project_folders))
 
 
 @contextmanager

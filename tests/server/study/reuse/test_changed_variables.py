@@ -13,7 +13,7 @@ from silent_parts import experiment
 
 from fedgen import SettingError, sweep
 from fedgen.custom.analysis.fingerprint import fingerprint
-from fedgen.custom.analysis.variable_hashes import variables_read_by
+from fedgen.custom.analysis.variable_hashes import UserModules, is_user_module, variables_read_by
 from fedgen.server.study.execution.project import StudyProject
 
 SOURCES = {
@@ -84,6 +84,16 @@ def test_a_changed_variable_is_named(loop, monkeypatch, change, name):
     after = variables_read_by({"study_loop.fit": loop.fit}, SOURCES)
     assert [key for key, value in after.hashes.items() if value != before.hashes[key]] == ([name] if name else [])
     assert after.unknown == []
+
+
+def test_only_the_modules_that_the_code_names_are_examined(loop):
+    roots = {"study_loop.fit": loop.fit}
+    listed = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
+    expected = variables_read_by(roots, listed)
+    assert expected.imports_late
+    with patch("fedgen.custom.analysis.variable_hashes.is_user_module", wraps=is_user_module) as examine:
+        assert variables_read_by(roots, UserModules()) == expected
+    assert not any(call.args[0] is pytest for call in examine.call_args_list)
 
 
 def test_variables_that_cannot_be_hashed_are_listed(loop):
