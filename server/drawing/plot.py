@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import ceil, floor, log, log10
+from math import ceil, floor, isclose, log, log10
+from sys import float_info
 from typing import NamedTuple
 
 import numpy as np
@@ -26,6 +27,8 @@ from fedgen.server.drawing.canvas import (
 )
 
 MOST_MARKS, MOST_NAMES = 7, 12
+NEGLIGIBLE = 1e-200
+"""Smaller numbers are drawn as zero, since the distances between their ticks could underflow."""
 ROUND = "round"
 """Name of an axis on which negative numbers are called "before"."""
 
@@ -43,7 +46,7 @@ class Axis:
         """Map values to positions from 0 at `low` to 1 at `high`."""
         places = np.asarray(values, np.float64)
         if self.log:
-            return np.asarray(np.log(places / self.low) / log(self.high / self.low))
+            return np.asarray((np.log(places) - log(self.low)) / (log(self.high) - log(self.low)))
         return np.asarray((places - self.low) / (self.high - self.low))
 
     @property
@@ -65,13 +68,13 @@ def number_axis(
     every = np.asarray(values, np.float64)
     every = every[np.isfinite(every)]
     low, high = (float(every.min()), float(every.max())) if every.size else (0.0, 1.0)
-    if log and low > 1e-300:
+    if log and low > NEGLIGIBLE:
         return _powers(low, high)
     if from_zero and low >= 0:
         low = 0.0
         high = high or 1.0
-    if high / 2 - low / 2 <= 1e-9 * max(abs(low), abs(high), 1e-200):
-        pad = max(abs(low) / 20, 0.5 if whole else 0) or 0.5
+    if high / 2 - low / 2 <= 1e-9 * max(abs(low), abs(high), NEGLIGIBLE):
+        pad = max(abs(low) / 20, 0.5 if whole else 0) if abs(low) > NEGLIGIBLE else 0.5
         low -= pad
         high += pad
     span = margin * (high - low)
@@ -108,12 +111,12 @@ def _steps(low: float, high: float, whole: bool = False, most: int = MOST_MARKS)
 
 def _powers(low: float, high: float) -> Axis:
     """Marks at powers of ten, with others between them where these are few."""
-    if low == high:
+    if isclose(low, high):
         low /= 2
         high *= 2
     first = floor(log10(low))
     last = ceil(log10(high))
-    powers = range(first, last + 1, max(1, (last - first) // MOST_MARKS))
+    powers = range(first, last + 1, max(1, ceil((last - first) / MOST_MARKS)))
     marks: list[float] = []
     for factors in ((1,), (1, 3), (1, 2, 5), range(1, 10)):
         marks = [factor * 10.0**power for power in powers for factor in factors]
@@ -121,9 +124,9 @@ def _powers(low: float, high: float) -> Axis:
         if len(marks) > 2:
             break
     marks = marks if len(marks) > 1 else _steps(low, high)
-    return Axis(
-        low / (high / low) ** 0.04, high * (high / low) ** 0.04, {mark: _text(mark) for mark in marks}, log=True
-    )
+    margin = high**0.04 / low**0.04  # high / low can overflow
+    ends = low / margin, min(high * margin, float_info.max)
+    return Axis(*ends, {mark: _text(mark) for mark in marks}, log=True)
 
 
 def _text(value: float, name: str = "", digits: int = 0) -> str:

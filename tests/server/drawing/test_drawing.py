@@ -9,7 +9,7 @@ import xml.etree.ElementTree as ElementTree
 import numpy as np
 import pytest
 from drawn import texts
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from PIL import Image as Pillow
 
@@ -57,8 +57,18 @@ def test_axis_ticks_are_round_numbers(values: list[float], marks: list[str]) -> 
     assert [*number_axis(values, margin=0).marks.values()] == marks
 
 
+@pytest.mark.parametrize(("decades", "step"), [(7, 1), (8, 2), (13, 2), (20, 3)])
+def test_a_long_logarithmic_axis_skips_powers_of_ten(decades, step):
+    axis = number_axis([1, 10.0**decades], log=True)
+    assert list(axis.marks) == [10.0**power for power in range(0, decades + 1, step)]
+
+
 @given(st.lists(NUMBERS, min_size=1, max_size=5), st.booleans(), st.booleans(), st.booleans())
 @settings(max_examples=100)
+@example([1e-299, 1e30], False, False, True)
+@example([1e-199, 1e300], False, False, True)
+@example([5e-306], False, False, False)
+@example([1e15, 1e15 + 0.125], False, False, True)
 def test_an_axis_covers_its_values_and_ticks(values: list[float], zero: bool, whole: bool, log: bool) -> None:
     axis = number_axis(values, from_zero=zero, whole=whole, log=log)
     assert len(axis.marks) <= 9
