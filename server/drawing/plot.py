@@ -114,13 +114,15 @@ def _powers(low: float, high: float) -> Axis:
     if isclose(low, high):
         low /= 2
         high *= 2
-    first = floor(log10(low))
-    last = ceil(log10(high))
-    powers = range(first, last + 1, max(1, ceil((last - first) / MOST_MARKS)))
+    lowest_mark, highest_mark = low * 0.999, high * 1.001
+    first = ceil(log10(lowest_mark))
+    last = floor(log10(highest_mark))
+    step = max(1, ceil((last - first) / MOST_MARKS))
+    powers = range(first - step, last + 1, step)
     marks: list[float] = []
     for factors in ((1,), (1, 3), (1, 2, 5), range(1, 10)):
         marks = [factor * 10.0**power for power in powers for factor in factors]
-        marks = [mark for mark in marks if low * 0.999 <= mark <= high * 1.001]
+        marks = [mark for mark in marks if lowest_mark <= mark <= highest_mark]
         if len(marks) > 2:
             break
     marks = marks if len(marks) > 1 else _steps(low, high)

@@ -57,9 +57,9 @@ def test_axis_ticks_are_round_numbers(values: list[float], marks: list[str]) -> 
     assert [*number_axis(values, margin=0).marks.values()] == marks
 
 
-@pytest.mark.parametrize(("decades", "step"), [(7, 1), (8, 2), (13, 2), (20, 3)])
+@pytest.mark.parametrize(("decades", "step"), [(6, 1), (7, 1), (8, 2), (13, 2), (20, 3)])
 def test_a_long_logarithmic_axis_skips_powers_of_ten(decades, step):
-    axis = number_axis([1, 10.0**decades], log=True)
+    axis = number_axis([0.5, 2 * 10.0**decades], log=True)
     assert list(axis.marks) == [10.0**power for power in range(0, decades + 1, step)]
 
 
