@@ -11,9 +11,11 @@ import subprocess
 import sys
 
 import pytest
+import torch
 from paths import HELPERS, ROOT
 from release_cases import CASES
 
+from fedgen import resume
 from fedgen.machine.native.library import library
 
 RELEASE = "746f9cfd5888849cee488b066da2de025180a5fb"
@@ -94,6 +96,42 @@ def test_results_equal_those_of_the_release(name, results):
 def test_each_experiment_has_its_own_hashes(results):
     """Equal hashes would mean that the settings of an experiment have no effect."""
     assert len({tuple(result["hashes"]) for result in results[0].values()}) == len(results[0])
+
+
+SUBCLASS = """
+from fedgen.topology.lattices import Ring
+
+class CustomRing(Ring):
+    pass
+"""
+
+RELEASED_PROGRAM = """
+import fedgen, torch
+
+experiment = fedgen.Experiment(
+    data={"clients": 3, "partition": "iid"},
+    model={"name": "resnet"},
+    training={"steps": 1, "batch_size": 8},
+    federation={"mode": "gossip", "rounds": 1},
+    gossip={"topology": "released_subclass:CustomRing"},
+    runtime={"backend": "serial"},
+    tracking={"report": False},
+)
+module, x = fedgen.run(experiment, "run").model().eval(), torch.ones(2, 1, 8, 8)
+longer = fedgen.run(experiment.replace(federation={"rounds": 2}), "longer")
+torch.save((module, x, module(x), longer.sha256), "saved.pt")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_a_saved_module_and_a_run_with_a_subclass_survive_moved_modules(released_code, user_module, tmp_path):
+    user_module("released_subclass", SUBCLASS)
+    call(sys.executable, "-c", RELEASED_PROGRAM, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(released_code)})
+    assert b"fedgen.models.resnet" in (tmp_path / "saved.pt").read_bytes()
+    module, x, outputs, longer_sha256 = torch.load(tmp_path / "saved.pt", weights_only=False)
+    torch.testing.assert_close(module(x), outputs)
+    assert resume(tmp_path / "run", rounds=2).sha256 == longer_sha256
 
 
 def test_each_declared_difference_has_an_experiment_and_a_reason():
