@@ -64,6 +64,8 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
         *("--file", str(ROOT / "deploy/docker/Dockerfile"), "--tag=fedgen:test", str(ROOT)),
     )
     yield ask
+    # Stopping reports an error if a container ends by itself at that moment, as a site does after its run.
+    subprocess.run(["podman", *own, "stop", "--all", "--time=0"], capture_output=True, check=False)
     ask("rm", "--all", "--force", "--time=0")
     subprocess.run(["podman", *own, "rmi", "--all", "--force"], capture_output=True, check=False)
     shutil.rmtree(runroot, ignore_errors=True)
