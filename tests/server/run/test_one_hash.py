@@ -44,7 +44,7 @@ def parameters():
                 marks.append(pytest.mark.quick)
             elif backend in in_ci:
                 marks.append(pytest.mark.extra)
-            elif backend == "processes":
+            elif backend in ("serial", "processes"):
                 marks.append(pytest.mark.slow)
             else:  # the release test has each case on Ray in the test of the number of workers
                 marks += [pytest.mark.slow, pytest.mark.whole_product]
