@@ -146,7 +146,7 @@ gputest: $(GPU)/.installed ## install the CUDA build of torch and run the GPU te
 # The log of passed cases is named by the commit, the uncommitted changes and SLOW, so any edit starts the test anew.
 UNTRACKED_CODE := git ls-files --others --exclude-standard '*.py' | git hash-object --stdin-paths
 STATE_OF_CODE = $$({ git rev-parse HEAD; git diff HEAD; $(UNTRACKED_CODE); echo '$(SLOW)'; } | git hash-object --stdin | cut -c 1-12)
-releasetest: ## run what .ci/run leaves out, in over three hours on two cores, or with SLOW=1 every case; continues where it stopped
+releasetest: ## run what .ci/run leaves out, in about four hours on two cores, or with SLOW=1 every case; continues where it stopped
 	$(MAKE) -k extratest gputest MARKERS='not gpu' PASSED=.venv/passed-$(STATE_OF_CODE).txt
 
 # The ends of what pyproject.toml allows, each in an environment of its own. uv downloads a Python that it does not find.
