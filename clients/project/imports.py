@@ -89,7 +89,7 @@ def serve_modules(
     imported: Mapping[str, Path], sources: Mapping[Path, bytes], around_import: ImportContext | None
 ) -> bool:
     """Import from these sources from now on. Return whether modules of an earlier snapshot had to be unloaded."""
-    loaders = {name: getattr(module, "__dict__", {}).get("__loader__") for name, module in [*sys.modules.items()]}
+    loaders = {name: getattr(module, "__dict__", {}).get("__loader__") for name, module in sys.modules.copy().items()}
     served = {name: loader for name, loader in loaders.items() if isinstance(loader, SnapshotLoader)}
     is_outdated = any(
         sources.get(imported.get(name, Path(loader.path)), loader.source) != loader.source

@@ -260,7 +260,7 @@ def byzfl(monkeypatch):
     """Import ByzFL with the stub of torchvision, which other tests must not find afterwards."""
     monkeypatch.syspath_prepend(ROOT / "benchmarks" / "peers" / "stubs")
     yield pytest.importorskip("byzfl")
-    for name in [name for name in sys.modules if name.partition(".")[0] in ("byzfl", "torchvision")]:
+    for name in [name for name in sys.modules.copy() if name.partition(".")[0] in ("byzfl", "torchvision")]:
         del sys.modules[name]
 
 

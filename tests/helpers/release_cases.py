@@ -151,7 +151,7 @@ def run_case(name, folder):
 def main(code, out, names):
     results = {name: run_case(name, out / name) for name in names or CASES}
     # An editable installation would supply any module that the folder lacks.
-    files = [Path(module.__file__) for name, module in [*sys.modules.items()] if name.split(".")[0] == "fedgen"]
+    files = [Path(module.__file__) for name, module in sys.modules.copy().items() if name.split(".")[0] == "fedgen"]
     foreign = [file for file in files if not file.resolve().is_relative_to(code.resolve())]
     assert files
     assert not foreign, f"imported from outside {code}: {foreign}"

@@ -64,7 +64,7 @@ class CodeScan:
         """Return the attributes of a module that the code may read."""
         if self._names_and_strings & READS_ANY_ATTRIBUTE:
             return dict(vars(module))
-        return {name: value for name, value in vars(module).items() if name in self._names_and_strings}
+        return {name: value for name, value in vars(module).copy().items() if name in self._names_and_strings}
 
     def variables(self) -> dict[str, object]:
         """Return all that the code may read of modules and the environment, by names such as "config.LR"."""

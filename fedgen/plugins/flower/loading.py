@@ -61,7 +61,7 @@ def importing(path: str, seed: int, afresh: bool) -> Iterator[None]:
     """
     private.install_hooks()
     if afresh:  # with the submodules that its functions have imported since
-        for name in [name for name in sys.modules if {name, name.partition(".")[0]} & _imported]:
+        for name in [name for name in sys.modules.copy() if {name, name.partition(".")[0]} & _imported]:
             del sys.modules[name]
         _imported.clear()
     for folder in registry.search_folders()[:1]:
@@ -81,7 +81,7 @@ def importing(path: str, seed: int, afresh: bool) -> Iterator[None]:
 def _own_modules() -> Iterator[str]:
     """Yield the imported modules that are in the folders of the user's code."""
     folders = registry.search_folders()
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         file = getattr(module, "__dict__", {}).get("__file__")
         if isinstance(file, str) and file.startswith(folders) and is_user_code(file):
             yield name

@@ -14,7 +14,7 @@ from fedgen.custom.origin import is_user_code
 
 def user_module_files() -> Iterator[tuple[str, Path]]:
     """Yield the imported modules that are neither installed nor part of fedgen, dependencies first."""
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():  # another thread may import meanwhile
         file = getattr(module, "__dict__", {}).get("__file__")
         if not isinstance(file, str) or name in ("__main__", "__mp_main__") or name.partition(".")[0] == "fedgen":
             continue

@@ -35,7 +35,7 @@ def record_variables(reach: Reach, modules: Sequence[str], send: Sequence[str]) 
     variables: list[Variable] = []
     others = []
     for module in modules:
-        for name, value in [*vars(sys.modules[module]).items()]:
+        for name, value in vars(sys.modules[module]).copy().items():
             if name.startswith("__"):
                 continue
             variable = Variable(module, (name,), f"{module}.{name}", digest="")

@@ -278,7 +278,7 @@ def test_each_of_two_models_uses_its_own_modules(tiny: Tiny, tmp_path: Path, mon
     first = fedgen.export(run(tiny(model={"name": "sizes_apart.net:Net"}), tmp_path / "run").folder, tmp_path / "first")
     second = Path(shutil.copytree(first, tmp_path / "second"))
     (second / "source" / "factor_beside.py").write_text("FACTOR = 3.0\n")
-    for name in [name for name in sys.modules if name.partition(".")[0] in ("sizes_apart", "factor_beside")]:
+    for name in [name for name in sys.modules.copy() if name.partition(".")[0] in ("sizes_apart", "factor_beside")]:
         monkeypatch.delitem(sys.modules, name)
     (tmp_path / "factor_beside.py").write_text("FACTOR = 5.00\n")  # of one length, it may pass for its old bytecode
     x = torch.rand(4, 1, 8, 8)

@@ -24,7 +24,7 @@ def identity_of(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
 
     def forget_project():
-        for name, module in [*sys.modules.items()]:
+        for name, module in sys.modules.copy().items():
             if name != "__main__" and str(getattr(module, "__file__", "")).startswith(str(tmp_path)):
                 del sys.modules[name]
 

@@ -88,7 +88,7 @@ def test_a_changed_variable_is_named(loop, monkeypatch, change, name):
 
 def test_only_the_modules_that_the_code_names_are_examined(loop):
     roots = {"study_loop.fit": loop.fit}
-    listed = [name for name, module in [*sys.modules.items()] if is_user_module(module)]
+    listed = [name for name, module in sys.modules.copy().items() if is_user_module(module)]
     expected = variables_read_by(roots, listed)
     assert expected.imports_late
     with patch("fedgen.custom.analysis.variable_hashes.is_user_module", wraps=is_user_module) as examine:
