@@ -19,6 +19,7 @@ from fedgen import resume
 from fedgen.machine.native.library import library
 
 RELEASE = "746f9cfd5888849cee488b066da2de025180a5fb"
+BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
 """(experiment, "hashes" or "metrics") -> why it differs from the release. Empty it when `RELEASE` changes."""
@@ -34,14 +35,13 @@ def kernel_sources(code):
     return {path.name: path.read_bytes() for path in code.glob("fedgen/**/native/*.[ch]")}
 
 
-@pytest.fixture(scope="module")
-def released_code(tmp_path_factory):
-    """The folder of the release's packages, with native kernels if the current code has them."""
+def extract_code(commit, tmp_path_factory):
+    """Return a folder with a commit's packages, with native kernels if the current code has them."""
     git = "git", "-C", ROOT
-    if not shutil.which("git") or subprocess.run([*git, "cat-file", "-e", RELEASE], capture_output=True).returncode:
-        pytest.skip(f"needs git and the commit {RELEASE[:8]}; in a shallow clone, run `git fetch --unshallow`")
+    if not shutil.which("git") or subprocess.run([*git, "cat-file", "-e", commit], capture_output=True).returncode:
+        pytest.skip(f"needs git and the commit {commit[:8]}; in a shallow clone, run `git fetch --unshallow`")
     code = tmp_path_factory.mktemp("code")
-    call("tar", "-x", "-C", code, input=call(*git, "archive", RELEASE, "fedgen", "clients", "server", "setup.py"))
+    call("tar", "-x", "-C", code, input=call(*git, "archive", commit, "fedgen", "clients", "server", "setup.py"))
     if library() is not None:
         if kernel_sources(code) == kernel_sources(ROOT):
             for path in ROOT.glob("fedgen/machine/native/*.so"):
@@ -52,7 +52,7 @@ def released_code(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def results(request, released_code, tmp_path_factory):
+def results(request, tmp_path_factory):
     """The results of the release and of the current code, for the experiments that are selected, such as with -k."""
     tests = [item for item in request.session.items if item.name.startswith("test_results_equal_those_of_the_release")]
     names = [item.callspec.params["name"] for item in tests]
@@ -63,7 +63,7 @@ def results(request, released_code, tmp_path_factory):
         call(sys.executable, HELPERS / "release_cases.py", code, out, *names, cwd=out, env=environment)
         return json.loads((out / "results.json").read_text())
 
-    return run_cases(released_code), run_cases(ROOT)
+    return run_cases(extract_code(RELEASE, tmp_path_factory)), run_cases(ROOT)
 
 
 def differences(released, current):
@@ -125,7 +125,8 @@ torch.save((module, x, module(x), longer.sha256), "saved.pt")
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_a_saved_module_and_a_run_with_a_subclass_survive_moved_modules(released_code, user_module, tmp_path):
+def test_a_saved_module_and_a_run_with_a_subclass_survive_moved_modules(user_module, tmp_path, tmp_path_factory):
+    released_code = extract_code(BEFORE_MOVED_MODULES, tmp_path_factory)
     user_module("released_subclass", SUBCLASS)
     call(sys.executable, "-c", RELEASED_PROGRAM, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(released_code)})
     assert b"fedgen.models.resnet" in (tmp_path / "saved.pt").read_bytes()
