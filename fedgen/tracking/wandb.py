@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from io import BytesIO
@@ -32,6 +33,8 @@ class Wandb(Tracker):
     mode: Annotated[Literal["offline", "online"], Field(description="online needs `wandb login`")] = "offline"
 
     def log_of(self, plan: Plan) -> TrackerLog:
+        if self.mode == "offline":  # the mode of a run does not stop the telemetry of its process
+            os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
         import wandb
 
         if plan.run_id in _OPEN:

@@ -6,6 +6,7 @@ The tests marked `track` need the packages; CONTRIBUTING.md says how to run them
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import nan
@@ -175,6 +176,7 @@ def test_a_deleted_mlflow_experiment_is_reported_with_remedies(tiny: Callable[..
 @pytest.mark.filterwarnings("ignore")
 def test_wandb_offline_has_one_run_with_every_round(tracked: Callable[..., Result]) -> None:
     result = tracked("wandb")
+    assert not [thread.name for thread in threading.enumerate() if "Otel" in thread.name], "these send telemetry"
     runs, accuracy = set(), dict[int, float]()
     for file in sorted(result.folder.glob("wandb/offline-run-*/*.wandb")):
         for record in wandb_records(file):
