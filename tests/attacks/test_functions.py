@@ -5,7 +5,6 @@ import re
 import runpy
 import sys
 from dataclasses import fields
-from importlib import import_module
 
 import numpy as np
 import pytest
@@ -238,7 +237,9 @@ def test_an_error_in_the_attack_is_no_verdict_but_one_in_the_rule_is(attacked, t
 @pytest.mark.extra
 def test_stress_runs_custom_attacks_beside_those_of_the_suite(attacked, tmp_path):
     experiment = attacked("none", byzantine={})
-    attacks = ["sign_flip", import_module("mine").flip, {"name": "mine:Scaled", "factor": 50}]
+    from mine import flip
+
+    attacks = ["sign_flip", flip, {"name": "mine:Scaled", "factor": 50}]
     result = fedgen.stress(experiment, rules="median", attacks=attacks, out=tmp_path / "stress", runs_at_once=1)
     assert set(result.attacks) == {"sign_flip", "mine:flip", "mine:Scaled(factor=50)"}
     scores = result.scores["median"]

@@ -5,7 +5,6 @@ import re
 import warnings
 from dataclasses import dataclass
 from functools import partial, wraps
-from importlib import import_module
 
 import pytest
 import torch
@@ -103,7 +102,9 @@ ROWS = torch.randn(9, 12, generator=torch.Generator().manual_seed(0))
 @pytest.fixture
 def mine(user_module):
     user_module("mine", MINE)
-    return import_module("mine")
+    import mine
+
+    return mine
 
 
 @pytest.fixture

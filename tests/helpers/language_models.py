@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,9 @@ TEMPLATE = (
 
 def word_tokenizer(template: str | None = None, pairs: bool = False) -> Any:
     """pairs: Whether it joins two texts as BERT's tokenizer does."""
-    tokenizers: Any = import_module("tokenizers")
+    import tokenizers
+    import transformers
+
     plain = tokenizers.Tokenizer(tokenizers.models.WordLevel({word: n for n, word in enumerate(VOCABULARY)}, "<unk>"))
     plain.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
     options: dict[str, Any] = {"pad_token": "<pad>", "eos_token": "<end>", "chat_template": template}
@@ -30,12 +31,13 @@ def word_tokenizer(template: str | None = None, pairs: bool = False) -> Any:
         single, marks = "<turn> $A <end>", [("<end>", 1), ("<turn>", 2)]
         plain.post_processor = tokenizers.processors.TemplateProcessing(single, f"{single} $B:1 <end>:1", marks)
         options["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
-    return import_module("transformers").PreTrainedTokenizerFast(tokenizer_object=plain, **options)
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=plain, **options)
 
 
 def save_language_models(folder: Path) -> Path:
     """Save the models, none with dropout, and train.jsonl and texts.csv. Only the Llamas have a chat template."""
-    transformers: Any = import_module("transformers")
+    import transformers
+
     transformers.utils.logging.disable_progress_bar()
     torch.manual_seed(0)
     tokens = {"vocab_size": len(VOCABULARY), "pad_token_id": 0, "eos_token_id": 1, "bos_token_id": 1}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,8 @@ def save_models(folder: Path) -> Path:
 
     As the real GPT-2, this one has no token that fills rows up, and its tokenizer ends no text.
     """
-    transformers: Any = import_module("transformers")
+    import transformers
+
     lines = [f"{text},{'xy'[number % 2]},{'abc'[number % 3]}" for number, text in enumerate(TEXTS * 3)]
     (folder / "texts.csv").write_text("\n".join(["text,two,three", *lines]))
     transformers.utils.logging.disable_progress_bar()

@@ -145,14 +145,16 @@ def test_unsound_combinations_are_refused(tables, words, tiny, run_in):
 @pytest.mark.slow
 def test_the_optimisers_of_the_example_beat_plain_gossip(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
-    example = __import__("gossip_optimisers")
+    import gossip_optimisers as example
+
     plain, *others = (example.accuracy(name, rounds=20) for name in example.OPTIMISERS)
     assert min(others) > plain + 0.03
 
 
 def test_the_balanced_softmax_of_the_example_adds_the_label_shares_only_in_training(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
-    compute_loss = __import__("balanced_softmax").balanced_softmax
+    from balanced_softmax import balanced_softmax as compute_loss
+
     batch = torch.zeros(4, 2), torch.zeros(4, dtype=torch.int64)
     assert compute_loss(nn.Identity().train(), batch)["loss"].item() == pytest.approx(-np.log(0.85))
     assert compute_loss(nn.Identity().eval(), batch)["loss"].item() == pytest.approx(-np.log(0.5))

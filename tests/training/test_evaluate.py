@@ -1,6 +1,5 @@
 """`training.evaluate` gives the numbers of a plain test loop, wherever a model is evaluated."""
 
-import importlib
 from statistics import fmean
 
 import pytest
@@ -113,7 +112,9 @@ def test_all_backends_agree(backend, run_in):
 def test_the_example_has_the_node_f1_of_scikit_learn(run_in, monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "examples")
     f1_score = pytest.importorskip("sklearn.metrics").f1_score
-    example = vars(importlib.import_module("graph_nodes"))
+    import graph_nodes
+
+    example = vars(graph_nodes)
     result = run_in(example["experiment"].replace(runtime={"backend": "serial"}, tracking={"report": False}))
     model = result.model(client=2)
     predicted = torch.cat([model(graph).argmax(1) for graph in example["test"]])

@@ -1,7 +1,5 @@
 """Custom losses, metrics, optimisers and schedules: their settings, and the notes on what does not train."""
 
-import importlib
-
 import pytest
 import torch
 from messages import missing
@@ -331,6 +329,8 @@ def test_local_ray_workers_have_the_scripts_import_path(tmp_path, monkeypatch, r
     (library := tmp_path / "library").mkdir()
     (library / "lab_on_the_path.py").write_text("import torch\n\nclass Net(torch.nn.Linear):\n    pass\n")
     monkeypatch.syspath_prepend(library)
-    experiment = experiment_of(importlib.import_module("lab_on_the_path").Net(4, 3), CLIENTS, TEST)
+    from lab_on_the_path import Net
+
+    experiment = experiment_of(Net(4, 3), CLIENTS, TEST)
     on_ray = experiment.replace(runtime={"backend": "ray", "workers": 1})
     assert run_in(on_ray, "ray").sha256 == run_in(experiment).sha256

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import csv
 import hashlib
-import importlib
 import json
 import re
 import shutil
@@ -286,7 +285,9 @@ def test_each_of_two_models_uses_its_own_modules(tiny: Tiny, tmp_path: Path, mon
     plain, threefold, again = (model.outputs(x) for model in models)
     torch.testing.assert_close(threefold, 3 * plain)
     assert torch.equal(plain, again)
-    assert importlib.import_module("factor_beside").FACTOR == 5.0
+    import factor_beside
+
+    assert factor_beside.FACTOR == 5.0
     assert models[0].module.__class__ is models[2].module.__class__
 
 
