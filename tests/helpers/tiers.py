@@ -1,7 +1,7 @@
 """Moves the costly test cases that tests/tiers.json lists to a later tier.
 
 The test targets log the time of each case. `make tiers` runs this file, which lists the cases of that log that are too
-slow for `make test`. Cases are moved out of CI only by hand.
+slow for `make test`. It never moves a case out of CI.
 """
 
 import json
