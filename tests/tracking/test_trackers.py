@@ -174,7 +174,8 @@ def test_a_deleted_mlflow_experiment_is_reported_with_remedies(tiny: Callable[..
 
 @pytest.mark.track
 @pytest.mark.filterwarnings("ignore")
-def test_wandb_offline_has_one_run_with_every_round(tracked: Callable[..., Result]) -> None:
+def test_wandb_offline_has_one_run_with_every_round(tracked, monkeypatch):
+    monkeypatch.delenv("WANDB_ERROR_REPORTING", raising=False)
     result = tracked("wandb")
     assert not [thread.name for thread in threading.enumerate() if "Otel" in thread.name], "these send telemetry"
     runs, accuracy = set(), dict[int, float]()
