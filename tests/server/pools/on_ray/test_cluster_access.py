@@ -80,3 +80,10 @@ def test_a_listener_that_is_not_ray_is_reported_within_seconds(monkeypatch: pyte
         assert time.monotonic() - began < 10
     with pytest.raises(FedgenError, match="the address of a dashboard"):
         cluster_credentials("http://127.0.0.1:8265")
+
+
+def test_an_encrypted_connection_is_left_to_ray(monkeypatch):
+    """A probe without certificates would get no answer, as from this listener."""
+    monkeypatch.setenv("RAY_USE_TLS", "1")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert cluster_credentials(f"127.0.0.1:{silent.getsockname()[1]}") == {}
