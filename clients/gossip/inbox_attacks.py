@@ -80,7 +80,7 @@ def _build_attack_contexts(components: Components, inputs: MergeInputs, peers: R
     """Return what the attackers know of each inbox that they reach, by the index of its receiver in the block."""
     mail = peers.mail
     messages = mail.messages
-    is_byzantine = components.byzantine_among(torch.from_numpy(messages.senders), inputs.round).numpy()
+    is_byzantine = components.byzantine_among(torch.from_numpy(messages.senders.copy()), inputs.round).numpy()
     _, total_weights = normalise_rows(mail.received)
     shares = compute_shares(components, inputs, total_weights)
     attack_contexts = {}

@@ -263,7 +263,7 @@ def _measure_honest_distance(
     if not components.experiment.byzantine.clients or components.rule.sends_change:
         return Diagnostics()
     messages = peers.mail.messages
-    is_honest = ~components.byzantine_among(torch.from_numpy(messages.senders), inputs.round).numpy()
+    is_honest = ~components.byzantine_among(torch.from_numpy(messages.senders.copy()), inputs.round).numpy()
     honest_weights = with_data(admitted, admitted.data * is_honest[admitted.indices])
     shares = compute_admitted_shares(components, inputs, peers.mail, admitted)
     shares = np.where(np.isin(peers.clients, merged.alone), 0, shares)  # these have merged nothing

@@ -98,7 +98,7 @@ def test_an_error_shows_before_training():
 
 @pytest.mark.extra
 @pytest.mark.parametrize("backend", ["processes", pytest.param("ray", marks=pytest.mark.ray)])
-def test_all_backends_agree(backend, run_in):
+def test_all_backends_agree(backend, run_in, recwarn):
     def evaluate(model, loader, context):
         return {"dice": plain_test_loop(model, loader.dataset)["dice"] + torch.rand(())}
 
@@ -106,6 +106,7 @@ def test_all_backends_agree(backend, run_in):
     serial = experiment(training={"evaluate": evaluate}, byzantine=attack, **RING)
     result = run_in(serial.replace(runtime={"backend": backend, "workers": 2}))
     assert result.metrics == run_in(serial, "serial").metrics
+    assert not any("not writable" in str(warning.message) for warning in recwarn), "Ray's arrays are read-only"
 
 
 @pytest.mark.extra
