@@ -106,7 +106,7 @@ def test_all_backends_agree(backend, run_in, recwarn):
     serial = experiment(training={"evaluate": evaluate}, byzantine=attack, **RING)
     result = run_in(serial.replace(runtime={"backend": backend, "workers": 2}))
     assert result.metrics == run_in(serial, "serial").metrics
-    assert not any("not writable" in str(warning.message) for warning in recwarn), "Ray's arrays are read-only"
+    assert not recwarn.list, "workers forward their warnings, which are not raised as errors"
 
 
 @pytest.mark.extra
