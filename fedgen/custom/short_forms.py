@@ -42,14 +42,18 @@ def expand_short_form(key: str, value: Any) -> Any:
 
 
 def _expand_data_table(table: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Derive `clients` from a partition of index lists, and move data sets such as `train` under `dataset`."""
-    if are_index_lists(table.get("partition")):
-        table = {"clients": len(table["partition"]), **table}
-    splits = {name: item for name, item in table.items() if name in SPLITS and is_data_object(item)}
+    """Move data sets such as `train` under `dataset`."""
+    splits = splits_in(table)
     if "train" not in splits or "dataset" in table:
         return table
     other_settings = {name: item for name, item in table.items() if name not in splits}
     return {"dataset": splits, **other_settings}
+
+
+def splits_in(data: object) -> dict[str, Any]:
+    """Return the data sets that a table [data] has under the keys `train`, `validation` and `test`."""
+    items = data.items() if isinstance(data, Mapping) else ()
+    return {name: item for name, item in items if name in SPLITS and is_data_object(item)}
 
 
 def _is_storable_partial(value: object) -> bool:

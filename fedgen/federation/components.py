@@ -65,7 +65,7 @@ from fedgen.rows import columns_of
 from fedgen.settings.choice import Choice
 from fedgen.settings.conflicts import check_combinations, reporting_conflicts
 from fedgen.settings.display_names import OWN_F
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.streams import Streams
 from fedgen.training.learner import Learner
 from fedgen.training.watched_settings import watch_learner
@@ -134,7 +134,7 @@ class Components:
             self.method: Method = build_method(unresolved, self.run_info, self.learner, counts)
             self.experiment = resolve_method_parameters(self.experiment, self.method, self.method_traits.resolves)
             if self.method.chooses_lr:
-                self.experiment = self.experiment.replace(training={"optimizer": unresolved.training.optimizer})
+                self.experiment = with_values(self.experiment, training={"optimizer": unresolved.training.optimizer})
             self.function_setup = function_setup(unresolved, method_class, self.method, self.learner, counts)
             self._add_rule(unresolved)
             self._add_privacy_mechanism(unresolved, counts)

@@ -1,4 +1,4 @@
-"""Defaults of [data] that follow from the data set: its number of clients, and the partition."""
+"""Defaults of [data] that follow from the data set or from index lists: the number of clients, and the partition."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.custom.objects import lookup
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import STREAM_LIMIT_MB, limiting_streams
 from fedgen.settings.choice import Choice, PartKind
@@ -18,6 +19,8 @@ def with_data_defaults(tables: Mapping[str, object]) -> Table:
     Samples that only `training.compute_loss` understands are partitioned IID by default, unless they have labels.
     """
     data = tables.get("data")
+    if isinstance(data, Mapping) and (list_count := count_index_lists(data.get("partition"))):
+        return {**tables, "data": {"clients": list_count, **data}}
     if not isinstance(data, Mapping) or "dataset" not in data or {"clients", "partition"} <= data.keys():
         return dict(tables)
     defaults: Table = {}
@@ -33,6 +36,13 @@ def with_data_defaults(tables: Mapping[str, object]) -> Table:
         if clients:
             defaults |= {"clients": clients, "partition": "natural"}
     return {**tables, "data": {**defaults, **data}}
+
+
+def count_index_lists(partition: object) -> int:
+    """Return the number of clients of a partition that was given as index lists in Python, or else 0."""
+    lists = partition.get("lists") if isinstance(partition, Mapping) else None
+    held = lookup(lists) if isinstance(lists, str) else None
+    return len(held.value) if held and isinstance(held.value, dict) else 0
 
 
 def _value(tables: Mapping[str, object], table: str, key: str) -> str | None:

@@ -5,28 +5,29 @@ from __future__ import annotations
 import re
 import sys
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Protocol, Self
 
 from pydantic import Field, ValidationError, model_validator
 
-from fedgen import registry
 from fedgen.basics.idle import NoEffect
 from fedgen.basics.json_types import Table
 from fedgen.custom.object_names import objects_of_results, replace_objects_by_names
 from fedgen.custom.objects import HeldObject, find_held_objects, prefer
+from fedgen.custom.short_forms import splits_in
 from fedgen.custom.tracebacks import showing_user_frames
 from fedgen.errors import SettingError
-from fedgen.files.keys import put
+from fedgen.files.keys import ABSENT, drop, get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
 from fedgen.old_names import with_old_members
 from fedgen.settings.attack_schedule import schedule_conflicts
+from fedgen.settings.changes import as_plain_table, carries_loss_settings, with_changes, with_other_splits
 from fedgen.settings.choice import (
-    Choice,
     PartKind,
     Section,
     conflict,
-    name_of,
     traits_of,
     with_default_optimizer,
     with_gan_defaults,
@@ -155,6 +156,14 @@ class DatasetLike(Protocol):
     def __getitem__(self, index: Any, /) -> Any: ...
 
 
+@dataclass(frozen=True)
+class _Written:
+    """The arguments of an experiment. `has_splits_as_keys` says that `data` had the short form {"train": ...}."""
+
+    tables: Table
+    has_splits_as_keys: bool
+
+
 @with_old_members
 class Experiment(SettingsInUse, Section):
     """A validated, immutable experiment: the data, the model, the method, the attack and the runtime.
@@ -227,7 +236,7 @@ class Experiment(SettingsInUse, Section):
         }
         held: list[HeldObject] = []
         written = replace_objects_by_names({**given, **unknown}, held)
-        tables, old = migrate_keys(written, _receives_all)
+        tables, old = migrate_keys(dict(written), _receives_all)
         if preset := preset_of(tables):
             tables = preset.expand(tables)
         try:
@@ -241,7 +250,7 @@ class Experiment(SettingsInUse, Section):
         if preset and (wrong := [*preset.conflicts(self.training, self.federation, self.privacy)]):
             raise SettingError("\n".join(wrong))
         vars(self)["_old"] = old
-        vars(self)["_written"] = written
+        vars(self)["_written"] = _Written(written, has_splits_as_keys=bool(splits_in(data)))
         vars(self)["_objects"] = find_held_objects(self.model_dump)
         vars(self)["_of_results"] = objects_of_results(given)
         vars(self)["federation"] = beside(self.federation, {name: getattr(self, name) for name in HOMES})
@@ -251,6 +260,13 @@ class Experiment(SettingsInUse, Section):
     def __getstate__(self) -> dict[Any, Any]:
         """Leave out the tables as they were written, which would change the hash of a pickled experiment."""
         return super().__getstate__() | {"__dict__": {k: value for k, value in vars(self).items() if k != "_written"}}
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a copy, without validation. With an `update`, `replace` keeps all of the copy's values."""
+        copy = super().model_copy(update=update, deep=deep)
+        if update:
+            vars(copy).pop("_written", None)
+        return copy
 
     @property
     def old(self) -> OldKeys:
@@ -386,16 +402,15 @@ class Experiment(SettingsInUse, Section):
             return not self.merges_models and self.privacy.epsilon is None
         return weights == "samples"
 
-    @property
-    def _has_suggested_optimizer(self) -> bool:
-        suggested = TrainingSection.model_validate(with_default_optimizer({"method": self.training.method}, self.model))
-        return self.training.optimizer == suggested.optimizer
-
     def replace(self, **tables: Any) -> Experiment:
-        """Return a validated copy with some keys changed.
+        """Return the experiment that has this one's arguments, with some keys changed.
 
-        Another `model.name` resets the keys of `model`, except for `loss`, `metrics`, `trained` and `init`.
-        Unchanged tables are not validated again, so workers need not import a module that only an observer uses.
+        Defaults and presets are derived again, and the keys that you wrote stay, including the other splits of the
+        data. A component replaces the old one with all its parameters. Another `model.name` resets the keys of `model`,
+        except for `loss`, `label_smoothing`, `class_weights`, `ignored_target`, `metrics`, `trained` and `init`.
+
+        If the changed arguments are invalid, a preset stands for its settings, so "fedavg" can get a proximal term.
+        Failing that, the derived values stay. An experiment that was loaded from a run, or unpickled, keeps its values.
 
         Args:
             **tables: For each table to change, a mapping of its new keys.
@@ -406,33 +421,89 @@ class Experiment(SettingsInUse, Section):
         Raises:
             SettingError: The result is invalid.
 
-        >>> Experiment().replace(federation={"rounds": 5}).federation.rounds
-        5
+        >>> fedadam = Experiment(training={"method": "fedadam"})
+        >>> fedadam.replace(training={"method": "scaffold"}) == Experiment(training={"method": "scaffold"})
+        True
         """
         prefer(self.objects)
-        held: list[HeldObject] = []
-        of_results = objects_of_results(tables)
-        tables, old = move_old_keys(_as_tables(replace_objects_by_names(tables, held)))
-        merged: Table = {name: getattr(self, name) for name in type(self).model_fields}
-        present = {name: merged[name].model_dump() for name in merged.keys() & tables.keys()}
-        for table, key in QUIET_IF_WRITTEN.items():
-            if key not in merged[table].model_fields_set:
-                present.get(table, {}).pop(key, None)
-        method = name_of(tables.get("training", {}).get("method", self.training.method))
-        if method != self.training.method.name and _is_default_sgd(self.training.optimizer):
-            del present["training"]["optimizer"]  # a new method may suggest another one
-        chosen = {**self.model.model_dump(), **tables.get("model", {})}
-        pretrained = any(map(registry.is_pretrained, (self.model.name, str(chosen["name"]))))
-        if "model" in tables and pretrained and self._has_suggested_optimizer:
-            present["training"] = self.training.model_dump(exclude={"optimizer"})
-            tables = {"training": {}, **tables}
-        if tables.get("model", {}).get("name", self.model.name) != self.model.name:
-            present["model"] = {key: getattr(self.model, key) for key in ("loss", "metrics", "trained", "init")}
-        merged |= {table: {**present.get(table, {}), **keys} for table, keys in tables.items()}
-        changed = Experiment(**OldKeys(tuple({*self.old.keys, *old}), self.old.idle).restored(merged, tables))
-        vars(changed)["_of_results"] += (*vars(self).get("_of_results", ()), *of_results)
-        vars(changed)["_written"] = _with_changes(written_by_user(self), tables)
-        return with_reading_day(with_search_path(changed, self.search_path), reading_day_for(self))
+        held: list[HeldObject] = []  # keeps the new objects alive until the new experiment has them
+        written: _Written | None = vars(self).get("_written")
+        has_splits_as_keys = written is not None and written.has_splits_as_keys
+        data = tables.get("data")
+        if data is not None:
+            tables["data"] = with_other_splits(data, self.data.dataset.name, has_splits_as_keys)
+        changes, old_keys = move_old_keys(_as_tables(replace_objects_by_names(tables, held)))
+        old = OldKeys(tuple(dict.fromkeys([*self.old.keys, *old_keys])), self.old.idle)
+
+        bases = [_values_of(self, changes)]
+        if written is not None:
+            arguments, _ = move_old_keys(written_by_user(self))
+            bases.insert(0, drop(arguments, "data.validation") if "validation" in splits_in(data) else arguments)
+        changed, changed_arguments = _apply_changes(self, bases, changes, old)
+
+        if written is not None:
+            keeps_dataset = not isinstance(data, Mapping) or "dataset" not in data
+            has_splits_as_keys = bool(splits_in(data)) or (has_splits_as_keys and keeps_dataset)
+            vars(changed)["_written"] = _Written(old.restored(changed_arguments, changes), has_splits_as_keys)
+        vars(changed)["_of_results"] += objects_of_results(tables)
+        return changed
+
+
+def with_values(experiment: Experiment, /, **changes: Keys) -> Experiment:
+    """Return a validated copy with some keys set and all other values kept, as a run needs to resolve its settings.
+
+    Unchanged tables are not validated again, so workers need not import a module that only an observer uses. The
+    default components within a model get their parameters, which changes the identity.
+    """
+    prefer(experiment.objects)
+    values = _values_of(experiment, changes)
+    values |= {name: {**values[name], **keys} for name, keys in changes.items()}
+    return _successor(experiment, experiment.old.restored(values, changes))
+
+
+def _values_of(experiment: Experiment, changed: Collection[str]) -> Table:
+    """Return an experiment's sections, with the `changed` ones as tables of all their values."""
+    values: Table = {}
+    for name in Experiment.model_fields:
+        section = getattr(experiment, name)
+        unwritten = {QUIET_IF_WRITTEN[name]} - section.model_fields_set if name in QUIET_IF_WRITTEN else None
+        values[name] = section.model_dump(exclude=unwritten) if name in changed else section
+    return values
+
+
+def _apply_changes(
+    experiment: Experiment, bases: list[Table], changes: Table, old: OldKeys
+) -> tuple[Experiment, Table]:
+    """Return the experiment of the first base that is valid with the changes, and the first base with the changes."""
+
+    def attempt(keeps_loss_settings: bool) -> tuple[Experiment, Table]:
+        arguments, *others = (with_changes(base, changes, experiment.model.name, keeps_loss_settings) for base in bases)
+        preset = preset_of(arguments) if get(changes, "training.method", ABSENT) is ABSENT else None
+        spelled_out = [preset.expand(arguments)] if preset else []
+        errors = []
+        for tables in (arguments, *spelled_out, *others):
+            try:
+                return _successor(experiment, old.restored(tables, changes)), arguments
+            except SettingError as error:
+                errors.append(error)
+        raise errors[len(spelled_out)]
+
+    # Another model keeps the settings of the loss, unless it comes with a loss or a method that refuses them.
+    without_settings = attempt(keeps_loss_settings=False)
+    if carries_loss_settings(experiment.model, changes):
+        with suppress(SettingError):
+            with_settings = attempt(keeps_loss_settings=True)
+            if len(find_conflicts(with_settings[0])) <= len(find_conflicts(without_settings[0])):
+                return with_settings
+    return without_settings
+
+
+def _successor(experiment: Experiment, tables: Table) -> Experiment:
+    """Create an experiment that keeps its values, and has the search path, reading day and results of another one."""
+    successor = Experiment(**tables)
+    del vars(successor)["_written"]
+    vars(successor)["_of_results"] += vars(experiment).get("_of_results", ())
+    return with_reading_day(with_search_path(successor, experiment.search_path), reading_day_for(experiment))
 
 
 def _as_tables(arguments: Table) -> Table:
@@ -455,24 +526,25 @@ def _as_tables(arguments: Table) -> Table:
 
 
 def written_by_user(experiment: Experiment) -> Table:
-    """Return the tables from which an experiment was created, without defaults; none if it was unpickled."""
-    tables: Table = vars(experiment).get("_written", {})
+    """Return the tables from which an experiment was created, without defaults; none if it was unpickled or resolved.
+
+    A section that was given as an object gets no derived defaults, so its table also has the values that they would
+    change.
+    """
+    written: _Written | None = vars(experiment).get("_written")
+    given = written.tables if written else {}
+    tables = {name: as_plain_table(table) for name, table in given.items()}
+    sections = [name for name, table in given.items() if isinstance(table, Section)]
+    if not sections:
+        return tables
+    values = experiment.model_dump()
+    try:
+        derived = Experiment(**tables).model_dump()
+    except SettingError:
+        return tables | {name: values[name] for name in sections}
+    for name in sections:
+        tables[name] |= {key: value for key, value in values[name].items() if value != derived[name].get(key)}
     return tables
-
-
-def _with_changes(written: Table, changes: Table) -> Table:
-    """Add changed keys to the written tables. A table that was given as an object stays that object."""
-    tables = dict(written)
-    for name, keys in changes.items():
-        table = tables.get(name, {})
-        table = {"name": table} if isinstance(table, str) else table
-        tables[name] = {**table, **keys} if isinstance(table, Mapping) else table
-    return tables
-
-
-def _is_default_sgd(optimizer: Choice) -> bool:
-    default = TrainingSection().optimizer.model_dump()
-    return optimizer.model_dump() in (default, {**default, "lr": "auto"})
 
 
 def with_search_path(experiment: Experiment, folders: tuple[str, ...]) -> Experiment:

@@ -49,7 +49,7 @@ from fedgen.server.exports.verify import TOLERANCE, example_inputs, verify_pretr
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.run.trained.trained_model import StoredModels, preparation_of
 from fedgen.server.store.file_names import CARD, README
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 UNCHECKED = 'The export is unchecked, because peft is not installed; pip install "fedgen[hub]".'
 UNKNOWN_INPUTS = "The adapter loads, but its outputs are unchecked, because fedgen does not know the model's inputs."
@@ -87,7 +87,7 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
         raise SettingError(f"{run} {why}; export the whole model, without --adapter")
     recorded.check_code(experiment)
     preparation = preparation_of(recorded, experiment)
-    exact = experiment if is_custom else experiment.replace(model={"frozen_dtype": "float32"})
+    exact = experiment if is_custom else with_values(experiment, model={"frozen_dtype": "float32"})
     stored = StoredModels.of(run, exact, preparation.example_data)
     describe = _of_custom_model if is_custom else _of_pretrained_model
     adapter = describe(experiment, preparation, stored.components.learner.model, stored.row(client, best))

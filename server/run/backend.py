@@ -23,7 +23,7 @@ from fedgen.machine.linux import is_linux
 from fedgen.machine.ray_task import TaskResources, inherited_address, task_resources
 from fedgen.server.formatting import format_count
 from fedgen.server.pools.pool import Interrupt, cores, default_workers, results_or_raise
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 
 @dataclass(frozen=True)
@@ -177,7 +177,7 @@ def _tried_on_worker(experiment: Experiment) -> Federation:
         has_gpus = False
     if not has_gpus:
         return Federation(experiment, on_host=True)
-    alone = experiment.replace(runtime={"workers_per_gpu": 1})
+    alone = with_values(experiment, runtime={"workers_per_gpu": 1})
     untried = Federation(alone, probe=ProbeResult.without_trial("a worker is to try it"), on_host=True)
     with closing(RayPool(untried, 1, Interrupt(), registry.search_folders(), _show_wait, is_trial=True)) as pool:
         (probe,) = results_or_raise(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from fedgen import registry
 from fedgen.errors import SettingError
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.runtime_sections import RuntimeSection
 
 DEBUG_NOTE = (
@@ -33,4 +33,4 @@ def for_debugging(experiment: Experiment) -> Experiment:
         )
     runtime = {key: RuntimeSection.model_fields[key].default for key in WORKER_KEYS} | {"backend": "serial"}
     training = {} if experiment.training.engine == "auto" else {"training": {"engine": "sequential"}}
-    return experiment.replace(runtime=runtime, **training)
+    return with_values(experiment, runtime=runtime, **training)

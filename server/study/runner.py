@@ -42,7 +42,7 @@ from fedgen.server.study.reuse.earlier_runs import begun_folders, is_done, was_c
 from fedgen.server.study.reuse.hub_revisions import HubRevisions
 from fedgen.server.study.reuse.index import with_final_runs
 from fedgen.server.study.study import Study
-from fedgen.settings.experiment import with_reading_day
+from fedgen.settings.experiment import with_reading_day, with_values
 
 
 @dataclass(frozen=True)
@@ -195,7 +195,7 @@ class StudyRunner:
         gpu = chosen_gpu(device_name(experiment.training.device))
         uses_local_gpu = gpu is not None and not names_cluster(experiment)
         if uses_local_gpu:  # other processes do not inherit the current GPU
-            experiment = experiment.replace(training={"device": f"cuda:{gpu}"})
+            experiment = with_values(experiment, training={"device": f"cuda:{gpu}"})
         return RunJob(
             run.name,
             self.index.folder / file_names.RUNS / run.name,

@@ -9,7 +9,7 @@ from fedgen.data.adapter_files import ADAPTER_CONFIG, read_adapter
 from fedgen.data.hub_models import settings_in
 from fedgen.errors import SettingError
 from fedgen.federation.model.quantisation import model_folder
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.sections import ModelSection
 
 
@@ -50,8 +50,8 @@ def with_lora_settings(experiment: Experiment) -> Experiment:
         }
         if trained.params["patterns"] != defaults["patterns"]:
             implied.pop("target_modules", None)
-        experiment = experiment.replace(model={"trained": {**trained.model_dump(), **implied}})
+        experiment = with_values(experiment, model={"trained": {**trained.model_dump(), **implied}})
     averages_models = registry.declared_class("method", experiment.training.method.name).traits.gradients
     if averages_models and experiment.federation.mode == "gossip":
-        experiment = experiment.replace(gossip={"seed_agreement": True})
+        experiment = with_values(experiment, gossip={"seed_agreement": True})
     return experiment

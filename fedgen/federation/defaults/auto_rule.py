@@ -16,7 +16,7 @@ from __future__ import annotations
 from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.settings.choice import Choice, format_value
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 
 def expand_auto_rule(experiment: Experiment) -> Experiment:
@@ -34,7 +34,7 @@ def expand_auto_rule(experiment: Experiment) -> Experiment:
     aggregation: Table = {"rule": _voices_settings(experiment, version), "wrappers": rule_wrappers}
     if not experiment.merges_models:  # in gossip, f depends on the graph instead
         aggregation["f"] = section.f or default_f_of_auto_rule(experiment.cohort_size)
-    return experiment.replace(training={"wrappers": method_wrappers}, aggregation=aggregation)
+    return with_values(experiment, training={"wrappers": method_wrappers}, aggregation=aggregation)
 
 
 def _voices_settings(experiment: Experiment, version: int) -> Table:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from fedgen.network.topology.graph import GivenMixing
 from fedgen.network.topology.round_graphs import GossipNetwork, network_of
 from fedgen.settings.choice import Choice
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 SMALLEST_STEP = 0.2
 """The step for very coarse compressors, and wherever no larger one is known to be stable."""
@@ -29,7 +29,7 @@ def with_consensus_step(experiment: Experiment) -> Experiment:
     if experiment.gossip.consensus_step != "auto" or not (experiment.merges_models and experiment.compresses):
         return experiment
     if _may_merge_repeatedly(experiment):
-        return experiment.replace(gossip={"consensus_step": SMALLEST_STEP})
+        return with_values(experiment, gossip={"consensus_step": SMALLEST_STEP})
     network = network_of(experiment)
     compressor = experiment.training.compression
     self_weights = network.matrix(0).diagonal()  # of the mixing matrix of round 0
@@ -38,7 +38,7 @@ def with_consensus_step(experiment: Experiment) -> Experiment:
     step = 1.0
     if largest_share > stable_share:
         step = max(SMALLEST_STEP, round(stable_share / largest_share, 2))
-    return experiment.replace(gossip={"consensus_step": step})
+    return with_values(experiment, gossip={"consensus_step": step})
 
 
 def _may_merge_repeatedly(experiment: Experiment) -> bool:

@@ -18,7 +18,7 @@ from fedgen.basics.notes import Topic
 from fedgen.errors import SettingError
 from fedgen.network.topology.graph import Matrix
 from fedgen.network.topology.round_graphs import GossipNetwork, network_of
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 Parameters = Mapping[str, float]
 
@@ -56,7 +56,7 @@ def with_diffusion_defaults(experiment: Experiment) -> Experiment:
     matrices = network.period_matrices()
     converging = (candidate for candidate in candidates if not diverges(matrices, candidate))
     chosen = next(converging, candidates[-1])  # if none converges, `check_diffusion` refuses the run
-    return experiment.replace(training={"method": {"name": method.name, **chosen}})
+    return with_values(experiment, training={"method": {"name": method.name, **chosen}})
 
 
 def _uses_diffusion(experiment: Experiment) -> bool:

@@ -33,7 +33,7 @@ from fedgen.data.hub_models import HubSnapshot, versions
 from fedgen.federation.defaults.adapter_settings import check_is_no_adapter
 from fedgen.federation.defaults.implied_settings import resize_settings, tokenizer_settings
 from fedgen.settings.choice import Choice, name_of
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.sections import ModelSection
 
 PREPROCESSOR_KEYS = ("encoder", "tokenizer")
@@ -68,7 +68,7 @@ def pin_revisions(
     encoder_keys = _pin_encoder(_data_encoder(experiment), revisions)
     tables = {"model": model_keys, "data": dataset_keys | encoder_keys, "training": training_keys}
     changes = {name: keys for name, keys in tables.items() if keys}
-    return experiment.replace(**changes) if changes else experiment
+    return with_values(experiment, **changes) if changes else experiment
 
 
 def _fetch_model(model: ModelSection, revisions: Mapping[str, str]) -> HubSnapshot | None:
@@ -175,7 +175,7 @@ def _pin_dataset(experiment: Experiment, revisions: Mapping[str, str]) -> Experi
     dataset = experiment.data.dataset
     if dataset.name == "encoded":
         pinned = {**dataset.model_dump(), "dataset": pinned}
-    return experiment.replace(data={"dataset": pinned})
+    return with_values(experiment, data={"dataset": pinned})
 
 
 def _evaluation_encoder(experiment: Experiment) -> Choice | None:

@@ -31,7 +31,7 @@ from fedgen.machine.device import device_name
 from fedgen.machine.ray_task import inherited_address
 from fedgen.models.model import Model
 from fedgen.settings.choice import unset
-from fedgen.settings.experiment import Experiment, resolve_cohort
+from fedgen.settings.experiment import Experiment, resolve_cohort, with_values
 from fedgen.training.optimizers import Sgd
 
 
@@ -45,7 +45,7 @@ def resolve_device(experiment: Experiment, gpus: int | None = None) -> Experimen
         device = "cuda"
     else:
         device = "cpu"
-    return experiment.replace(training={"device": device})
+    return with_values(experiment, training={"device": device})
 
 
 def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] = os.environ) -> bool:
@@ -72,7 +72,7 @@ def apply_suggestions(experiment: Experiment) -> Experiment:
         data["dataset"] = {**experiment.data.dataset.model_dump(), "missing": "mark"}
     if not suggested_training and not data:
         return experiment
-    return experiment.replace(training=suggested_training, data=data)
+    return with_values(experiment, training=suggested_training, data=data)
 
 
 def _should_mark_missing_values(experiment: Experiment) -> bool:
@@ -112,7 +112,8 @@ def resolve_for_model(
     standardise = experiment.data.standardise
     if standardise == "auto":
         standardise = example_data.is_standardised
-    return with_consensus_step(experiment).replace(
+    return with_values(
+        with_consensus_step(experiment),
         data={"standardise": standardise},
         training=training,
         aggregation={
@@ -135,7 +136,7 @@ def with_learning_rate(experiment: Experiment, model: Model, traits: Traits) -> 
     lr = Sgd.lr
     if traits.default_lr is not None:
         lr = traits.default_lr(experiment.training.method.params, model.skeleton, experiment.cohort_size)
-    return experiment.replace(training={"optimizer": {**optimizer, "lr": lr}})
+    return with_values(experiment, training={"optimizer": {**optimizer, "lr": lr}})
 
 
 def resolve_method_parameters(experiment: Experiment, method: Method, names: tuple[str, ...]) -> Experiment:
@@ -146,7 +147,7 @@ def resolve_method_parameters(experiment: Experiment, method: Method, names: tup
     resolved = {name: getattr(method, name) for name in names if choice.params.get(name) == "auto"}
     if not resolved:
         return experiment
-    return experiment.replace(training={"method": {**choice.model_dump(), **resolved}})
+    return with_values(experiment, training={"method": {**choice.model_dump(), **resolved}})
 
 
 def _resolve_aggregated_tensors(experiment: Experiment, model: Model) -> Experiment:

@@ -29,7 +29,7 @@ from fedgen.server.pools.pool import BlockFailure, Interrupt
 from fedgen.server.pools.project.usage import custom_names, reach_of
 from fedgen.server.pools.verification.isolation import GivenUp, run_isolated
 from fedgen.server.pools.verification.trial import TrialRequest, TrialResult, compute_trial
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 REPEATS = 8
 """The number of trials on each side that measure their randomness, if the first two differ."""
@@ -98,10 +98,10 @@ def try_here(source: Federation | Experiment, request: TrialRequest, interrupt: 
 def _on_training_device(source: Federation | Experiment) -> Federation:
     one_thread = {"threads": 1}  # a fork has no others
     if isinstance(source, Experiment):
-        return Federation(source.replace(training=one_thread), on_host=False)
+        return Federation(with_values(source, training=one_thread), on_host=False)
     if not source.only_workers_have_gpus:
         return source
-    experiment = source.experiment.replace(training=one_thread)
+    experiment = with_values(source.experiment, training=one_thread)
     federation = Federation(experiment, source.data, source.client_split, probe=source.probe, on_host=False)
     vars(federation)["synthetic"] = source.synthetic
     return federation

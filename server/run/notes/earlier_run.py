@@ -31,7 +31,7 @@ from fedgen.server.store.moved_project import search_path_of
 from fedgen.server.store.own_sources import GENERATOR, WEIGHTS, custom_modules, generator_file, named_modules
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import StoredRun
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 
 @contextmanager
@@ -106,7 +106,7 @@ class EarlierRun:
         sha256 = get(self.record, "data.sha256")
         is_same = sha256 == federation.dataset.sha256
         if is_same:
-            experiment = experiment.replace(data={"feature_skew": "none"})  # it is applied already
+            experiment = with_values(experiment, data={"feature_skew": "none"})  # it is applied already
         elif (self.folder / CARD).is_file() and experiment.data.dataset.name != federation.experiment.data.dataset.name:
             raise SettingError(f"it comes from another data set, {experiment.data.dataset.name!r}")
         registry.search_in(search_path_of(self.record, self.folder))

@@ -17,6 +17,7 @@ from fedgen.server.run.backend import blocks_a_round, clients_a_round
 from fedgen.server.store import file_names, run_folder
 from fedgen.settings.combinations import Stage
 from fedgen.settings.conflicts import find_conflicts
+from fedgen.settings.experiment import with_values
 from fedgen.tracking.usage import ClusterUsage
 
 OBSERVED_S, DISPATCH_SHARE = 10.0, 0.25
@@ -90,7 +91,7 @@ def transport_note(federation: Federation, dispatch_s: float, rounds_s: float) -
     """Return a note if the coordinator has spent much of the rounds on Ray's calls and could avoid them, else ""."""
     if dispatch_s < DISPATCH_SHARE * rounds_s:
         return ""
-    if find_conflicts(federation.experiment.replace(runtime={"transport": "collective"}), None, Stage.RUN):
+    if find_conflicts(with_values(federation.experiment, runtime={"transport": "collective"}), None, Stage.RUN):
         return ""
     return (
         f"the coordinator spends {100 * min(1.0, dispatch_s / rounds_s):.0f} % of each round dispatching work to the "

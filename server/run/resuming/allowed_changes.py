@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from fedgen.basics.json_types import Json, Table
 from fedgen.files.keys import get
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.features import HOST_ENGINES
 
 ADJUSTABLE = (
@@ -63,7 +63,7 @@ def with_settings_of(experiment: Experiment, resolved: Experiment) -> Experiment
     for key, (_, value) in adjusted_settings(experiment, resolved).items():
         table, _, name = key.partition(".")
         tables.setdefault(table, {})[name] = value
-    return experiment.replace(**tables) if tables else experiment
+    return with_values(experiment, **tables) if tables else experiment
 
 
 def describe_adjustment(settings: Mapping[str, tuple[Json, Json]]) -> str:

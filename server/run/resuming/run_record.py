@@ -67,7 +67,14 @@ from fedgen.server.store.stored_run import AUTOMATIC, CHANGED_DEFAULTS, StoredRu
 from fedgen.settings.apply_history import absent_settings, automatic_settings, changed_defaults, complete
 from fedgen.settings.choice import Choice, build_nested
 from fedgen.settings.conflicts import check_situation
-from fedgen.settings.experiment import Experiment, experiment_of, reading_day_for, tables_of, with_reading_day
+from fedgen.settings.experiment import (
+    Experiment,
+    experiment_of,
+    reading_day_for,
+    tables_of,
+    with_reading_day,
+    with_values,
+)
 from fedgen.settings.identity import stored_identities
 from fedgen.settings.old_keys import to_current_key
 from fedgen.training.server_optimizers import ScheduledOptimizer
@@ -186,7 +193,7 @@ class Recorded:
         dataset = changed.get("dataset", experiment.data.dataset.model_dump())
         if (as_begun := dataset_as_begun(StoredRun(self.folder), dataset)) != dataset:
             changed["dataset"] = as_begun
-        return experiment.replace(data=changed) if changed else experiment
+        return with_values(experiment, data=changed) if changed else experiment
 
     def _tables(self) -> Table:
         path = self.folder / file_names.RESOLVED

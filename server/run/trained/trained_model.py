@@ -47,7 +47,7 @@ from fedgen.server.store import checkpoint, file_names, own_sources
 from fedgen.server.store.checkpoint import RunState
 from fedgen.server.store.run_folder import read_object
 from fedgen.settings.conflicts import check_situation
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.streams import Streams
 from fedgen.tracking.predictions import BETWEEN, Predictions
 from fedgen.training.client_buffers import BUFFER, PACKED
@@ -84,7 +84,9 @@ class StoredModels:
         if probe is not None and experiment.training.compute_loss:
             probe = replace(probe, local_tensors=_local_tensor_names(folder, experiment, loaded[0]))
         with cuda_as_host(experiment.training.on_gpu and not is_pretrained(experiment.model)):
-            components = Components(experiment.replace(training={"device": "cpu"}), example_data, counts, None, probe)
+            components = Components(
+                with_values(experiment, training={"device": "cpu"}), example_data, counts, None, probe
+            )
         return cls(folder, partition, counts, example_data, components, loaded[0])
 
     def row(self, client: str | int | None = None, best: bool = False) -> Tensor:

@@ -13,7 +13,6 @@ from torch import Tensor
 from fedgen.basics.json_types import Table
 from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.custom.objects import HeldObject, references_in
-from fedgen.custom.short_forms import is_json
 from fedgen.errors import SettingError
 from fedgen.server.experiment_file import module_folder_of, read_text
 from fedgen.server.run.resuming.given_objects import register_objects
@@ -61,9 +60,9 @@ def _explicit_tables(experiment: Experiment) -> Table:
 def written_tables(experiment: Experiment, fallback: Table) -> Table:
     """Return the tables as the user wrote them, so that defaults follow the swept settings as they do in a file.
 
-    `fallback` provides the tables that were given as objects, and all if the written ones give another experiment.
+    Return the `fallback` if these are unknown, as for an unpickled experiment, or do not give the experiment.
     """
-    written = {name: table if is_json(table) else fallback[name] for name, table in written_by_user(experiment).items()}
+    written = written_by_user(experiment)
     with suppress(SettingError):
         if Experiment(**deepcopy(written)).model_dump() == experiment.model_dump():
             return deepcopy(written)

@@ -27,7 +27,7 @@ from fedgen.server.store.old_formats import reading_day_of
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import USE_ANOTHER_FOLDER, begun_folders
-from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day
+from fedgen.settings.experiment import Experiment, parse_experiment, with_reading_day, with_values
 
 
 class DataCheck:
@@ -98,14 +98,14 @@ def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path
 def _stored_experiment_reading_as(planned: Experiment, stored: StoredRun) -> Experiment:
     """Return a stored run's experiment with the data folder and the version of the reader that are planned now."""
     experiment = parse_experiment(stored.config_text, str(stored.folder / file_names.RESOLVED))
-    experiment = experiment.replace(runtime={"data_dir": planned.runtime.data_dir})
+    experiment = with_values(experiment, runtime={"data_dir": planned.runtime.data_dir})
     dataset = planned.data.dataset
     if "reading" in dataset.params and dataset.name == experiment.data.dataset.name:
         with_planned_reader = {**experiment.data.dataset.model_dump(), "reading": dataset.params["reading"]}
-        experiment = experiment.replace(data={"dataset": with_planned_reader})
+        experiment = with_values(experiment, data={"dataset": with_planned_reader})
     written = experiment.data.dataset.model_dump()
     if (as_begun := dataset_as_begun(stored, written)) != written:
-        experiment = experiment.replace(data={"dataset": as_begun})
+        experiment = with_values(experiment, data={"dataset": as_begun})
     # Dates in tabular data are read relative to a day, which must be that of the stored run.
     return with_reading_day(experiment, reading_day_of(stored.environment))
 
@@ -130,5 +130,5 @@ def _hashes_of_earlier_readers(experiment: Experiment, folder: Path) -> Iterator
         dataset_tables.append(current.model_dump())
     for table in dataset_tables:
         with suppress(SettingError):  # that version cannot read these files
-            earlier = experiment.replace(data={"dataset": table, "standardise_images": "pixel"})
+            earlier = with_values(experiment, data={"dataset": table, "standardise_images": "pixel"})
             yield _load_samples(earlier, folder).sha256

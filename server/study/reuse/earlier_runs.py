@@ -25,7 +25,7 @@ from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.study.planning.plan import PlannedRun, compute_run_id
 from fedgen.server.study.reuse.matching import LEGACY_ARGUMENTS_KEY, ROUNDS_KEY
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 USE_ANOTHER_FOLDER = "name another folder with --out (out= in Python)"
 RERUN_CHANGED = "repeat those runs with --rerun-changed (rerun_changed=True)"
@@ -94,5 +94,5 @@ def _began_as_legacy(folder: Path, run: PlannedRun) -> bool:
 
 def with_rounds(run: PlannedRun, rounds: int) -> PlannedRun:
     """Return the run with this number of rounds, under the same name."""
-    experiment = run.experiment.replace(federation={"rounds": rounds})
+    experiment = with_values(run.experiment, federation={"rounds": rounds})
     return replace(run, id=compute_run_id(experiment, rounds), experiment=experiment)

@@ -29,7 +29,8 @@ from fedgen.server.store.superseded import superseded_runs
 from fedgen.server.study.planning.plan import PlannedRun, compute_run_id, short_id
 from fedgen.server.study.reuse.stored_settings import StoredSettings
 from fedgen.settings import apply_history
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.choice import PartKind
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.identity import stored_identities
 
 ROUNDS_KEY = "federation.rounds"
@@ -71,8 +72,25 @@ class StoredRuns:
         run_id = compute_run_id(experiment, experiment.federation.rounds)
         return replace(run, id=run_id, name=run.name.removesuffix(run.id) + run_id, experiment=experiment)
 
+    def _with_stored_form_of_model(self, experiment: Experiment) -> Experiment:
+        """Spell out the default components within the model, such as a GAN's networks, if the stored runs do.
+
+        Up to version 0.6, `Experiment.replace` did that, which gave the same experiment another id.
+        """
+        model = PartKind("model").complete(experiment.model)
+        before, after = (result_affecting_settings(each.model_dump(), "model.") for each in (experiment.model, model))
+        added_keys = after.keys() - before.keys()
+        if not added_keys:
+            return experiment
+        stored = ({**self.index.base, **differences} for differences in self.index.unlike.values())
+        of_this_model = [settings for settings in stored if settings.get("model.name") == model.name]
+        has_keys = [{key for key in added_keys if settings.get(key) is not None} for settings in of_this_model]
+        is_spelled_out = added_keys in has_keys and all(has_keys)
+        return experiment.model_copy(update={"model": model}) if is_spelled_out else experiment
+
     def experiment_as_stored(self, experiment: Experiment, swept: Mapping[str, object]) -> Experiment:
         """Give an experiment the defaults with which the study began, except for the settings that the sweep sets."""
+        experiment = self._with_stored_form_of_model(experiment)
         if not self._earlier_defaults:
             return experiment
         tables = experiment.model_dump()
@@ -126,8 +144,8 @@ class StoredRuns:
 
 
 def _replace_only(experiment: Experiment, tables: Table) -> Experiment:
-    """Replace these tables. `Experiment.replace` alone would also fill in the model's defaults, and change the id."""
-    result = experiment.replace(**tables)
+    """Replace these tables. `with_values` alone would also fill in the model's defaults, and change the id."""
+    result = with_values(experiment, **tables)
     return result if "model" in tables else result.model_copy(update={"model": experiment.model})
 
 

@@ -25,7 +25,7 @@ from fedgen.machine.process import restoring_torch_settings
 from fedgen.server.study.stress_test.attacks import is_backdoor, needs_own_baseline
 from fedgen.server.study.stress_test.flower_app import CohortSchedule
 from fedgen.settings.conflicts import check_combinations
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 
 def inapplicable_attacks(
@@ -33,11 +33,11 @@ def inapplicable_attacks(
 ) -> dict[str, str]:
     """Return the attacks that do not apply to the experiment's data, model or method, with the reasons."""
     with restoring_torch_settings(), without_loading_large_models():
-        federation = Federation(experiment.replace(byzantine={"attack": "none"}), on_host=True)
+        federation = Federation(with_values(experiment, byzantine={"attack": "none"}), on_host=True)
     reasons = {}
     for name, table in tables.items():
         try:
-            attack = _build_checked_attack(experiment.replace(byzantine={"attack": table}), federation)
+            attack = _build_checked_attack(with_values(experiment, byzantine={"attack": table}), federation)
         except SettingError as error:
             reasons[name] = str(error).removeprefix(f"byzantine.attack {table['name']!r}").lstrip(": ")
             continue

@@ -20,7 +20,7 @@ from fedgen.server.compare.runs import Run
 from fedgen.server.formatting import format_count
 from fedgen.server.store.logs import read_events
 from fedgen.settings.conflicts import check_situation
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 
 def find_note_about(subject: str, runs: Sequence[Run]) -> str:
@@ -75,7 +75,7 @@ class CohortSchedule:
             cohorts[run.seed] = {event["round"]: event["clients"] for event in trained}
             training_events += trained
         if not training_events:  # raise the error that any attack on this app would get
-            check_situation(experiment.replace(byzantine={"attack": "sign_flip"}), replies_without_model=True)
+            check_situation(with_values(experiment, byzantine={"attack": "sign_flip"}), replies_without_model=True)
         reply_counts = []
         for event in training_events:
             reply_counts += _replies_per_model(event)
@@ -95,7 +95,7 @@ class CohortSchedule:
         """Return the largest number of attackers in any round. Raises SettingError if a run would have none."""
         max_by_seed = []
         for seed, rounds in self.cohorts.items():
-            federation = build_on_host(experiment.replace(experiment={"seed": seed}))
+            federation = build_on_host(with_values(experiment, experiment={"seed": seed}))
             counts = (
                 federation.byzantine_among(torch.tensor(clients), round).sum() for round, clients in rounds.items()
             )

@@ -21,7 +21,7 @@ from fedgen.server.compare.stress_test.result import UNDEFENDED
 from fedgen.server.study.planning.sweep_settings import dotted_items
 from fedgen.server.study.stress_test.flower_app import CohortSchedule, build_on_host
 from fedgen.server.study.stress_test.suite import NO_RULE, UNATTACKED, Threat
-from fedgen.settings.experiment import Experiment, experiment_of
+from fedgen.settings.experiment import Experiment, experiment_of, with_values
 from fedgen.settings.sections import AggregationSection
 
 
@@ -36,7 +36,7 @@ def settings_by_rule(
     labelled_rules = [_parse_rule(rule) for rule in rules] or [_settings_of_experiments_rule(section)]
     attackers_in_app_round = 0
     if schedule is not None:
-        attackers_in_app_round = schedule.max_attackers(experiment.replace(byzantine={"clients": threat.clients}))
+        attackers_in_app_round = schedule.max_attackers(with_values(experiment, byzantine={"clients": threat.clients}))
     defences: dict[str, Table] = {}
     for label, given_settings in labelled_rules:
         if label in (*defences, UNDEFENDED, UNATTACKED, NO_RULE):

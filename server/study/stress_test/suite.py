@@ -13,7 +13,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.defaults.byzantine_bound import attackers_per_round
 from fedgen.federation.scheduling import resampled_by
 from fedgen.server.study.stress_test.flower_app import CohortSchedule, build_on_host
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 
 VERSION = 3
 """The version of the suite. Any change to `SUITE`, to `QUICK_ROUNDS` or to the two baselines needs a new one."""
@@ -148,7 +148,7 @@ def _has_own_sampling(experiment: Experiment) -> bool:
     sampling_key = experiment.resampled_by
     if sampling_key.startswith("virtual_time."):  # only the simulated devices show whether any client goes offline
         with without_loading_large_models():
-            federation = build_on_host(experiment.replace(byzantine={"attack": "none"}))
+            federation = build_on_host(with_values(experiment, byzantine={"attack": "none"}))
         sampling_key = resampled_by(experiment, federation.devices)
     return bool(sampling_key)
 

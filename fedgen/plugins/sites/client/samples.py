@@ -19,7 +19,7 @@ from fedgen.plugins.sites.client.policy import Policy
 from fedgen.plugins.sites.client.site_file import SiteFile, SiteKeys
 from fedgen.plugins.sites.client.states import StateFolder
 from fedgen.plugins.tables.schema import Schema
-from fedgen.settings.experiment import Experiment
+from fedgen.settings.experiment import Experiment, with_values
 from fedgen.settings.features import HOST_ENGINES
 from fedgen.streams import Streams
 
@@ -65,4 +65,4 @@ def on_site_device(experiment: Experiment, keys: SiteKeys) -> Experiment:
     except SettingError as error:
         raise SettingError(str(error).replace("training.device", "device")) from error
     engine = "auto" if device == "cuda" and experiment.training.engine in HOST_ENGINES else experiment.training.engine
-    return experiment.replace(training={"device": device, "engine": engine}, runtime={"data_dir": keys.data_dir})
+    return with_values(experiment, training={"device": device, "engine": engine}, runtime={"data_dir": keys.data_dir})

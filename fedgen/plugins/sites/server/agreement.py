@@ -32,7 +32,7 @@ from fedgen.plugins.sites.server.answers import SiteTransport, by_reason
 from fedgen.plugins.sites.server.sites_file import SitesFile
 from fedgen.server import experiment_file
 from fedgen.settings.choice import Choice
-from fedgen.settings.experiment import Experiment, parse_experiment
+from fedgen.settings.experiment import Experiment, parse_experiment, with_values
 from fedgen.settings.runtime_sections import RuntimeSection, TrackingSection
 from fedgen.version import __version__
 from fedgen.wire import bundle
@@ -69,7 +69,8 @@ def for_sites(experiment: Experiment, file: SitesFile) -> Experiment:
         set_keys = set_keys - {"cohort"}
     star = experiment.federation.mode == "star"
     defaults: dict[str, object] = {"cohort": 1.0, "min_clients": file.keys.fewest} if star else {}
-    return experiment.replace(
+    return with_values(
+        experiment,
         data=data,
         training={"block": 1},
         federation={key: value for key, value in defaults.items() if key not in set_keys},
@@ -94,7 +95,7 @@ def _load_server_samples(experiment: Experiment, file: SitesFile, key: str, chos
     existing = {key: str(path) for key, path in paths.items() if path.exists()}
     data = {"dataset": {**chosen.model_dump(), **existing}, "partition": "iid"}
     try:
-        dataset = load_dataset(pin_revisions(experiment.replace(data=data))).dataset
+        dataset = load_dataset(pin_revisions(with_values(experiment, data=data))).dataset
     except SettingError as error:
         reason = (
             str(error).replace("data.dataset", key).replace("; looked for ", f"; looked for it beside {file.path}, ")
@@ -131,7 +132,7 @@ def offer_of(experiment: Experiment, dataset: Dataset, is_new_run: bool = False)
         graph = network_of(resolved, names).contacts(0)
         edges = sorted(graph.to_directed().edges)
         overrides["gossip"] = {"topology": {"name": "file", "edges": edges, "directed": graph.is_directed()}}
-    text = experiment_file.dump(resolved.replace(**overrides))
+    text = experiment_file.dump(with_values(resolved, **overrides))
     schema = dataset.schema
     return Offer(
         experiment=text,

@@ -43,7 +43,7 @@ from fedgen.server.pools.pool import Interrupt, OnEvent, Pool
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.run_folder import read_object
 from fedgen.settings.apply_history import complete, with_equivalent_defaults
-from fedgen.settings.experiment import Experiment, experiment_of, parse_experiment
+from fedgen.settings.experiment import Experiment, experiment_of, parse_experiment, with_values
 
 FORMAT = 2
 """The format version of sites.json."""
@@ -114,7 +114,7 @@ class Proposal:
         dataset = own_samples(experiment, file)
         offer = offer_of(experiment, dataset, is_new_run=True)
         every = parse_experiment(offer.experiment).federation.evaluate_every  # as the sites expect it
-        return cls(experiment.replace(federation={"evaluate_every": every}), file, dataset, offer)
+        return cls(with_values(experiment, federation={"evaluate_every": every}), file, dataset, offer)
 
     def federation(self, experiment: Experiment) -> Federation:
         """Build a provisional federation with placeholder sample counts."""

@@ -1,0 +1,85 @@
+"""Writes a change into the tables of an experiment, as a user would edit them.
+
+`changes` has a table of new keys for each table that changes. Both have names in place of Python objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedgen.basics.json_types import Table
+from fedgen.custom.objects import lookup
+from fedgen.custom.short_forms import splits_in
+from fedgen.files.keys import drop, get
+from fedgen.settings.choice import Choice, Section
+from fedgen.settings.data_defaults import count_index_lists
+from fedgen.settings.sections import ModelSection
+
+KEPT_FOR_ANOTHER_MODEL = ("loss", "metrics", "trained", "init")
+"""The keys of [model] that describe the task and the training, rather than one model."""
+
+LOSS_SETTINGS = ("label_smoothing", "class_weights", "ignored_target")
+
+
+def with_changes(tables: Table, changes: Table, model_name: str, keeps_loss_settings: bool = True) -> Table:
+    """Return the tables with the new keys. `model_name` is that of their model, even if they leave it to the default.
+
+    >>> with_changes({"model": {"hidden": [8], "init": "xavier"}}, {"model": {"name": "cnn"}}, "mlp")
+    {'model': {'init': 'xavier', 'name': 'cnn'}}
+    """
+    if _names_another_model(changes, model_name):
+        kept = (*KEPT_FOR_ANOTHER_MODEL, *(LOSS_SETTINGS if keeps_loss_settings else ()))
+        tables = {**tables, "model": {key: value for key, value in tables.get("model", {}).items() if key in kept}}
+    if count_index_lists(get(changes, "data.partition")):
+        tables = drop(tables, "data.clients")  # their number is that of the lists
+    return tables | {name: {**tables.get(name, {}), **keys} for name, keys in changes.items()}
+
+
+def carries_loss_settings(model: ModelSection, changes: Table) -> bool:
+    """Return whether the changes name another model, to which some of the `LOSS_SETTINGS` carry over."""
+    return _names_another_model(changes, model.name) and not model.model_fields_set.isdisjoint(LOSS_SETTINGS)
+
+
+def _names_another_model(changes: Table, model_name: str) -> bool:
+    return bool(get(changes, "model.name", model_name) != model_name)
+
+
+def with_other_splits(data: Any, dataset_name: str, has_splits_as_keys: bool = False) -> Any:
+    """Complete a change of [data] such as {"train": DATA_SET} by the other splits of the current data set.
+
+    If the experiment `has_splits_as_keys` of [data] too, a fraction as `validation` replaces its validation set.
+    """
+    held = lookup(dataset_name)
+    has_splits = held is not None and isinstance(held.value, Mapping) and "train" in held.value
+    if held is None or not has_splits or not isinstance(data, Mapping) or "dataset" in data:
+        return data
+    given = splits_in(data)
+    other_keys = {key: value for key, value in data.items() if key not in given}
+    kept = dict(held.value)
+    if has_splits_as_keys and "validation" in other_keys:
+        kept.pop("validation", None)
+    if not given and len(kept) == len(held.value):
+        return data
+    splits = given if given.keys() >= kept.keys() else kept | given  # their order is part of the reference
+    return {"dataset": splits, **other_keys}
+
+
+def as_plain_table(table: object) -> Table:
+    """Convert an argument of `Experiment` to a dictionary of the keys that it sets, with components as tables too."""
+    if isinstance(table, str):  # the name of a model
+        return {"name": table}
+    if isinstance(table, Section) and not isinstance(table, Choice):
+        table = {key: getattr(table, key) for key in table.model_fields_set}
+    plain: Table = _with_plain_sections(table)
+    return plain
+
+
+def _with_plain_sections(value: Any) -> Any:
+    if isinstance(value, Section):
+        return value.model_dump()
+    if isinstance(value, Mapping):
+        return {key: _with_plain_sections(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_with_plain_sections, value))
+    return value
