@@ -123,9 +123,10 @@ def _hold(value: Any, held: list[HeldObject], *, is_data: bool = False, may_chan
     If it `is_data`, only part of it may be hashed. If it `may_change`, `check_unchanged` hashes it again before a run.
     """
     fingerprint = registry.plugin("fingerprint")  # imported only now, as it needs torch
-    digest, python_modules = fingerprint(value, is_data)
-    reference = f"object:{_label_of(value)}-{digest[:HASH_DIGITS]}"
-    held.append(HeldObject(reference, value, python_modules, may_change=may_change))
+    *digests, python_modules = fingerprint(value, is_data)
+    reference, exact_reference = (f"object:{_label_of(value)}-{digest[:HASH_DIGITS]}" for digest in digests)
+    earlier_reference = None if exact_reference == reference else exact_reference
+    held.append(HeldObject(reference, value, python_modules, may_change, earlier_reference=earlier_reference))
     return reference
 
 
@@ -133,7 +134,7 @@ def _hold_copy_of_module(module: Any, held: list[HeldObject]) -> str:
     """Hold a copy of a torch module, as the user may go on to train the original."""
     copy_module = registry.plugin("module_snapshot")
     reference = _hold(copy_module(module), held)
-    _ORIGINAL_MODULES[reference] = module
+    _ORIGINAL_MODULES.update(dict.fromkeys([reference, *held[-1].aliases], module))
     return reference
 
 
@@ -167,7 +168,7 @@ def check_unchanged(key: str, held: HeldObject) -> None:
     """Raise SettingError if a function reads other values than when the experiment was created."""
     if not held.may_change:
         return
-    digest, _ = registry.plugin("fingerprint")(held.value)
+    digest = registry.plugin("fingerprint")(held.value).stable
     if not held.reference.endswith(digest[:HASH_DIGITS]):
         raise SettingError(
             f"{key} {held.reference!r} reads a variable that has changed since the Experiment was created; create it "

@@ -49,6 +49,17 @@ def references_in(value: object, key: str = "") -> Iterator[tuple[str, str]]:
         yield key, str(value)
 
 
+def rename_references(value: Any, names: Mapping[str, str]) -> Any:
+    """Return nested tables and lists in which these references have their other names, also within keys."""
+    if not names:
+        return value
+    if isinstance(value, Mapping):
+        return {rename_references(key, names): rename_references(item, names) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(rename_references(item, names) for item in value)
+    return REFERENCE.sub(lambda match: names.get(match[0], match[0]), value) if type(value) is str else value
+
+
 def is_module(value: object) -> bool:
     """Return whether a value is a `torch.nn.Module`, without importing torch."""
     return any(base.__module__ == "torch.nn.modules.module" for base in type(value).__mro__)
@@ -75,6 +86,8 @@ class HeldObject:
         modules: The Python modules whose code it uses.
         may_change: Whether it is the user's own function or callable object, rather than a copy or data.
         priority: Of several records with the same reference, `lookup` returns the one with the highest priority.
+        earlier_reference: The name that versions up to 0.6 gave it, if that is another.
+        aliases: The records by which it is also found under the names that stored runs have for it.
     """
 
     reference: str
@@ -82,10 +95,19 @@ class HeldObject:
     modules: frozenset[str] = frozenset()
     may_change: bool = False
     priority: int = 0
+    earlier_reference: str | None = None
+    aliases: dict[str, HeldObject] = field(default_factory=dict, repr=False)
 
     def __post_init__(self) -> None:
         self.priority = next(_PRIORITIES)  # the highest so far
         _HELD.add(self)
+        if self.earlier_reference:
+            self.add_alias(self.earlier_reference)
+
+    def add_alias(self, reference: str) -> None:
+        """Let `lookup` also find the object by this reference, for as long as this record exists."""
+        if reference not in self.aliases:
+            self.aliases[reference] = HeldObject(reference, self.value, self.modules)
 
     @cached_property
     def maker(self) -> Callable[..., Any]:
@@ -134,6 +156,17 @@ def find_held_objects(dump_settings: Callable[[], object]) -> tuple[HeldObject, 
     return tuple(found.values())
 
 
+def earlier_references(settings: object, stored: object) -> dict[str, str]:
+    """Return {reference in `settings`: the earlier reference of that object}, where only the latter is in `stored`."""
+    stored_references = {reference for _, reference in references_in(stored)}
+    pairs = {}
+    for _, reference in references_in(settings):
+        held = None if reference in stored_references else lookup(reference)
+        if held and held.earlier_reference in stored_references:
+            pairs[reference] = held.earlier_reference
+    return pairs
+
+
 def get(reference: str) -> Any:
     """Return the object. Raises SettingError if this process does not have it."""
     held = lookup(reference)
@@ -169,6 +202,7 @@ def prefer(objects: Iterable[HeldObject]) -> None:
     """Let `lookup` choose these. Two data sets may have one reference, as only a few samples are hashed."""
     for held in objects:
         held.priority = next(_PRIORITIES)
+        prefer(held.aliases.values())
 
 
 def forget(objects: Iterable[HeldObject]) -> None:

@@ -84,6 +84,7 @@ class CodeIdentity:
         files: The user's modules and input files, each as a whole.
         variables: The values that the code reads (`variable_hashes.py`), and its patches of libraries.
         portable_variables: Their second hashes, which are equal in other jobs and folders.
+        exact_variables: The hashes that versions up to 0.6 gave them, where these differ.
         definitions: The statements that the run may use (`used_code.py`); None if an earlier version has made the
             record. A module without an entry is compared as a whole.
         assignments: The further statements that matter only if `variables` cannot be compared.
@@ -95,6 +96,7 @@ class CodeIdentity:
     files: Sources = field(default_factory=dict)
     variables: Hashes = field(default_factory=dict)
     portable_variables: Hashes = field(default_factory=dict)
+    exact_variables: Mapping[str, list[str]] = field(default_factory=dict)
     definitions: StatementHashes | None = None
     assignments: StatementHashes = field(default_factory=dict)
     data_variables: str | None = None
@@ -174,6 +176,11 @@ class CodeIdentity:
         unstable = {name for name in common if not (self.variables[name] and other.variables[name])}
         changed = {name for name in common - unstable if before[name].isdisjoint(after[name])}
         unknown = {*other.unknown, *(f"the run changes {name}" for name in unstable if other.variables[name])}
+        # An earlier version has hashed these objects with options that they do not read. Their references are equal.
+        hashed_otherwise = self.exact_variables.keys() ^ other.exact_variables.keys()
+        incomparable = {name for name in changed & hashed_otherwise if name.startswith("object.")}
+        changed -= incomparable
+        unknown |= {f"an earlier version recorded {name} with other options" for name in incomparable}
         in_only_one = before.keys() ^ after.keys()
         of_modules = {
             name for name in in_only_one if not (ENVIRONMENT_VARIABLE.match(name) or name.startswith(PATCHED))
@@ -193,16 +200,23 @@ class CodeIdentity:
         return all(each.variables or each.definitions is not None for each in (self, other))
 
     def _compared_variables(self) -> dict[str, set[str]]:
-        """Return the one or two hashes of each variable that may affect a result."""
+        """Return the hashes of each variable that may affect a result."""
         hashes = {}
         for name, value in self.variables.items():
             environment_variable = ENVIRONMENT_VARIABLE.fullmatch(name)
             if name not in (PYTHON, PLACE) and not (environment_variable and describes_job(environment_variable[1])):
-                hashes[name] = {value, self.portable_variables.get(name, value)}
+                hashes[name] = {value, self.portable_variables.get(name, value), *self.exact_variables.get(name, ())}
         return hashes
 
 
-_USED_CODE_FIELDS = ("definitions", "assignments", "portable_variables", "data_variables", "imports_late")
+_USED_CODE_FIELDS = (
+    "definitions",
+    "assignments",
+    "portable_variables",
+    "exact_variables",
+    "data_variables",
+    "imports_late",
+)
 
 
 def is_accepted(current: CodeIdentity, environment: Mapping[str, Any], folder: Path) -> bool:

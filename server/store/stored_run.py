@@ -279,6 +279,7 @@ class Index:
         label: The experiment's label, for the runs to which the sweep gives none; None in earlier versions.
         resets_parameters: Whether the study keeps the runs of a version in which swept components lost parameters.
         division: With `--part`, {key of a run: the number of its part} for the runs of all parts.
+        references: {reference of a Python object: the one under which an earlier version has stored it}.
         warnings: What the last command warned of about the study itself, rather than about one of its runs.
     """
 
@@ -306,6 +307,7 @@ class Index:
     final_runs: Mapping[str, str] = field(default_factory=dict)
     resets_parameters: bool = False
     label: str | None = None
+    references: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def folders(self) -> list[Path]:
@@ -345,6 +347,7 @@ class Index:
                 final_runs={str(name): str(final) for name, final in contents.get("final_runs", {}).items()},
                 resets_parameters=bool(contents.get("resets_parameters", True)),
                 label=contents.get("label"),
+                references=dict(contents.get("references", {})),
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise SettingError(f"{folder / STUDY} is damaged ({type(error).__name__}: {error})") from error

@@ -6,49 +6,21 @@ processor and on the version of torch.
 
 import json
 import os
-import shutil
-import subprocess
 import sys
 
 import pytest
 import torch
 from paths import HELPERS, ROOT
 from release_cases import CASES
+from released_code import call, extract_code
 
 from fedgen import resume
-from fedgen.machine.native.library import library
 
 RELEASE = "746f9cfd5888849cee488b066da2de025180a5fb"
 BEFORE_MOVED_MODULES = "746f9cfd5888849cee488b066da2de025180a5fb"
 
 DECLARED_DIFFERENCES: dict[tuple[str, str], str] = {}
 """(experiment, "hashes" or "metrics") -> why it differs from the release. Empty it when `RELEASE` changes."""
-
-
-def call(*command, **options):
-    done = subprocess.run(command, capture_output=True, check=False, **options)
-    assert done.returncode == 0, done.stderr.decode()
-    return done.stdout
-
-
-def kernel_sources(code):
-    return {path.name: path.read_bytes() for path in code.glob("fedgen/**/native/*.[ch]")}
-
-
-def extract_code(commit, tmp_path_factory):
-    """Return a folder with a commit's packages, with native kernels if the current code has them."""
-    git = "git", "-C", ROOT
-    if not shutil.which("git") or subprocess.run([*git, "cat-file", "-e", commit], capture_output=True).returncode:
-        pytest.skip(f"needs git and the commit {commit[:8]}; in a shallow clone, run `git fetch --unshallow`")
-    code = tmp_path_factory.mktemp("code")
-    call("tar", "-x", "-C", code, input=call(*git, "archive", commit, "fedgen", "clients", "server", "setup.py"))
-    if library() is not None:
-        if kernel_sources(code) == kernel_sources(ROOT):
-            for path in ROOT.glob("fedgen/machine/native/*.so"):
-                shutil.copy(path, next(code.glob("fedgen/**/native")))
-        else:
-            call(sys.executable, "setup.py", "build_ext", "--build-lib", code, cwd=code)
-    return code
 
 
 @pytest.fixture(scope="module")

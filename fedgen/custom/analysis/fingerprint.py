@@ -2,6 +2,10 @@
 
 `Hasher._parts` breaks an object into the values that determine it, and `Hasher.digest` hashes these recursively. Run
 folders store the hashes. So the parts, their order, and even whether a part is a list or a tuple must not change.
+
+The *exact* hash covers all state. The *stable* one leaves out what cannot affect a result: the last call of a
+tokenizer, the fields of options such as `args` that a function does not read, and the text of its docstring. Both are
+equal for most objects. Versions up to 0.6 stored the exact hash, so it is still computed to recognise their runs.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from hashlib import sha256
 from inspect import isroutine
 from itertools import chain, pairwise
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -24,6 +28,8 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from fedgen.custom.analysis.bytecode import global_names_in, walk_code
 from fedgen.custom.analysis.data_generators import RandomStates
+from fedgen.custom.analysis.option_fields import bound_arguments, closure_and_defaults, narrow_options
+from fedgen.custom.analysis.tokenizer_state import is_tokenizer, tokenizer_settings
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.objects import is_collection, is_graph
 from fedgen.custom.origin import closure_values, is_function, is_importable, is_user_code
@@ -39,8 +45,16 @@ ANNOTATION_FUNCTIONS = ("__annotate__", "__annotate_func__")
 """The functions that compute a class's annotations from Python 3.14 on. Their closure holds its line number."""
 
 
-def fingerprint(value: object, is_data: bool = False) -> tuple[str, frozenset[str]]:
-    """Return the hash of an object, and the modules whose code it uses.
+class Fingerprint(NamedTuple):
+    """The stable and the exact hash of an object, and the modules whose code it uses."""
+
+    stable: str
+    exact: str
+    modules: frozenset[str]
+
+
+def fingerprint(value: object, is_data: bool = False) -> Fingerprint:
+    """Hash an object.
 
     Code that can be imported is hashed by its name, and other code by its bytecode and the variables that it reads. A
     data set that computes its samples is hashed by its class, its length and a few samples. If the object `is_data`,
@@ -50,22 +64,51 @@ def fingerprint(value: object, is_data: bool = False) -> tuple[str, frozenset[st
     True
     """
     hasher = Hasher(in_data=is_data)
-    return hasher.digest(value).hex(), frozenset(hasher.modules - {"__main__"})
+    stable = exact = hasher.digest(value).hex()
+    if hasher.has_irrelevant_state:
+        stable = Hasher(in_data=is_data).stable_after(hasher).digest(value).hex()
+    return Fingerprint(stable, exact, frozenset(hasher.modules - {"__main__"}))
 
 
 class Hasher:
     """Hashes objects, and collects the `modules` whose code is hashed by its name. Subclasses override single steps.
 
-    `in_data` says that the current object is data or lies within a data set, so that `MAX_DATA_BYTES` applies.
+    `in_data` says that the current object is data or lies within a data set, so that `MAX_DATA_BYTES` applies. The
+    hashes are exact, unless `stable_after` was called. `has_irrelevant_state` says whether that makes a difference.
     """
 
     def __init__(self, in_data: bool) -> None:
         self.modules = set[str]()
+        self.has_irrelevant_state = False
+        self._is_stable = False
         self._in_data = in_data
         self._bytes_left = MAX_DATA_BYTES
         self._data_sets_left = MAX_SAMPLED_DATA_SETS
         # id -> (object, hash). Holding the object keeps its id from being reused.
         self._visited: dict[int, tuple[object, bytes]] = {}
+
+    def stable_after(self, exact: Hasher) -> Self:
+        """Compute stable hashes, without reading the arrays again that another hasher has read.
+
+        The exact hashes must come first, because reading the samples of a data set may call a tokenizer.
+        """
+        self._is_stable = True
+        self._reuse_arrays_of(exact)
+        return self
+
+    def _reuse_arrays_of(self, other: Hasher) -> None:
+        self._visited = {key: each for key, each in other._visited.items() if isinstance(each[0], Tensor | np.ndarray)}
+
+    def _leaves_out(self, is_irrelevant: bool) -> bool:
+        """Record whether some state is irrelevant, and return whether this hasher leaves it out."""
+        self.has_irrelevant_state |= is_irrelevant
+        return is_irrelevant and self._is_stable
+
+    def _narrowed(self, code: CodeType, variables: dict[str, object], is_global: bool = False) -> dict[str, object]:
+        """Return some variables of a function. For a stable hash, options have only the fields that it reads."""
+        narrowed = narrow_options(code, variables, is_global)
+        has_options = any(narrowed[name] is not value for name, value in variables.items())
+        return narrowed if self._leaves_out(has_options) else variables
 
     def digest(self, value: object) -> bytes:
         """Return the hash of an object. One that is reached several times is hashed only once."""
@@ -103,7 +146,7 @@ class Hasher:
                 return _class_body_parts(value)
             case CodeType():
                 counts = value.co_argcount, value.co_kwonlyargcount
-                return value.co_code, value.co_consts, value.co_names, value.co_varnames, counts
+                return value.co_code, self._constants_of(value), value.co_names, value.co_varnames, counts
             case MethodType():
                 return value.__func__, value.__self__
             case property():
@@ -125,6 +168,9 @@ class Hasher:
                 return type(value), *value
         return self._instance_parts(value)
 
+    def _constants_of(self, code: CodeType) -> tuple[object, ...]:
+        return ("", *code.co_consts[1:]) if self._leaves_out(_has_docstring(code)) else code.co_consts
+
     def _instance_parts(self, value: Any) -> Iterable[object]:
         """Return the parts of an object of any other class."""
         if is_function(value):  # plain functions do not get here, so it is one under `functools.cache`
@@ -133,6 +179,12 @@ class Hasher:
             return type(value), vars(value)
         if is_graph(value):  # which caches its views when they are read
             return type(value), [*value.nodes(data=True)], [*value.edges(data=True)], value.graph
+        if self._leaves_out(is_tokenizer(value)):
+            return type(value), tokenizer_settings(value)
+        if type(value) is partial and (call := bound_arguments(value)):
+            code, arguments = call
+            if (narrowed := self._narrowed(code, arguments)) is not arguments:
+                return partial, value.func, len(value.args), narrowed, vars(value)
         is_from_hub = type(value).__module__ == "datasets.arrow_dataset"
         if isinstance(value, Dataset) or is_from_hub or (self._in_data and _is_sequence_of_samples(value)):
             return self._data_set_parts(value)
@@ -156,8 +208,8 @@ class Hasher:
             return reduced
         # A partial without attributes gives None for them, or {} once something has read them. Both get one hash.
         constructor, arguments, state = reduced
-        function, bound_arguments, bound_keywords, attributes = state
-        return constructor, arguments, (function, bound_arguments, bound_keywords, attributes or None)
+        function, positional, keywords, attributes = state
+        return constructor, arguments, (function, positional, keywords, attributes or None)
 
     def _opaque_parts(self, value: object) -> Iterable[object]:
         """Describe an object whose contents are unknown, such as a lock or an open file."""
@@ -180,12 +232,15 @@ class Hasher:
             return stable_path(module), value.__qualname__
         if isinstance(value, type):
             return value.__name__, value.__bases__, _written_members(value)
+        held = closure_and_defaults(value)
+        if (narrowed := self._narrowed(value.__code__, held)) is not held:
+            return value.__code__, narrowed, self._visit_function(value)
         closure = closure_values(value)
         return value.__code__, value.__defaults__, value.__kwdefaults__, closure, self._visit_function(value)
 
     def _visit_function(self, function: FunctionType) -> object:
         """Return what a function depends on besides its code, defaults and closure. Here, these are its globals."""
-        return globals_read_by(function)
+        return self._narrowed(function.__code__, globals_read_by(function), is_global=True)
 
     def _array_parts(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
         """Yield the dtype, the shape and the values of an array."""
@@ -232,6 +287,13 @@ def globals_read_by(function: FunctionType) -> dict[str, object]:
         return {}
     names = (name for code in walk_code(function.__code__) for name in global_names_in(code))
     return {name: namespace[name] for name in names if name in namespace}
+
+
+def _has_docstring(code: CodeType) -> bool:
+    """Return whether the first constant is a text that the code never loads."""
+    if not (code.co_consts and isinstance(code.co_consts[0], str)):
+        return False
+    return not any(each.opcode in dis.hasconst and each.arg == 0 for each in dis.get_instructions(code))
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:

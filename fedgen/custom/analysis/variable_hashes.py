@@ -4,7 +4,7 @@ If the user's function `fit` uses `LR` and `args.epochs`, the result has a hash 
 "args.epochs". The code is not run.
 
 Each variable also has a *portable* hash, which leaves out docstrings and what depends on the job or on the place of the
-project. A variable is unchanged if either of its hashes is.
+project. A variable is unchanged if any of its hashes is. Both are stable hashes, as `fingerprint.py` defines them.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from numpy import ndarray
 from torch import Tensor
 
 from fedgen.custom.analysis.code_scan import CodeScan, qualified_name
 from fedgen.custom.analysis.fingerprint import Hasher, globals_read_by
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.custom.analysis.option_fields import fields_read
+from fedgen.custom.analysis.tokenizer_state import is_tokenizer
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_user_code
 
@@ -39,6 +39,7 @@ class Variables:
         imports_late: Whether a function imports one of the user's modules, so that a call may add variables.
         is_complete: Whether the hashes cover the values of all variables that the code names.
         portable_hashes: The portable hashes, where they differ from `hashes`.
+        exact_hashes: The two hashes that versions up to 0.6 gave a variable, where they differ from the stable ones.
     """
 
     hashes: dict[str, str]
@@ -46,6 +47,7 @@ class Variables:
     imports_late: bool
     is_complete: bool
     portable_hashes: dict[str, str] = field(default_factory=dict)
+    exact_hashes: dict[str, list[str]] = field(default_factory=dict)
 
 
 def variables_read_by(
@@ -64,7 +66,21 @@ def variables_read_by(
         hashed_whole: The globals such as `args` that get one hash, rather than one for each field that is read.
         job_values: What the portable hashes leave out. Without it, there are none.
     """
-    reader = VariableReader(roots, user_modules, moved_folder, hashed_whole)
+    exact_reader = VariableReader(roots, user_modules, moved_folder, hashed_whole)
+    exact = _read_with_portable_hashes(exact_reader, job_values)
+    if not exact_reader.has_irrelevant_state:
+        return exact
+    stable_reader = VariableReader(roots, user_modules, moved_folder, hashed_whole).stable_after(exact_reader)
+    stable = _read_with_portable_hashes(stable_reader, job_values)
+    exact_hashes = {
+        name: [value, exact.portable_hashes.get(name, value)]
+        for name, value in exact.hashes.items()
+        if stable.hashes.get(name, value) != value
+    }
+    return replace(stable, exact_hashes=exact_hashes)
+
+
+def _read_with_portable_hashes(reader: VariableReader, job_values: JobValues | None) -> Variables:
     variables = reader.read()
     if job_values is None:
         return variables
@@ -171,6 +187,10 @@ class VariableReader(Hasher):
             return type(value), value.__wrapped__  # such as a cached function, which is pickled by its name
         return super()._parts(value)
 
+    def _constants_of(self, code: CodeType) -> tuple[object, ...]:
+        """Keep the docstring, which the portable hash leaves out."""
+        return code.co_consts
+
     def _is_hashed_by_name(self, definition: type | FunctionType) -> bool:
         """Hash the user's definitions by their code, even if they can be imported."""
         return not is_user_module(sys.modules.get(definition.__module__)) and super()._is_hashed_by_name(definition)
@@ -200,7 +220,10 @@ class _PortableReader(VariableReader):
     def __init__(self, reader: VariableReader, job_values: JobValues) -> None:
         super().__init__(reader._work_list, reader._scan.user_modules, hashed_whole=reader._hashed_whole)
         self._job_values = job_values
-        self._visited = {key: entry for key, entry in reader._visited.items() if isinstance(entry[0], Tensor | ndarray)}
+        self._is_stable = reader._is_stable
+        self._reuse_arrays_of(reader)
+        if self._is_stable:  # a vocabulary is large, and has nothing of the job
+            self._visited |= {key: each for key, each in reader._visited.items() if is_tokenizer(each[0])}
 
     def digest(self, value: Any) -> bytes:
         if isinstance(value, PurePath):

@@ -158,6 +158,7 @@ class CurrentCode:
         return {
             "variables": {PYTHON: VERSION, PLACE: place, **variables.hashes},
             "portable_variables": variables.portable_hashes,
+            "exact_variables": variables.exact_hashes,
             "imports_late": variables.imports_late,
             "unknown": frozenset(variables.unknown),
         }

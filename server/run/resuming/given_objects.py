@@ -61,6 +61,7 @@ def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[st
     resolved, begun = _flat(stored), _flat(first)
     as_written = parse_experiment(experiment_file.dump(given))  # which completes nested components as in the files
     now = _flat(as_written, defaults) | {key: resolved[key] for key in substituted}
+    now = objects.rename_references(now, objects.earlier_references(now, stored=begun))
     changes = {
         key: now.get(key) for key in now | begun if not any(_is_same(key, now, other) for other in (begun, resolved))
     }

@@ -56,11 +56,15 @@ class _StructureHasher(VariableReader):
         return super()._array_parts(value)
 
 
-def _hash_structure(module: nn.Module) -> str:
-    """Return the hash, or "" if the user's own code fails while it is read."""
+def _hash_structure(module: nn.Module) -> tuple[str, str]:
+    """Return the stable and the exact hash, or "" for both if the user's own code fails while it is read."""
     with suppress_unless_bug():
-        return _StructureHasher(module).digest(module).hex()[:16]
-    return ""
+        hasher = _StructureHasher(module)
+        stable = exact = hasher.digest(module).hex()[:16]
+        if hasher.has_irrelevant_state:
+            stable = _StructureHasher(module).stable_after(hasher).digest(module).hex()[:16]
+        return stable, exact
+    return "", ""
 
 
 def _hash_frozen(federation: Federation) -> str:
@@ -83,7 +87,7 @@ def given_modules(experiment: Experiment) -> dict[str, HeldObject]:
 
 def modules_record(federation: Federation) -> Table:
     """Return what environment.json says about the given modules, if there are any."""
-    structures = {key: _hash_structure(held.value) for key, held in given_modules(federation.experiment).items()}
+    structures = {key: _hash_structure(held.value)[0] for key, held in given_modules(federation.experiment).items()}
     return {GIVEN_MODULES: {"structures": structures, "frozen": _hash_frozen(federation)}} if structures else {}
 
 
@@ -95,8 +99,8 @@ def find_substitutes(
     structures = get(environment, f"{GIVEN_MODULES}.structures", {})
     substitutes = {}
     for key, held in given_modules(given).items():
-        reference = get(stored, key)
-        if reference != held.reference and structures.get(key) and structures[key] == _hash_structure(held.value):
+        is_same = get(stored, key) in (held.reference, *held.aliases)
+        if not is_same and structures.get(key) and structures[key] in _hash_structure(held.value):
             substitutes[key] = held
     return substitutes
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedgen.basics.notes import Topic
+from fedgen.custom.objects import rename_references
 from fedgen.errors import SettingError
 from fedgen.files.local_path import local_path
 from fedgen.server.compare.last_evaluations import LAST_EVALUATIONS
@@ -20,7 +21,7 @@ from fedgen.server.store.stored_run import Index
 from fedgen.server.study.planning.inputs import with_study_defaults
 from fedgen.server.study.planning.overrides import keys_named_in_sweep
 from fedgen.server.study.planning.plan import PlannedRun, plan_runs
-from fedgen.server.study.planning.sweep_settings import Sweep
+from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
 from fedgen.server.study.reuse.index import build_index, read_index_bytes
 from fedgen.server.study.reuse.job_array_parts import select_part
 from fedgen.server.study.reuse.kept_defaults import kept_default_warnings, reset_parameter_warnings
@@ -31,6 +32,7 @@ from fedgen.server.study.reuse.more_rounds import (
     restart_if_needed,
     stretched_run_warnings,
 )
+from fedgen.server.study.reuse.stored_references import stored_references
 from fedgen.server.study.runner import StudyOptions
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.old_keys import OldKeys, old_keys
@@ -76,8 +78,13 @@ def plan_command(
     study_name = first_experiment.experiment.name
     folder = local_path(out) if out is not None else Path("runs") / study_name
 
-    # 1. Give the runs the names and defaults of those that are stored.
+    # 1. Give the runs the references, names and defaults of those that are stored.
     stored_index_bytes = read_index_bytes(folder)
+    if references := stored_references(folder, tables):
+        tables = rename_references(tables, references)
+        sweep = parse_sweep(tables.get("sweep", {}), source)
+        options = replace(options, earlier_tables=rename_references(options.earlier_tables, references))
+        planned = _expand(tables, sweep, source, options)
     stored_runs = StoredRuns(folder)
     earlier_plan = _plan_of_earlier_version(stored_runs, planned, tables, sweep, source, options)
     warnings: list[str] = [*reset_parameter_warnings(planned, earlier_plan)]
@@ -105,6 +112,7 @@ def plan_command(
         division=part_by_run,
         final_runs={candidate: run.name for candidate, run in final_runs.items() if run.name in index.runs},
         resets_parameters=bool(earlier_plan),
+        references=references,
     )
     other_settings |= find_overlong_runs(folder, runs, final_rounds, options.rerun_changed)
     kept_runs = [run for run in runs if run.name not in other_settings]

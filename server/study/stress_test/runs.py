@@ -12,6 +12,7 @@ from pathlib import Path
 
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.custom.objects import rename_references
 from fedgen.errors import FedgenError
 from fedgen.files.keys import get
 from fedgen.server.compare.labels import LABEL
@@ -25,6 +26,7 @@ from fedgen.server.study.live_warnings import without_expected
 from fedgen.server.study.planning.plan import compute_run_id
 from fedgen.server.study.planning.sweep_settings import SEED
 from fedgen.server.study.reuse.matching import StoredRuns
+from fedgen.server.study.reuse.stored_references import stored_references
 from fedgen.server.study.runner import StudyOptions
 from fedgen.server.study.stress_test.suite import MEAN_SETTINGS, NO_RULE, Case
 from fedgen.server.study.study import Study
@@ -75,9 +77,11 @@ class CaseRunner:
         """Return the id that the study will give the case's run for each seed, by which that run is found later."""
         rule, _ = case
         where = self.source if rule == NO_RULE else f"{self.source}, rule {rule}"
+        references = stored_references(self.folder, [self.tables, settings])
+        tables, settings = rename_references((self.tables, settings), references)
         ids = []
         for seed in self.seeds:
-            experiment = experiment_of(deepcopy(self.tables), where, deepcopy({**settings, SEED: seed}))
+            experiment = experiment_of(deepcopy(tables), where, deepcopy({**settings, SEED: seed}))
             as_stored = stored.experiment_as_stored(experiment, swept=settings)
             ids.append(compute_run_id(as_stored, experiment.federation.rounds))
         return ids
