@@ -32,8 +32,8 @@ def finished_result(experiment: Experiment, folder: Path) -> Result | None:
         if key in changes:
             raise SettingError(
                 f"{folder} has a run with {key} = {get(run.config, key)!r}, and the experiment has {changes[key]!r}; "
-                f"name another folder, or continue with the new value: fedgen.resume({str(folder)!r}, "
-                "experiment=experiment)"
+                "write the first value, name another folder, or continue with the new value: "
+                f"fedgen.resume({str(folder)!r}, experiment=experiment)"
             )
     rounds, stored_rounds = experiment.federation.rounds, run.setting("federation", "rounds")
     if rounds < stored_rounds:

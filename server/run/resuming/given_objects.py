@@ -13,6 +13,7 @@ from fedgen.files.keys import paths
 from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.initial_weights import find_substitutes, finished_error
+from fedgen.server.run.resuming.restoring import describe_restoring
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import CHANGED_DEFAULTS, StoredRun
@@ -67,22 +68,23 @@ def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[st
     }
     if changes.get(READING, 0) > resolved.get(READING, 0) > 0:  # the default has risen, and the run keeps its own
         del changes[READING]
-    for key, value in list(changes.items()):
-        if key in ("federation.rounds", *ADJUSTABLE) or key.startswith(MAY_CHANGE):
-            continue
-        why = ""
-        if key == "data.partition.lists" and stored.data.legacy_order:
-            why = "; if the lists come from fedgen.load_data, data.legacy_order = true gives it its earlier order"
-        elif any(objects.references_in([value, begun.get(key)])):
-            why = (
-                "; an object counts by its code, the variables that it reads, its data and its initial weights, so "
-                "call torch.manual_seed before you create a module"
-            )
-        raise SettingError(
-            f"{recorded.folder} began with {key} = {begun.get(key)!r}, and the experiment has {value!r}; pass the "
-            f"same, or start a new run{why}"
+    affecting = [key for key in changes if key != "federation.rounds" and not key.startswith(MAY_CHANGE)]
+    refused = [key for key in affecting if key not in ADJUSTABLE]
+    if not refused:
+        return changes
+    key, why = refused[0], ""
+    if key == "data.partition.lists" and stored.data.legacy_order:
+        why = "; if the lists come from fedgen.load_data, data.legacy_order = true gives it its earlier order"
+    elif any(objects.references_in([changes[key], begun.get(key)])):
+        why = (
+            "; an object counts by its code, the variables that it reads, its data and its initial weights, so call "
+            "torch.manual_seed before you create a module"
         )
-    return changes
+    advice = describe_restoring(first.model_dump(mode="json"), given, affecting)
+    raise SettingError(
+        f"{recorded.folder} began with {key} = {begun.get(key)!r}, and the experiment has {changes[key]!r}; pass the "
+        f"same{f' ({advice})' if advice else ''}, or start a new run{why}"
+    )
 
 
 def _is_same(key: str, first: Table, second: Table) -> bool:

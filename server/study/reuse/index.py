@@ -19,16 +19,17 @@ checks that the settings other than lr are those of the `stored` index, and merg
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from fedgen.basics.json_types import Table
 from fedgen.errors import SettingError
-from fedgen.server.compare.differences import changed_settings, is_within, result_affecting_settings
+from fedgen.server.compare.differences import as_hashable, changed_settings, is_within, result_affecting_settings
 from fedgen.server.compare.labels import format_distinctly
 from fedgen.server.formatting import format_count
+from fedgen.server.run.resuming.restoring import describe_restoring
 from fedgen.server.store import file_names, run_folder
 from fedgen.server.store.stored_run import Index
 from fedgen.server.study.planning.plan import PlannedRun
@@ -36,6 +37,7 @@ from fedgen.server.study.planning.sweep_settings import LABEL, Sweep
 from fedgen.server.study.reuse.changed_settings import changed_common_settings
 from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, begun_folders, was_continued
 from fedgen.server.study.reuse.matching import ROUNDS_KEY
+from fedgen.server.study.reuse.stored_settings import nest_settings
 from fedgen.settings.experiment import Experiment
 from fedgen.tracking.record import strict
 
@@ -53,15 +55,16 @@ def build_index(
         run_folder.choose(folder, new.name)  # refuses the folder of a run
         return new, {}
     stored = Index.read(folder)
-    changes = _describe_changed_settings(stored, new, runs[0].experiment)
+    changes, advice = _describe_changed_settings(stored, new, runs, current_names)
     if not changes:
         return _merge(stored, new, runs), {}
     outdated = [run.name for run in begun_folders(stored) if run.name not in current_names]
     if not drops_other_settings:
         count = len(outdated) + sum(was_continued(folder, run) for run in runs)
+        to_keep = f"to get the stored experiment, {advice}; otherwise " if advice else ""
         raise SettingError(
             f"{folder} has a study of other settings: {changes}; this affects {format_count(count, 'run')}; "
-            f"{RERUN_CHANGED}, name another folder with --out, or let these settings vary"
+            f"{to_keep}{RERUN_CHANGED}, name another folder with --out, or let these settings vary"
         )
     return _merge(_restricted_to(stored, current_names), new, runs), dict.fromkeys(outdated, changes)
 
@@ -124,23 +127,52 @@ def _index_of_runs(folder: Path, runs: Sequence[PlannedRun], sweep: Sweep) -> In
     )
 
 
-def _describe_changed_settings(stored: Index, new: Index, experiment: Experiment) -> str:
-    """Name the settings that have changed and vary in neither index, or return ""."""
+def _describe_changed_settings(
+    stored: Index, new: Index, runs: Sequence[PlannedRun], current_names: Collection[str]
+) -> tuple[str, str]:
+    """Name the settings that have changed and vary in neither index, and say how to restore them; or return "", ""."""
     # The version of the data reader may differ too, as a study compares the samples that it gives instead.
     varying_keys = {"data.dataset.reading"}
     for point in (*stored.runs.values(), *new.runs.values()):
         varying_keys.update(point)
+    for settings, experiment in [(stored.base, runs[0].experiment), *_displaced_runs(stored, new, runs, current_names)]:
+        changed = {
+            key: values
+            for key, values in changed_common_settings(settings, experiment).items()
+            if not is_within(key, *varying_keys) and not _has_more_rounds(key, *values)
+        }
+        if changed:
+            return _describe_changes(changed, experiment), describe_restoring(
+                nest_settings(settings), experiment, changed
+            )
+    return "", ""
+
+
+def _displaced_runs(
+    stored: Index, new: Index, runs: Sequence[PlannedRun], current_names: Collection[str]
+) -> Iterator[tuple[Table, Experiment]]:
+    """Yield the settings of each stored run whose point now has another run, and the experiment of that one.
+
+    The first run does not show every change, as a default may follow a swept setting.
+    """
+    unplanned = [name for name in stored.runs if name not in current_names and name not in stored.earlier]
+    names_by_point = {as_hashable(stored.runs[name]): name for name in unplanned}
+    for run in runs:
+        name = names_by_point.get(as_hashable(new.runs[run.name]))
+        if name is not None and run.name not in stored.runs:
+            yield {**stored.base, **stored.unlike.get(name, {})}, run.experiment
+
+
+def _describe_changes(changed: Mapping[str, tuple[object, object]], experiment: Experiment) -> str:
     changes = []
-    for key, (old_value, new_value) in changed_common_settings(stored.base, experiment).items():
-        varies = any(is_within(key, varying) for varying in varying_keys)
-        if not varies and not _has_more_rounds(key, old_value, new_value):
-            before, now = format_distinctly([old_value, new_value])
-            changes.append(f"{key} was {before}, is {now}")
-            if key == "data.partition.lists" and experiment.data.legacy_order:
-                changes.append(
-                    "if the lists come from fedgen.load_data, give it data.legacy_order = true, as this study counts "
-                    "the samples in their earlier order"
-                )
+    for key, values in changed.items():
+        before, now = format_distinctly(list(values))
+        changes.append(f"{key} was {before}, is {now}")
+        if key == "data.partition.lists" and experiment.data.legacy_order:
+            changes.append(
+                "if the lists come from fedgen.load_data, give it data.legacy_order = true, as this study counts "
+                "the samples in their earlier order"
+            )
     return "; ".join(changes)
 
 
