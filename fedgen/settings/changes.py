@@ -50,19 +50,29 @@ def with_other_splits(data: Any, dataset_name: str, has_splits_as_keys: bool = F
 
     If the experiment `has_splits_as_keys` of [data] too, a fraction as `validation` replaces its validation set.
     """
-    held = lookup(dataset_name)
-    has_splits = held is not None and isinstance(held.value, Mapping) and "train" in held.value
-    if held is None or not has_splits or not isinstance(data, Mapping) or "dataset" in data:
+    current = held_splits(dataset_name)
+    if not current or not isinstance(data, Mapping) or "dataset" in data:
         return data
     given = splits_in(data)
     other_keys = {key: value for key, value in data.items() if key not in given}
-    kept = dict(held.value)
-    if has_splits_as_keys and "validation" in other_keys:
-        kept.pop("validation", None)
-    if not given and len(kept) == len(held.value):
+    kept = drop(current, "validation") if has_splits_as_keys and "validation" in other_keys else current
+    if not given and len(kept) == len(current):
         return data
-    splits = given if given.keys() >= kept.keys() else kept | given  # their order is part of the reference
-    return {"dataset": splits, **other_keys}
+    return {"dataset": merge_splits(kept, given), **other_keys}
+
+
+def merge_splits(current: Table, given: Table) -> Table:
+    """Add the missing splits to the given ones. If there are none, the order stays, as it is part of a reference."""
+    return given if given.keys() >= current.keys() else current | given
+
+
+def held_splits(dataset_name: str) -> Table:
+    """Return {split: data} of a data set that was given as a dictionary of splits or as a pair, and else {}."""
+    held = lookup(dataset_name)
+    data = held.value if held else None
+    if isinstance(data, tuple | list) and len(data) == 2:
+        return {"train": data[0], "test": data[1]}
+    return dict(data) if splits_in(data) else {}
 
 
 def as_plain_table(table: object) -> Table:

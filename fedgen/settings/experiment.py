@@ -158,7 +158,7 @@ class DatasetLike(Protocol):
 
 @dataclass(frozen=True)
 class _Written:
-    """The arguments of an experiment. `has_splits_as_keys` says that `data` had the short form {"train": ...}."""
+    """The arguments of an experiment, with names in place of Python objects."""
 
     tables: Table
     has_splits_as_keys: bool
@@ -427,24 +427,21 @@ class Experiment(SettingsInUse, Section):
         """
         prefer(self.objects)
         held: list[HeldObject] = []  # keeps the new objects alive until the new experiment has them
-        written: _Written | None = vars(self).get("_written")
-        has_splits_as_keys = written is not None and written.has_splits_as_keys
         data = tables.get("data")
         if data is not None:
-            tables["data"] = with_other_splits(data, self.data.dataset.name, has_splits_as_keys)
+            tables["data"] = with_other_splits(data, self.data.dataset.name, has_splits_as_keys(self))
         changes, old_keys = move_old_keys(_as_tables(replace_objects_by_names(tables, held)))
         old = OldKeys(tuple(dict.fromkeys([*self.old.keys, *old_keys])), self.old.idle)
 
-        bases = [_values_of(self, changes)]
-        if written is not None:
+        if "_written" in vars(self):
             arguments, _ = move_old_keys(written_by_user(self))
-            bases.insert(0, drop(arguments, "data.validation") if "validation" in splits_in(data) else arguments)
-        changed, changed_arguments = _apply_changes(self, bases, changes, old)
-
-        if written is not None:
-            keeps_dataset = not isinstance(data, Mapping) or "dataset" not in data
-            has_splits_as_keys = bool(splits_in(data)) or (has_splits_as_keys and keeps_dataset)
-            vars(changed)["_written"] = _Written(old.restored(changed_arguments, changes), has_splits_as_keys)
+            if "validation" in splits_in(data):
+                arguments = drop(arguments, "data.validation")  # the set takes the place of a fraction
+            changed, arguments = _apply_changes(self, [arguments, _values_of(self, changes)], changes, old)
+            keeps_form = has_splits_as_keys(self) and not (isinstance(data, Mapping) and "dataset" in data)
+            vars(changed)["_written"] = _Written(old.restored(arguments, changes), keeps_form or bool(splits_in(data)))
+        else:
+            changed, _ = _apply_changes(self, [_values_of(self, changes)], changes, old)
         vars(changed)["_of_results"] += objects_of_results(tables)
         return changed
 
@@ -545,6 +542,12 @@ def written_by_user(experiment: Experiment) -> Table:
     for name in sections:
         tables[name] |= {key: value for key, value in values[name].items() if value != derived[name].get(key)}
     return tables
+
+
+def has_splits_as_keys(experiment: Experiment) -> bool:
+    """Return whether the user wrote the data sets in the short form, `data={"train": ..., "test": ...}`."""
+    written: _Written | None = vars(experiment).get("_written")
+    return written is not None and written.has_splits_as_keys
 
 
 def with_search_path(experiment: Experiment, folders: tuple[str, ...]) -> Experiment:

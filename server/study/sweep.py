@@ -27,6 +27,7 @@ from fedgen.server.store import run_folder
 from fedgen.server.store.superseded import supersede
 from fedgen.server.study.execution.concurrency import AtOnce
 from fedgen.server.study.finish import add_measurements, warn_of_changed_files, write_results
+from fedgen.server.study.planning.colliding_objects import tell_apart
 from fedgen.server.study.planning.inputs import (
     as_plain_list,
     read_tables,
@@ -34,6 +35,7 @@ from fedgen.server.study.planning.inputs import (
     written_tables,
 )
 from fedgen.server.study.planning.sweep_settings import parse_sweep
+from fedgen.server.study.planning.swept_splits import with_whole_data_sets
 from fedgen.server.study.progress import study_view
 from fedgen.server.study.reuse.changed_code import RunComparison, announce_repeats, privacy_warnings
 from fedgen.server.study.reuse.command_plan import CommandPlan, plan_command
@@ -129,7 +131,7 @@ def sweep(
     with study_view(progress) as view:
         tables, source, search_path = read_tables(experiment)
         # `_held` keeps the user's objects alive while settings refer to them by name.
-        sweep_keys, _held = _convert_arguments(arguments)
+        sweep_keys, _held = _convert_arguments(arguments, experiment)
         options = StudyOptions(runs_at_once, search_path, accept_code, rerun_changed=rerun_changed)
         if isinstance(experiment, Experiment):
             options = replace(options, earlier_tables=tables)
@@ -141,18 +143,23 @@ def sweep(
     return study
 
 
-def _convert_arguments(arguments: Mapping[str, object]) -> tuple[dict[str, object], list[HeldObject]]:
+def _convert_arguments(
+    arguments: Mapping[str, object], experiment: Experiment | str | Path
+) -> tuple[dict[str, object], list[HeldObject]]:
     """Return the keys of [sweep] that the caller has set, with names in place of Python objects, and those objects."""
     sweep_keys: dict[str, object] = {}
     held: list[HeldObject] = []
-    for key, value in arguments.items():
-        if value is FROM_FILE:
+    for key, given in arguments.items():
+        if given is FROM_FILE:
             continue
+        value = given
+        if isinstance(experiment, Experiment) and key in ("grid", "zip", "random", "list"):
+            value = with_whole_data_sets(key, given, experiment)
         if key in ("grid", "zip", "random"):  # these have a list of values for each setting
             sweep_keys[key] = replace_objects_in_value_lists(value, held)
         else:
             sweep_keys[key] = replace_objects_by_names(as_plain_list(value), held)
-    return sweep_keys, held
+    return tell_apart(sweep_keys, held, experiment.objects if isinstance(experiment, Experiment) else ()), held
 
 
 @passing_on_task_resources()  # in case the caller is itself a Ray task

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedgen.basics.json_types import Table
 from fedgen.custom.object_names import replace_objects_by_names
-from fedgen.custom.objects import HeldObject, references_in
+from fedgen.custom.objects import HeldObject
 from fedgen.errors import SettingError
 from fedgen.server.experiment_file import module_folder_of, read_text
 from fedgen.server.run.resuming.given_objects import register_objects
@@ -101,10 +101,7 @@ def _replace_objects_under(key: str, values: object, held: list[HeldObject]) -> 
     values = as_plain_list(values)
     if not isinstance(values, list):  # such as the count of a random search
         return values
-    names = [replace_objects_by_names(value, held, key) for value in values]
-    if key.startswith("data"):
-        _check_data_sets_differ(key, values, names)
-    return names
+    return [replace_objects_by_names(value, held, key) for value in values]
 
 
 def as_plain_list(values: object) -> object:
@@ -114,15 +111,3 @@ def as_plain_list(values: object) -> object:
     if isinstance(values, list | tuple | range):
         return [value.item() if isinstance(value, np.generic) else value for value in values]
     return values
-
-
-def _check_data_sets_differ(key: str, data_sets: Sequence[object], names: Sequence[object]) -> None:
-    """Raise SettingError if two objects have the same name, which hashes only some of their samples."""
-    for position, name in enumerate(names):
-        first_position = names.index(name)
-        names_an_object = any(references_in(name))
-        if names_an_object and data_sets[first_position] is not data_sets[position]:
-            raise SettingError(
-                f"sweep: {key}: the data sets number {first_position} and {position} agree in their lengths and in the "
-                "samples that were compared; pass a function that creates each, or vary one of its arguments"
-            )

@@ -28,6 +28,7 @@ from fedgen.server.screen.study_view import StudyView
 from fedgen.server.screen.warning_log import log_warning
 from fedgen.server.store import file_names
 from fedgen.server.study.execution.concurrency import AtOnce
+from fedgen.server.study.planning.colliding_objects import tell_apart
 from fedgen.server.study.planning.inputs import read_tables
 from fedgen.server.study.planning.sweep_settings import parse_sweep
 from fedgen.server.study.progress import study_view
@@ -125,7 +126,8 @@ def run_stress(
 
     # 1. Read the experiment, and apply the request to it.
     held: list[HeldObject] = []  # keeps the user's objects alive while settings refer to them by name
-    rules, attacks, overrides = replace_objects_by_names((request.rules, request.attacks, request.overrides), held)
+    named = replace_objects_by_names((request.rules, request.attacks, request.overrides), held)
+    rules, attacks, overrides = tell_apart(named, held)
     request = replace(request, rules=rules, attacks=attacks, overrides=overrides)
     tables, source, search_path = _read_experiment(given)
     registry.search_in(search_path)
