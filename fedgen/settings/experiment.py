@@ -262,7 +262,15 @@ class Experiment(SettingsInUse, Section):
         return super().__getstate__() | {"__dict__": {k: value for k, value in vars(self).items() if k != "_written"}}
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Return a copy, without validation. With an `update`, `replace` keeps all of the copy's values."""
+        """Return a copy, without validation.
+
+        Args:
+            update: New sections by name. With any, `replace` keeps all values of the copy, and derives none again.
+            deep: Also copy the sections.
+
+        Returns:
+            The copy.
+        """
         copy = super().model_copy(update=update, deep=deep)
         if update:
             vars(copy).pop("_written", None)
