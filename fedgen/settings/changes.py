@@ -69,7 +69,7 @@ def merge_splits(current: Table, given: Table) -> Table:
 def held_splits(dataset_name: str) -> Table:
     """Return {split: data} of a data set that was given as a dictionary of splits or as a pair, and else {}."""
     held = lookup(dataset_name)
-    data = held.value if held else None
+    data: Any = held.value if held else None
     if isinstance(data, tuple | list) and len(data) == 2:
         return {"train": data[0], "test": data[1]}
     return dict(data) if splits_in(data) else {}

@@ -282,11 +282,12 @@ def test_few_samples_identify_data_and_each_experiment_keeps_its_own(tmp_path):
     changed.tensors[0][1] += 1  # which is not among the samples that are read
     first, second = (experiment(dataset=Computed(each)) for each in (samples(), changed))
     assert first.identity == second.identity
-    assert run(first, tmp_path / "first").metrics != run(second, tmp_path / "second").metrics
+    losses = [run(each, tmp_path / name).metrics["loss"] for each, name in ((first, "first"), (second, "second"))]
+    assert losses[0] != losses[1]
     with pytest.raises(SettingError, match="has changed"):
         resume(tmp_path / "first", experiment=second)
-    with pytest.raises(SettingError, match=r"data\.dataset"):
-        sweep(first, out=tmp_path / "study", grid={"data.dataset": [Computed(samples()), Computed(changed)]})
+    study = sweep(first, out=tmp_path / "study", grid={"data.dataset": [Computed(samples()), Computed(changed)]})
+    assert [each.metrics["loss"] for each in study.runs] == losses
 
 
 def test_objects_are_freed_with_their_experiment():
