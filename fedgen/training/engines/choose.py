@@ -22,6 +22,7 @@ from fedgen.machine.random_generator import evaluating, isolated_rng
 from fedgen.models.hub.task_modules import LanguageModel
 from fedgen.models.model import Model
 from fedgen.models.objectives import AlternatingModel, TrainingObjective
+from fedgen.models.tensor_kinds import tensor_of
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.training.engines import native, stacked, vmap
 from fedgen.training.engines.deferred import all_linear
@@ -247,7 +248,8 @@ def operations(model: Model, x: Tensor, y: Tensor | None = None) -> float:
 
 
 def _conv_operations(layer: nn.Module, output: Tensor) -> float:
-    return 2.0 * output[0].numel() * layer.get_parameter("weight")[0].numel()
+    weight = tensor_of(layer, "weight")  # under LoRA, it is no parameter
+    return 2.0 * output[0].numel() * weight[0].numel()
 
 
 def normalises_planes(model: Model, x: Tensor) -> bool:
