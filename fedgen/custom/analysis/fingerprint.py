@@ -29,7 +29,7 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 from fedgen.custom.analysis.bytecode import global_names_in, walk_code
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.custom.analysis.option_fields import bound_arguments, closure_and_defaults, narrow_options
-from fedgen.custom.analysis.tokenizer_state import is_tokenizer, tokenizer_settings
+from fedgen.custom.analysis.tokenizer_state import is_from_transformers, is_tokenizer, tokenizer_settings
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.objects import is_collection, is_graph
 from fedgen.custom.origin import closure_values, is_function, is_importable, is_user_code
@@ -181,6 +181,8 @@ class Hasher:
             return type(value), [*value.nodes(data=True)], [*value.edges(data=True)], value.graph
         if self._leaves_out(is_tokenizer(value)):
             return type(value), tokenizer_settings(value)
+        if self._leaves_out(is_from_transformers(value, "GenerationConfig")):  # which holds a `hash()` of this process
+            return type(value), {name: item for name, item in vars(value).items() if name != "_original_object_hash"}
         if type(value) is partial and (call := bound_arguments(value)):
             code, arguments = call
             if (narrowed := self._narrowed(code, arguments)) is not arguments:

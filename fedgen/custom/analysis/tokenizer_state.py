@@ -12,11 +12,13 @@ LEFT_BY_LOADING = r"init_inputs|init_kwargs|name_or_path|files_loaded|\w+_file|v
 
 
 def is_tokenizer(value: object) -> bool:
-    """Return whether a value is a tokenizer of transformers, without importing that."""
-    return any(
-        base.__name__ == "PreTrainedTokenizerBase" and base.__module__.startswith("transformers.")
-        for base in type(value).__mro__
-    )
+    return is_from_transformers(value, "PreTrainedTokenizerBase")
+
+
+def is_from_transformers(value: object, class_name: str) -> bool:
+    """Return whether a value is an instance of a class of transformers, without importing that."""
+    bases = type(value).__mro__
+    return any(base.__name__ == class_name and base.__module__.startswith("transformers.") for base in bases)
 
 
 def tokenizer_settings(tokenizer: object) -> dict[str, object]:
