@@ -40,6 +40,13 @@ def contains_hugging_face(module: object) -> bool:
     return isinstance(module, nn.Module) and any(map(is_hugging_face, module.modules()))
 
 
+def has_custom_forward(model: Any) -> bool:
+    """Return whether the user's code decides what a pretrained model returns, as by a subclass or a hook."""
+    model = model.get_base_model() if hasattr(model, "get_base_model") else model  # within peft
+    package = str(getattr(model.forward, "__module__", "")).partition(".")[0]
+    return package != "transformers" or bool(model._forward_hooks)
+
+
 def check_supported(module: nn.Module) -> None:
     """Raise SettingError for a module that is spread over several devices, or whose weights cannot be saved."""
     kind = type(module).__name__

@@ -136,6 +136,14 @@ class HubSnapshot:
         }
 
 
+def origin_of(config: Any) -> str:
+    """Return the name on the Hub or the folder from which a model of transformers was loaded; "" if there is none."""
+    origin = str(config.name_or_path)
+    if origin and Path(origin).is_dir():
+        return origin if "/" in origin else f"./{origin}"  # a bare name would be taken for a built-in component
+    return "" if origin.startswith((".", "/")) else origin
+
+
 def settings_in(folder: str, name: str) -> dict[str, Any]:
     """Read a model's JSON file, or return {} if it does not exist."""
     path = Path(folder, name)

@@ -8,7 +8,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from fedgen.contracts import Block, Broadcast, Inbox, Update
+from fedgen.contracts import Block, Broadcast, Inbox, Traits, Update
 from fedgen.methods.sgd import LocalSgd
 from fedgen.parameters import Tensors
 from fedgen.registry import register
@@ -34,6 +34,7 @@ class FedNova(LocalSgd):
     """
 
     modes: ClassVar[frozenset[str]] = frozenset({"star"})
+    traits: ClassVar[Traits] = Traits(suggested={"optimizer": {"name": "sgd"}})  # also for pretrained models
 
     display_name = "FedNova"
 

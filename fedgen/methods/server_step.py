@@ -154,7 +154,7 @@ class ServerStep:
         with model.guard_frozen("training.server", module), own_global_generators():
             seed_global_generators(self.streams.seed_for("server", 0, self.round))
             with watcher or nullcontext():
-                returned = _call(function, module, replies, context)
+                returned = _call(function, model.for_custom_code(module), replies, context)
         metrics = scalars_of(returned, "training.server", "train_server_")
         weights = checked_row(model, list_module_tensors(module), "training.server").to(aggregated)
         if not (self.sends_weights or torch.equal(weights, aggregated)):

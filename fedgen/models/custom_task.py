@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from numbers import Real
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ from fedgen.data.torch_sets.poisoned_samples import SamplePoisoning, has_poisone
 from fedgen.errors import FedgenError
 from fedgen.machine.device import HOST, to_without_waiting, without_autocast
 from fedgen.machine.random_generator import own_global_generators, seed_global_generators, seed_rng, torch_seed
+from fedgen.models.hub.task_modules import inner_model
 from fedgen.models.model import Model, PerSample
 from fedgen.models.objectives import Call, TrainingObjective
 from fedgen.models.weightless_copies import copy_module
@@ -97,7 +98,7 @@ class CustomTask:
     def __call__(self, module: Call, x: Tensor, y: Tensor) -> Mapping[str, Any]:
         """Return the result of `compute_loss` for a batch, as a mapping with a scalar tensor under "loss"."""
         with _seeded_by_torch():
-            result = self.compute_loss(module, self.batch(x, y))
+            result = self.compute_loss(inner_model(module), self.batch(x, y))
         named = result if isinstance(result, Mapping) else {"loss": result}
         loss = named.get("loss")
         if isinstance(loss, Real):  # which only a method without gradients accepts
@@ -221,6 +222,9 @@ class TaskModel(Model):
 
     def batch_of(self, x: Tensor, y: Tensor) -> Any:
         return self.task.batch(x, y)
+
+    def for_custom_code(self, module: nn.Module) -> nn.Module:
+        return cast(nn.Module, inner_model(module))  # as `compute_loss` gets it
 
     @property
     def sample_maker(self) -> Callable[[Tensor, Tensor], Any]:

@@ -14,7 +14,7 @@ from torch.nn.functional import embedding, linear
 from torch.nn.utils.parametrize import is_parametrized, register_parametrization, remove_parametrizations
 
 from fedgen.errors import SettingError, suggest
-from fedgen.models.hub.task_modules import Pretrained
+from fedgen.models.hub.task_modules import Pretrained, inner_model
 from fedgen.models.inspection.last_layer import FindLastLayer, made_last
 from fedgen.models.quantised import is_packed, packed_forward
 from fedgen.models.trained_subsets import Legacy, Patterns, Subset, fitting, train_only, vocabulary_parameters
@@ -131,7 +131,11 @@ class Lora(Subset):
     display_name = "LoRA"
 
     def choose(self, module: nn.Module) -> None:
-        as_peft = isinstance(module, Pretrained) and not self.legacy
+        self.attach(module, is_hugging_face=isinstance(module, Pretrained))
+
+    def attach(self, module: nn.Module, is_hugging_face: bool) -> None:
+        """Add the adapters and freeze the rest. A Hugging Face model gets the adapters that peft would give it."""
+        as_peft = is_hugging_face and not self.legacy
         parameters = dict(module.named_parameters())
         layers = {name: module.get_submodule(name.rpartition(".")[0]) for name in parameters}
         head = self.find_last_layer(module)
@@ -163,7 +167,7 @@ class Lora(Subset):
         if self.patterns != ("*",):
             raise SettingError("model.trained has both patterns and target_modules; leave one out")
         names = {id(each): name for name, each in module.named_parameters() if name in matrices}
-        layers = dict((module.model if isinstance(module, Pretrained) else module).named_modules())
+        layers = dict(inner_model(module).named_modules())
         weights = {path: names[key] for path in layers if (key := id(layers[path]._parameters.get("weight"))) in names}
         if isinstance(targets, str) and targets.lower() == ALL_LINEAR:
             linear = (path for path in weights if is_ordinary(layers[path]) and layers[path].weight.dim() == 2)

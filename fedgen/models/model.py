@@ -514,6 +514,10 @@ class Model:
         """Return a batch of the data set as `training.fit` gets it."""
         return x, y if self.given_targets is None else self.given_targets(y)
 
+    def for_custom_code(self, module: nn.Module) -> nn.Module:
+        """Return a module as `training.fit`, `training.evaluate` and `training.server` get it. It is no copy."""
+        return module
+
     @property
     def sample_maker(self) -> Callable[[Tensor, Tensor], Any]:
         """(x, y) -> one sample as `training.fit` gets it. It holds no module, as a `DataLoader` may pickle it."""

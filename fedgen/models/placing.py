@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from functools import wraps
 from typing import Any
 
 import torch
@@ -11,6 +12,7 @@ from torch import Tensor, nn
 
 from fedgen.machine.device import autocast_to
 from fedgen.models.frozen_cache import override_members
+from fedgen.models.hub.task_modules import inner_model
 from fedgen.models.recurrent import keep_differentiable
 from fedgen.models.weightless_copies import stored_dtype
 from fedgen.parameters import Tensors
@@ -53,14 +55,19 @@ def place(
 
 def compute_in_half(module: nn.Module, device: torch.device, dtype: torch.dtype) -> None:
     """Run every forward pass under autocast, as weights of 16 bits require. Outputs are float32, for the loss."""
-    forward = type(module).forward
 
-    def autocast_forward(module: nn.Module, *inputs: Any, **named: Any) -> Any:
-        with autocast_to(dtype, device):
-            outputs = forward(module, *inputs, **named)
-        return outputs.float() if isinstance(outputs, Tensor) else outputs
+    def under_autocast(method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(method)  # transformers reads the signature of `forward`
+        def call(*inputs: Any, **named: Any) -> Any:
+            with autocast_to(dtype, device):
+                outputs = method(*inputs, **named)
+            return outputs.float() if isinstance(outputs, Tensor) and outputs.is_floating_point() else outputs
 
-    override_members(module, {"forward": autocast_forward})
+        return call
+
+    for part in dict.fromkeys([module, inner_model(module)]):  # custom code may call either
+        methods = {name: getattr(type(part), name) for name in ("forward", "generate") if hasattr(type(part), name)}
+        override_members(part, {name: under_autocast(method) for name, method in methods.items()})
 
 
 def keep_weights_in_place(module: nn.Module) -> None:

@@ -14,7 +14,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from fedgen.errors import SettingError, suggest
 from fedgen.models.frozen_cache import override_members, stay_in_evaluation
-from fedgen.models.hub.task_modules import Pretrained
+from fedgen.models.hub.task_modules import Pretrained, with_wrapper_prefix
 from fedgen.models.inspection.last_layer import FindLastLayer, made_last
 from fedgen.models.tensor_kinds import FROZEN_STATISTICS
 from fedgen.registry import register
@@ -96,6 +96,7 @@ class ByName(Subset):
 def fitting(module: nn.Module, patterns: Collection[str]) -> set[str]:
     """Return the names of the parameters that match a pattern. Raises SettingError for one that matches none."""
     names = [name for name, _ in module.named_parameters()]
+    patterns = [with_wrapper_prefix(module, pattern) for pattern in patterns]
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):
             raise SettingError(f"model.trained: no parameter is called {pattern!r}; {suggest(pattern, names)}")

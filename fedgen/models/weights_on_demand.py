@@ -14,17 +14,19 @@ import torch
 from torch import Tensor, nn
 
 from fedgen.basics.cached_property import lazy_property
+from fedgen.custom.weight_copies import converted_weights
 from fedgen.data.hub_models import is_planning
 from fedgen.errors import SettingError
 from fedgen.machine.device import HOST, on_host
 from fedgen.machine.memory import free_heap
+from fedgen.models.changing_buffers import RowForm
 from fedgen.models.custom_task import TaskModel
 from fedgen.models.lora import detach_adapters
 from fedgen.models.memory_mapped import move_into
 from fedgen.models.model import DeferredTensor, Model
 from fedgen.models.placing import compute_in_half, keep_weights_in_place, place, place_views
 from fedgen.models.quantised import base_weight, pack, pack_fake, quantised_layers, rounded_weight
-from fedgen.models.tensor_kinds import travelling
+from fedgen.models.tensor_kinds import list_module_tensors
 from fedgen.models.weightless_copies import copy_module, fake_copy, stored_dtype, without_weights
 from fedgen.parameters import Tensors
 from fedgen.streams import Streams
@@ -93,9 +95,17 @@ class SavedModel(SingleModel):
             vars(self)["skeleton"] = _skeleton_of(module)
         pack(module, self.device)
         row = torch.empty(self.layout.size, device=self.device)
-        place(module, self.device, self.frozen_dtype, self.layout.view(row), move_into)
+        views = {name: view for name, view in self.layout.view(row).items() if name not in self.changed}
+        place(module, self.device, self.frozen_dtype, views, move_into)
         vars(self)["working_row"] = row
         return self._prepare_module(module)
+
+    @lazy_property
+    def changed(self) -> dict[str, RowForm]:
+        """As for any model, but with the initial values from the files, as the skeleton has none."""
+        names = self.policy.aggregated_names(self.skeleton)
+        tensors = list_module_tensors(self._build(self.seed)) if names else {}
+        return {name: RowForm(tensors[name].to(stored_dtype(tensors[name], self.frozen_dtype))) for name in names}
 
     @lazy_property
     def _constants(self) -> Tensors:
@@ -125,8 +135,10 @@ class SavedModel(SingleModel):
         free_heap()
 
     def fresh(self) -> nn.Module:
-        """A copy that shares the frozen weights; its trained parameters are those of `working_row`."""
-        return copy_module(self.module)
+        """A copy that shares the frozen weights that never change. Its trained ones are those of `working_row`."""
+        names = {*self.changed, *self.client_buffers}
+        changing = [weight for name, weight in self.module.named_parameters() if name in names]
+        return copy_module(self.module, converted_weights(self.module, changing, Tensor.clone))
 
     @contextmanager
     def trial_module(self) -> Iterator[nn.Module]:
@@ -137,6 +149,7 @@ class SavedModel(SingleModel):
         try:
             yield self.module
         finally:
+            self.module.train()
             for buffer, value in before:
                 buffer.copy_(value)
 
@@ -151,7 +164,8 @@ class SavedModel(SingleModel):
     def initial(self, streams: Streams, replica: int, out: Tensor | None = None) -> Tensor:
         if self.weightless and is_planning():
             return torch.zeros((), device=self.device).expand(self.layout.size)
-        tensors = travelling(self._build(streams.seed_for("initial_model", replica), self._init_module))
+        tensors = list_module_tensors(self._build(streams.seed_for("initial_model", replica), self._init_module))
+        tensors |= {name: form.stored(tensors[name]) for name, form in self.changed.items()}
         row = torch.empty(self.layout.size, device=self.device) if out is None else out
         for name, view in self.layout.view(row).items():
             move_into(view, tensors[name])
@@ -167,7 +181,7 @@ class SavedModel(SingleModel):
         """
         module = self._build(self.seed)
         tensors = dict((*module.named_parameters(), *module.named_buffers()))
-        trained = {id(tensors[name]): value for name, value in self.layout.view(row).items()}
+        trained = {id(tensors[name]): value for name, value in self.tensors_at(row).items()}
         adapters = detach_adapters(module)
         state = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
         uses = Counter(map(id, state.values()))
@@ -192,6 +206,11 @@ class SavedModel(SingleModel):
             name: DeferredTensor(stored_dtype(tensor, torch.float32), tuple(tensor.shape), partial(final, tensor))
             for name, tensor in state.items()
         }
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class SavedTaskModel(SavedModel, TaskModel):
+    """The `SavedModel` of `training.compute_loss`."""
 
 
 def _skeleton_of(module: nn.Module) -> nn.Module:

@@ -225,7 +225,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_settings(
         "model",
         "output_kind label_smoothing frozen_dropout frozen_statistics frozen_dtype save_trained_only init "
-        "quantisation aggregate_changes aggregated_tensors local_tensors ignored_target head",
+        "quantisation aggregate_changes aggregated_tensors local_tensors ignored_target head legacy_object",
         name=PolicyRow(kind="model"),
         loss=PolicyRow(kind="loss"),
         metrics=PolicyRow(kind="metric"),
@@ -246,7 +246,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_settings(
         "training",
         "keep_optimizer proximal clip_norm epochs steps batch_size block threads device precision "
-        "micro_batch_size checkpoint_activations skip_unused gpu_budget_mb drop_last deterministic",
+        "micro_batch_size checkpoint_activations skip_unused gpu_budget_mb drop_last deterministic auto_optimizer",
         method=PolicyRow(kind="method"),
         wrappers=PolicyRow(kind="wrapper"),
         fit=PolicyRow(only(None, why=SIMULATED)),

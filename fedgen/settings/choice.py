@@ -29,7 +29,8 @@ from fedgen import registry
 from fedgen.basics.json_types import Table
 from fedgen.custom.arguments import CONVENTIONS, check_settings, storable_settings
 from fedgen.custom.object_names import objects_of_results, paths_as_text
-from fedgen.custom.objects import is_reference
+from fedgen.custom.objects import is_module, is_reference, lookup
+from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.short_forms import is_json
 from fedgen.errors import SettingError
 from fedgen.settings.error_messages import WrongParameters, also_wrong
@@ -244,6 +245,8 @@ def with_default_optimizer(training: Mapping[str, object], model: object = None)
     optimizer = training.get("optimizer")
     method = training.get("method")
     suggested = _suggestions(method).get("optimizer") or _for_finetuning(method, model)
+    if suggested is None and optimizer is None and _has_gradients(method) and _may_hold_pretrained(model):
+        return {"auto_optimizer": True, **training}  # the run decides, once it has built the model
     if suggested is None or isinstance(optimizer, Choice) or not isinstance(optimizer, str | Mapping | None):
         return dict(training)
     keys = {"name": optimizer} if isinstance(optimizer, str) else {"name": suggested["name"], **(optimizer or {})}
@@ -254,8 +257,7 @@ def with_default_optimizer(training: Mapping[str, object], model: object = None)
 def _for_finetuning(method: object, model: object) -> Table | None:
     """Return the default optimiser for fine-tuning a pretrained model by gradients; else None."""
     name = name_of(model)
-    declared = _method_class(method)
-    if not isinstance(name, str) or not registry.is_pretrained(name) or (declared and not declared.traits.gradients):
+    if not isinstance(name, str) or not registry.is_pretrained(name) or not _has_gradients(method):
         return None
     trained = model.get("trained", "all") if isinstance(model, Mapping) else getattr(model, "trained", "all")
     try:
@@ -263,6 +265,20 @@ def _for_finetuning(method: object, model: object) -> Table | None:
     except SettingError:  # which the experiment's own check will explain
         return None
     return {"name": "adam", "lr": subset.finetuning_lr}
+
+
+def _has_gradients(method: object) -> bool:
+    declared = _method_class(method)
+    return declared is None or bool(declared.traits.gradients)
+
+
+def _may_hold_pretrained(model: object) -> bool:
+    """Return whether a model is custom, and not a module object without a model of transformers."""
+    name = name_of(model)
+    if not isinstance(name, str) or ":" not in name:
+        return False
+    held = lookup(name)
+    return held is None or not is_module(held.value) or any(map(is_pretrained_model, held.value.modules()))
 
 
 def unset(training: Mapping[str, object]) -> Table:
@@ -313,11 +329,14 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
     name = name_of(dataset)  # anything that the user gave, such as an array
     if not isinstance(name, str) or name not in ("chat", "corpus") or not isinstance(model, Mapping):
         return dict(tables)
-    model = dict(model)
-    if model.get("loss", "cross_entropy") == "cross_entropy":
+    model, training = dict(model), tables.get("training", {})
+    has_own_loss = (training if isinstance(training, Mapping) else getattr(training, "__dict__", {})).get(
+        "compute_loss"
+    )
+    if not has_own_loss and model.get("loss", "cross_entropy") == "cross_entropy":
         model["loss"] = "token_cross_entropy"
     if model.get("metrics", ["accuracy"]) in (["accuracy"], ("accuracy",)):
-        model["metrics"] = ("perplexity", "token_accuracy")
+        model["metrics"] = () if has_own_loss else ("perplexity", "token_accuracy")
     if isinstance(data, Mapping):
         keys = dataset.params if isinstance(dataset, Choice) else dataset if isinstance(dataset, Mapping) else {}
         data = {"partition": "natural" if keys.get("client") else "iid", **data}

@@ -200,8 +200,6 @@ TABLE: tuple[Combination, ...] = (
          "put the encoder into the model, or leave {them} out"),
         (f.GGEUR | f.GENERATIVE | f.ONCE | f.FLOWER, f.EVALUATE, "it has an evaluation of its own",
          "leave one of them out"),
-        (f.PRETRAINED, f.COMPUTE_LOSS | f.EVALUATE, "fedgen adapts such a model to its own loss",
-         "load the model in a function of your own, and name that as model.name"),
     ),
     *_rows(
         "unused", Stage.BUILD,
@@ -365,7 +363,7 @@ TABLE: tuple[Combination, ...] = (
         (f.FLOWER, f.ROOT_SAMPLES, "the rule trains on the server's samples, which a Flower app cannot load",
          "choose another rule"),
         (f.FLOWER, f.GGEUR, "GGEUR adds training samples, and a Flower app loads its own", "use training.fit"),
-        (f.PREDICTING, f.COMPUTE_LOSS, "only your code knows the inputs and outputs of the model",
+        (f.PREDICTING, f.COMPUTE_LOSS, f.UNKNOWN_INPUTS, "only your code knows the inputs and outputs of the model",
          "call result.model() in Python, or load model.safetensors into your module"),
         # Whole Flower apps.
         (f.GOSSIP, f.FLOWER_APP, "its ServerApp runs the rounds", _CLIENT_APP),

@@ -63,6 +63,14 @@ def has_custom_model(tables: Tables) -> bool:
     return _is_custom(tables, "model")
 
 
+def may_have_object_defaults(tables: Tables) -> bool:
+    """Return whether the result would depend on `model.legacy_object` if the model were one of transformers."""
+    reads_texts = get(tables, "data.dataset.name") in ("chat", "corpus", "tokenised")
+    scores_tokens = get(tables, "model.loss") == "token_cross_entropy"
+    has_lora_for_own_loss = bool(get(tables, "training.compute_loss")) and get(tables, "model.trained.name") == "lora"
+    return has_custom_model(tables) and (reads_texts or scores_tokens or has_lora_for_own_loss)
+
+
 def has_known_head(tables: Tables) -> bool:
     return get(tables, "model.name", "mlp") in WITH_KNOWN_HEAD or has_pretrained_model(tables)
 

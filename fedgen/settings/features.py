@@ -354,6 +354,10 @@ PRETRAINED = feature(
     lambda s: registry.is_pretrained(s["model.name"]) or s["model.name"] == "transformers",
     "model.name",
 )
+UNKNOWN_INPUTS = feature(
+    "a custom module or your own samples",
+    lambda s: _has_custom_samples(s) or not PRETRAINED.find(s),
+)
 PREDICTING = feature("`fedgen predict` or `export`", lambda s: s.built("predicts"))
 OTHER_LOSS = feature("a loss other than `cross_entropy`", _has_other_loss, "model.loss")
 GAN = feature("a GAN", _is_gan, "model.name")

@@ -254,6 +254,11 @@ class ModelSection(Choice):
             "false: as in older runs",
         )
     )
+    legacy_object: Annotated[
+        bool, Since("0.7", before=True, where=conditions.may_have_object_defaults), Historical()
+    ] = Field(
+        False, description="a model object lacks the tokenizer, the LoRA and the frozen dropout of a model by name"
+    )
     aggregated_tensors: TensorNames = Field(
         (), description="buffers and frozen parameters to aggregate besides those that a trial finds; * is a wildcard"
     )
@@ -339,6 +344,15 @@ class TrainingSection(Section):
     )
     optimizer: Annotated[Choice, PartKind("optimizer", "sgd")] = _component(
         "sgd", "client optimiser; default for fedsyn and servergen: Adam with betas (0.5, 0.9)"
+    )
+    auto_optimizer: Annotated[
+        bool | None,
+        Since("0.7", before=None),
+        DefaultChanged("0.7", before=None, where=conditions.has_custom_model, now=True),
+    ] = Field(
+        None,
+        description="replace the default SGD by Adam if a custom model holds a Hugging Face model; default: true "
+        "unless `optimizer` is given",
     )
     skip_unused: Annotated[bool, Since("0.3", before=False, where=conditions.has_custom_optimizer), Historical()] = (
         Field(

@@ -108,7 +108,7 @@ class EvaluateFunction:
         loader = HeldOutLoader(self.model, x, y, self.batch_size)
         with own_global_generators(), torch.no_grad():
             seed_global_generators(self.model.seed)
-            returned = self.function(module.eval(), loader, context)
+            returned = self.function(self.model.for_custom_code(module.eval()), loader, context)
         self.has_read_loader |= loader.was_read
         return _as_numbers(returned)
 

@@ -102,7 +102,8 @@ class FitContext(FunctionContext, MarksReads):
     def personal_model(self) -> nn.Module | None:
         """The module that the client assigned here in an earlier round, or None. It is evaluated and exported."""
         stored = read_personal(self._block.client_state, self._row)
-        return None if stored is None else module_at(self._trainer.model, *stored)
+        model = self._trainer.model
+        return None if stored is None else model.for_custom_code(module_at(model, *stored))
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Create the optimiser that `training.optimizer` and `training.schedule` specify.
@@ -226,7 +227,7 @@ class Fit:
             guard = model.guard_frozen(self.key, module)
             with guard, own_global_generators(), computing_in(trainer.precision, model.device), gpu_errors(1):
                 seed_global_generators(_seed_of(block, row))
-                scalars.append(scalars_of(self.function(module, loader, context), self.key))
+                scalars.append(scalars_of(self.function(model.for_custom_code(module), loader, context), self.key))
             tensors = list_module_tensors(module)
             rows.append(checked_row(model, tensors, self.key))
             model.check_buffers(self.key, module)
@@ -277,7 +278,8 @@ def module_at(model: Model, row: Tensor, buffers: Tensors | None = None) -> nn.M
 
 
 def frozen_module_at(model: Model, row: Tensor) -> nn.Module:
-    return module_at(model, row).eval().requires_grad_(False)
+    """Return a frozen module in evaluation mode with the weights row[d], for custom code."""
+    return model.for_custom_code(module_at(model, row).eval().requires_grad_(False))
 
 
 def checked_row(model: Model, tensors: Tensors, key: str) -> Tensor:

@@ -51,13 +51,16 @@ class PersonalModels:
 
     def _checked_tensors(self, personal: object, like: nn.Module) -> Tensors:
         expected = list_module_tensors(like)
-        tensors = list_module_tensors(personal) if isinstance(personal, nn.Module) else {}
+        given = self._model.for_custom_code(like)
+        prefix = "" if given is like else "model."  # of a wrapper, which the user's function does not see
+        own_tensors = list_module_tensors(personal) if isinstance(personal, nn.Module) else {}
+        tensors = {prefix + name: tensor for name, tensor in own_tensors.items()}
         same_shapes = {name: each.shape for name, each in tensors.items()} == {
             name: each.shape for name, each in expected.items()
         }
-        if type(personal).__name__ != type(like).__name__ or not same_shapes:
+        if type(personal).__name__ != type(given).__name__ or not same_shapes:
             raise FedgenError(
-                f"context.personal_model must be a {type(like).__name__} with the same layers as `model`, such as "
+                f"context.personal_model must be a {type(given).__name__} with the same layers as `model`, such as "
                 "copy.deepcopy(model); keep the state_dict() of any other module in context.state, under one key for "
                 "each architecture, and score it in training.fit, as fedgen evaluates only `model`"
             )

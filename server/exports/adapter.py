@@ -118,7 +118,7 @@ def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Mo
     module = model.module_at(row)
     config, tensors = custom_adapter(experiment.model, model, module)
 
-    files = files_of(module, preparation) if isinstance(module, LanguageModel) else {}
+    files = files_of(module, preparation) if isinstance(module, Pretrained) else {}
     exact = model.replace(frozen_dtype=torch.float32, changes_only_weights=False)
     initial = exact.fresh()
     untrained = without_wrapper(initial)
@@ -158,6 +158,14 @@ def _of_pretrained_model(experiment: Experiment, preparation: Preparation, model
     config |= _base_of(module)
     settings = _base_settings(module)
     on_host = {"device_map": "cpu"} if quantised_layers(module) else {}
+    expected = ExpectedResults.of(module.model, None, TOLERANCE) if preparation.targets.kind == "custom" else None
+
+    def compare(folder: Path, loaded: Any) -> None:
+        if expected is None:
+            verify_pretrained(folder, module, preparation, loaded)
+        else:
+            expected.compare(loaded)
+
     return _Adapter(
         config,
         tensors,
@@ -165,7 +173,8 @@ def _of_pretrained_model(experiment: Experiment, preparation: Preparation, model
         usage=_usage(module, config, settings),
         classes=[name for _, name in sorted(settings.get("id2label", {}).items())],
         load_base=lambda: from_folder(loader_of(module), module.home, **settings, **on_host),
-        compare=lambda folder, loaded: verify_pretrained(folder, module, preparation, loaded),
+        compare=compare,
+        unchecked=UNKNOWN_INPUTS if expected is not None and expected.inputs is None else "",
     )
 
 
@@ -183,7 +192,7 @@ def _base_settings(module: Pretrained) -> dict[str, Any]:
     """Return the arguments with which transformers loads the base model for the adapter."""
     config = module.model.config
     settings: dict[str, Any] = {"dtype": "float32"}
-    if not isinstance(module, LanguageModel):
+    if not module.model.can_generate():
         settings |= {"id2label": dict(config.id2label), "ignore_mismatched_sizes": True}
     if isinstance(module, Outputs) and config.get_text_config() is config:
         settings["pad_token_id"] = module.padding

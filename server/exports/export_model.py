@@ -36,7 +36,7 @@ from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
 from fedgen.models.hub.pretrained import text_generator
 from fedgen.models.hub.prompt import Prompted
-from fedgen.models.hub.task_modules import CustomLanguageModel, LanguageModel, Pretrained
+from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 from fedgen.server.exports.example import example_of
 from fedgen.server.exports.model_card import LIMIT, measured_on, model_of_mlflow, page_of, readme_of, remark_of
 from fedgen.server.exports.pretrained import files_of, remark_on, tokenizer_files
@@ -101,7 +101,7 @@ def export_model(run: Path, folder: Path, best: bool = False, client: str | int 
 def _export_model(run: Path, folder: Path, best: bool, client: str | int | None) -> Path:
     trained = trained_model(run, client, best)
     origin = origin_of(run, best, client)
-    if isinstance(trained.module, CustomLanguageModel):
+    if isinstance(trained.module, Pretrained) and trained.module.is_custom:
         return _write_pretrained(folder, _merged(run, trained.module), trained.preparation, origin)
     if isinstance(trained.preparation.intake, Prompts) and isinstance(trained.module, LanguageModel):
         return _write_pretrained(folder, trained.module, trained.preparation, origin)
@@ -119,8 +119,8 @@ def _export_model(run: Path, folder: Path, best: bool, client: str | int | None)
     return write_model(folder, trained, (files, described), origin, StoredRun(run).contents(COLUMNS))
 
 
-def _merged(run: Path, module: CustomLanguageModel) -> CustomLanguageModel:
-    """Convert the user's language model to float32, and merge the adapters of peft into it."""
+def _merged(run: Path, module: Pretrained) -> Pretrained:
+    """Convert the user's model to float32, and merge the adapters of peft into it."""
     if has_layer_from_package("bitsandbytes", module):
         raise SettingError(
             f"{run} has trained a quantised model, whose weights would round a merged adapter away; use --adapter"

@@ -19,7 +19,7 @@ from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import SettingError
 from fedgen.models.hub.images import PREPROCESSOR, ImageFormat
 from fedgen.models.hub.model import ImageOutputs
-from fedgen.models.hub.pretrained import causal_loader, filler, from_folder
+from fedgen.models.hub.pretrained import auto_class_of, causal_loader, filler, from_folder
 from fedgen.models.hub.pretrained_tokens import SavedTokenizer
 from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 
@@ -47,7 +47,7 @@ def files_of(module: Pretrained, preparation: Preparation) -> dict[str, bytes]:
     config = deepcopy(module.model.config)
     config.architectures = [type(module.model).__name__]
     config.dtype = torch.float32  # transformers would otherwise round the weights to the original dtype
-    if config.architectures[0].endswith("Classification"):
+    if config.architectures[0].endswith("Classification") and preparation.targets.kind in PROBLEM_TYPES:
         config.problem_type = PROBLEM_TYPES[preparation.targets.kind]
     with TemporaryDirectory() as scratch:
         if isinstance(preparation.intake, Prompts):
@@ -105,7 +105,7 @@ def generation_config_of(module: LanguageModel, preparation: Preparation) -> Any
 def loader_of(module: Pretrained) -> str:
     if isinstance(module, LanguageModel):
         return "AutoModelForSeq2SeqLM" if module.is_encoder_decoder else causal_loader(module.model.config)
-    return f"AutoModelFor{'Image' if isinstance(module, ImageOutputs) else 'Sequence'}Classification"
+    return auto_class_of(type(module.model.config), type(module.model).__name__)
 
 
 def tokenizer_files(preparation: Preparation) -> dict[str, bytes]:

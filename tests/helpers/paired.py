@@ -119,8 +119,8 @@ UNPAIRED_KEYS = {
     "data": "dataset encoder collate label clients validation split_seed standardise standardise_images "
     "augment_dataset seed_loading legacy_order synthetic",
     "model": "params loss metrics output_kind weights init save_trained_only frozen_dropout frozen_statistics "
-    "frozen_dtype quantisation aggregate_changes aggregated_tensors local_tensors ignored_target head",
-    "training": "batch_weight skip_unused drop_last deterministic "
+    "frozen_dtype quantisation aggregate_changes aggregated_tensors local_tensors ignored_target head legacy_object",
+    "training": "batch_weight skip_unused drop_last deterministic auto_optimizer "
     "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
     "federation": "rounds cohort min_clients concurrency staleness_exponent max_staleness evaluate_every",
     "gossip": "self_weight consensus_step seed_agreement evaluate_mean_model hops signatures",

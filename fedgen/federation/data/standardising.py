@@ -36,8 +36,13 @@ def standardise_data(experiment: Experiment, dataset: Dataset) -> Dataset:
 
 def check_normalised_once(experiment: Experiment, dataset: Dataset) -> None:
     """Raise SettingError if a model that normalises its images would get other pixels than 0 to 1."""
-    is_noisy = experiment.data.feature_skew.name not in ("none", "rotation")
-    if not normalises_itself(experiment) or dataset.is_standardised or is_noisy:
+    if normalises_itself(experiment) and not dataset.is_standardised:
+        check_pixels(experiment, dataset)
+
+
+def check_pixels(experiment: Experiment, dataset: Dataset) -> None:
+    """Raise SettingError unless the pixels are from 0 to 1, or have the noise of a feature skew."""
+    if experiment.data.feature_skew.name not in ("none", "rotation"):
         return
     start = f"model.name {experiment.model.name!r} normalises its images itself, and those of {dataset.name!r} have"
     if dataset.looks_normalised:

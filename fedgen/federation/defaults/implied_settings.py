@@ -5,23 +5,24 @@ A `HubSnapshot` is the local folder of one commit, the `revision`, of a model fr
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 from fedgen import registry
 from fedgen.basics.json_types import Table
-from fedgen.custom import objects
-from fedgen.custom.origin import names_custom_code
-from fedgen.custom.weight_copies import is_hugging_face
+from fedgen.custom.origin import is_pretrained_model, names_custom_code
 from fedgen.data.embedded.embeddings import build_component
-from fedgen.data.hub_models import HubSnapshot
+from fedgen.data.hub_models import HubSnapshot, origin_of
 from fedgen.data.own_images import OwnImages
 from fedgen.data.vision.hub_images import HubImages
 from fedgen.errors import SettingError
+from fedgen.federation.defaults.model_objects import load_custom_module
 from fedgen.files.folders import data_folder
 from fedgen.models.hub.images import ImageFormat
 from fedgen.models.hub.pretrained import from_folder
+from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
+
+TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "vocab.json", "vocab.txt")
 
 
 def tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> Table:
@@ -31,13 +32,17 @@ def tokenizer_settings(experiment: Experiment, snapshot: HubSnapshot | None) -> 
     """
     if snapshot is not None:
         return _tokenizer_of_snapshot(experiment, snapshot)
-    # Only the data set "chat" can take the tokenizer of any other model.
     dataset = experiment.data.dataset
-    if dataset.name != "chat" or dataset.params["tokenizer"] != "model":
+    names = ("chat",) if experiment.model.legacy_object else ("chat", "corpus", "tokenised")
+    if dataset.name not in names or dataset.params["tokenizer"] != _default_tokenizer(dataset):
         return {}
-    if experiment.model.name == "transformers":  # a model in a local folder
+    if experiment.model.name == "transformers" and dataset.name == "chat":  # a model in a local folder
         return {"tokenizer": "transformers", "parameters": {"folder": experiment.model.params["folder"]}}
     return _tokenizer_of_object(experiment)
+
+
+def _default_tokenizer(dataset: Choice) -> object:
+    return registry.parameters(registry.find("dataset", dataset.name)).model_fields["tokenizer"].default
 
 
 def _tokenizer_of_snapshot(experiment: Experiment, snapshot: HubSnapshot) -> Table:
@@ -51,8 +56,7 @@ def _takes_model_tokenizer(experiment: Experiment, snapshot: HubSnapshot) -> boo
     """Return whether a text data set uses the model's tokenizer. Refuse one with a different vocabulary."""
     dataset = experiment.data.dataset
     name = dataset.params["tokenizer"]
-    default = registry.parameters(registry.find("dataset", dataset.name)).model_fields["tokenizer"].default
-    if name in (default, snapshot.name):
+    if name in (_default_tokenizer(dataset), snapshot.name):
         return True
     if names_custom_code(name):
         return False  # the data set keeps the user's tokenizer, which cannot be compared
@@ -69,23 +73,14 @@ def _takes_model_tokenizer(experiment: Experiment, snapshot: HubSnapshot) -> boo
 
 
 def _tokenizer_of_object(experiment: Experiment) -> Table:
-    """Return the settings for the tokenizer of a model that the user has loaded, or {} if its origin is unknown."""
-    origin = _find_origin(experiment.model.name)
+    """Return the settings for the tokenizer of a model that the user has loaded, or {} if its files have none."""
+    model: Any = load_custom_module(experiment.model)
+    origin = origin_of(model.config) if is_pretrained_model(model) else ""
     if not origin:
         return {}
     snapshot = HubSnapshot.of(origin, experiment.data.dataset.params["revision"], weights=False)
-    return {"tokenizer": origin, "revision": snapshot.revision}
-
-
-def _find_origin(name: str) -> str:
-    """Return the hub name or folder from which a model that was passed as an object has been loaded, or ""."""
-    passed_object = objects.lookup(name)
-    if passed_object is None or not is_hugging_face(passed_object.value):
-        return ""
-    origin = str(passed_object.value.config.name_or_path)
-    # A name without a slash would be taken for that of a built-in tokenizer.
-    is_bare_folder_name = origin and "/" not in origin and Path(origin).is_dir()
-    return f"./{origin}" if is_bare_folder_name else origin
+    has_tokenizer = any((snapshot.folder / name).exists() for name in TOKENIZER_FILES)
+    return {"tokenizer": origin, "revision": snapshot.revision} if has_tokenizer else {}
 
 
 def resize_settings(table: Table, snapshot: HubSnapshot, experiment: Experiment) -> Table:

@@ -23,6 +23,7 @@ from fedgen.federation.defaults.block_size import ClientCost, block_size, slice_
 from fedgen.federation.defaults.consensus_step import with_consensus_step
 from fedgen.federation.defaults.evaluation_interval import choose_evaluation_interval
 from fedgen.federation.defaults.exact_diffusion import with_diffusion_defaults
+from fedgen.federation.defaults.model_objects import finetuning_optimizer
 from fedgen.federation.trials.head_trial import resolve_head
 from fedgen.federation.trials.output_trial import resolve_output_kind
 from fedgen.federation.trials.probe_result import ProbeResult
@@ -32,6 +33,7 @@ from fedgen.machine.ray_task import inherited_address
 from fedgen.models.model import Model
 from fedgen.settings.choice import unset
 from fedgen.settings.experiment import Experiment, resolve_cohort, with_values
+from fedgen.settings.sections import TrainingSection
 from fedgen.training.optimizers import Sgd
 
 
@@ -129,7 +131,12 @@ def resolve_for_model(
 
 
 def with_learning_rate(experiment: Experiment, model: Model, traits: Traits) -> Experiment:
-    """Resolve `training.optimizer.lr = "auto"` to the method's choice, or else to the default of SGD."""
+    """Resolve `training.auto_optimizer`, and `lr = "auto"` to the method's choice or else to the default of SGD."""
+    if experiment.training.auto_optimizer:
+        is_default = traits.gradients and experiment.training.optimizer == TrainingSection().optimizer
+        adam = finetuning_optimizer(experiment.model, model.skeleton) if is_default else None
+        training = {"auto_optimizer": None, "optimizer": adam or experiment.training.optimizer}
+        experiment = with_values(experiment, training=training)
     optimizer = experiment.training.optimizer.model_dump()
     if optimizer.get("lr") != "auto":
         return experiment

@@ -46,7 +46,7 @@ def custom_model_keys(experiment: Experiment) -> list[str]:
     """
     section = experiment.model
     training = experiment.training
-    if not training.on_gpu or is_pretrained(section):
+    if not training.on_gpu or (is_pretrained(section) and not (training.compute_loss or training.evaluate)):
         return []
     keys = []
     if names_custom_code(section.name) or is_custom(registry.find("model", section.name)):

@@ -2,42 +2,142 @@
 
 fedgen has not loaded such a model, so two things may not suit it:
 
-- Its interface and its quantised layers, which `prepare_module` handles.
+- Its interface and its quantised layers, which `prepare_module` handles. It adds the wrapper of a model by name.
 - Its dtype. fedgen trains in float32, and the user may have loaded 16 bits. If a part of the model is frozen,
   `frozen_dtype_of` keeps that part in 16 bits. `check_dtypes` refuses any other 16-bit model that cannot train.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
+from fedgen.basics.published_names import is_pretrained
 from fedgen.contracts.dataset import Dataset
-from fedgen.custom.weight_copies import is_from_package, is_hugging_face
+from fedgen.contracts.targets import Targets
+from fedgen.custom.origin import is_pretrained_model
+from fedgen.custom.weight_copies import has_custom_forward, is_from_package
+from fedgen.data.hub_models import HubSnapshot, origin_of
 from fedgen.errors import SettingError
-from fedgen.models.hub.pretrained import filler
-from fedgen.models.hub.task_modules import CustomLanguageModel
+from fedgen.federation.data.standardising import check_pixels
+from fedgen.models.hub.images import ImageFormat
+from fedgen.models.hub.model import ImageOutputs
+from fedgen.models.hub.pretrained import class_order, filler, from_folder
+from fedgen.models.hub.task_modules import LanguageModel, Outputs, Pretrained
 from fedgen.models.model import Model
 from fedgen.models.shared_weights import SharedWeights
+from fedgen.settings.choice import Choice
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 
 
-def prepare_module(section: ModelSection, target_kind: str, module: Any) -> nn.Module:
-    """Check a module. If the targets are tokens, a model that generates text becomes a `LanguageModel`."""
-    _prepare_quantised_layers(section, module)
-    generates_text = target_kind == "tokens" and is_hugging_face(module) and hasattr(module, "generate")
-    if not generates_text:
-        return module  # type: ignore[no-any-return]
-    if is_from_package("peft", module) and module.active_peft_config.is_prompt_learning:
-        raise SettingError(
-            f"model.name {section.name!r} learns a prompt, whose virtual tokens shift its outputs; use an adapter "
-            "such as LoRA, or give your own samples and training.compute_loss"
+@dataclass(frozen=True)
+class ModelUse:
+    """What an experiment does with its model. It holds neither samples nor the user's objects."""
+
+    section: ModelSection
+    dataset: Choice
+    targets: Targets
+    input_shape: tuple[int, ...]
+    has_token_inputs: bool
+    has_custom_loss: bool
+    has_custom_loop: bool
+
+    @classmethod
+    def of(cls, experiment: Experiment, dataset: Dataset) -> ModelUse:
+        return cls(
+            experiment.model,
+            experiment.data.dataset,
+            dataset.targets,
+            dataset.input_shape,
+            has_token_inputs=not dataset.x.is_floating_point(),
+            has_custom_loss=bool(experiment.training.compute_loss),
+            has_custom_loop=bool(experiment.training.fit),
         )
-    padding_token = filler(module.config.get_text_config())
-    return CustomLanguageModel(module, module.config.name_or_path, padding=padding_token)
+
+
+def prepare_module(use: ModelUse, module: Any) -> nn.Module:
+    """Check a module, and wrap a model of transformers or peft if fedgen calls it on samples that it knows."""
+    _prepare_quantised_layers(use.section, module)
+    wrapper = _wrap(use, module) if is_pretrained_model(module) else None
+    if wrapper is None:
+        return module  # type: ignore[no-any-return]
+    wrapper.is_custom = True
+    return wrapper
+
+
+def _wrap(use: ModelUse, model: Any) -> Pretrained | None:
+    config = model.config
+    if use.targets.kind == "tokens" and hasattr(model, "generate"):
+        return _wrap_language_model(use, model)
+    if use.has_custom_loss or has_custom_forward(model):
+        return None
+    order = class_order(config.id2label, use.targets.names)
+    if len(use.input_shape) == 3:
+        return ImageOutputs(model, config.name_or_path, _image_format(config, use.input_shape), (), order)
+    if not use.has_token_inputs:
+        return None
+    tokenizer = _load_tokenizer(use, config)
+    padding = filler(config.get_text_config() if tokenizer is None else tokenizer)
+    token_types = tokenizer is not None and "token_type_ids" in tokenizer.model_input_names
+    return Outputs(model, config.name_or_path, padding, (), order, token_types)
+
+
+def _wrap_language_model(use: ModelUse, model: Any) -> LanguageModel | None:
+    learns_prompt = is_from_package("peft", model) and model.active_peft_config.is_prompt_learning
+    if use.has_custom_loss and (learns_prompt or use.dataset.name not in ("chat", "corpus")):
+        return None
+    if use.has_custom_loop and has_custom_forward(model):
+        return None
+    if learns_prompt:
+        raise SettingError(
+            f"model.name {use.section.name!r} learns a prompt, whose virtual tokens shift its outputs; use an adapter "
+            "such as LoRA, or compute the loss in training.compute_loss"
+        )
+    return LanguageModel(model, model.config.name_or_path, padding=filler(model.config.get_text_config()))
+
+
+def _folder_of(name: str, revision: str | None) -> str:
+    return name if Path(name).is_dir() else str(HubSnapshot.of(name, revision, weights=False).folder)
+
+
+def _load_tokenizer(use: ModelUse, config: Any) -> Any:
+    """Return the data set's pretrained tokenizer, or else the one beside the model's files, or None."""
+    name, revision = (use.dataset.params.get(key) for key in ("tokenizer", "revision"))
+    if name is None:
+        name, revision = origin_of(config), getattr(config, "_commit_hash", None)
+    if is_pretrained(name):
+        with suppress(SettingError):
+            return from_folder("AutoTokenizer", _folder_of(name, revision))
+    return None
+
+
+def _image_format(config: Any, shape: tuple[int, ...]) -> ImageFormat:
+    """Return the preprocessing that the model's files describe. Without such files, images stay as they are."""
+    if origin := origin_of(config):
+        folder = _folder_of(origin, getattr(config, "_commit_hash", None))
+        with suppress(SettingError):
+            return ImageFormat.of(folder)
+    channels = getattr(config, "num_channels", shape[0])
+    return ImageFormat((shape[1], shape[2]), mean=(0.0,) * channels, deviation=(1.0,) * channels)
+
+
+def check_images(experiment: Experiment, model: Model, dataset: Dataset) -> None:
+    """Raise SettingError if the wrapper of an image classifier would normalise images a second time."""
+    module = model.skeleton
+    if not isinstance(module, ImageOutputs) or not any(module.form.mean):
+        return
+    if dataset.is_standardised:
+        raise SettingError(
+            f"model.name {experiment.model.name!r} gets the normalisation of its image processor; leave "
+            "data.standardise out"
+        )
+    check_pixels(experiment, dataset)
 
 
 def _prepare_quantised_layers(section: ModelSection, module: Any) -> None:
@@ -52,11 +152,6 @@ def _prepare_quantised_layers(section: ModelSection, module: Any) -> None:
             )
         if hasattr(layer, "support_avx512bf16_for_cpu"):  # this CPU kernel would permanently rearrange the weights
             layer.support_avx512bf16_for_cpu = False
-
-
-def dataset_kind(experiment: Experiment, dataset: Dataset) -> str:
-    """Return the `target_kind` for `prepare_module`. It is "custom" if the user's code calls the module unwrapped."""
-    return "custom" if experiment.training.compute_loss or experiment.training.fit else dataset.kind
 
 
 def frozen_dtype_of(experiment: Experiment, shared_weights: SharedWeights | None, has_gradients: bool) -> torch.dtype:

@@ -16,7 +16,7 @@ import torch
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.hub_models import HUGE_MODEL_PARAMETERS, LARGE_MODEL_PARAMETERS, is_planning
-from fedgen.federation.model.hugging_face_objects import check_dtypes
+from fedgen.federation.model.hugging_face_objects import check_dtypes, check_images
 from fedgen.federation.model.quantisation import check_quantisation
 from fedgen.federation.model.state_policy import with_state_policy
 from fedgen.federation.model.unprobed_model import model_without_measures, unprobed_model
@@ -29,6 +29,7 @@ from fedgen.federation.trials.task_trial import as_task_model, probe_task
 from fedgen.files.folders import data_folder
 from fedgen.machine.device import HOST
 from fedgen.models.frozen_cache import DiskCacheLocation, FrozenLayers
+from fedgen.models.hub.task_modules import Pretrained
 from fedgen.models.model import Model
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.settings.experiment import Experiment
@@ -67,8 +68,10 @@ def _check_and_probe(experiment: Experiment, model: Model, dataset: Dataset) -> 
     check_module(experiment, model)
     if model.shared_weights is not None:  # the user has loaded a model of transformers, perhaps in 16 bits
         check_dtypes(experiment, model)
+        check_images(experiment, model, dataset)
     check_tokens(section, model.skeleton, dataset)
-    probed, frozen_layers = probe_model(model, section, dataset, without_dropout=not _has_frozen_dropout(section))
+    without_dropout = not _has_frozen_dropout(section, model)
+    probed, frozen_layers = probe_model(model, section, dataset, without_dropout)
     return probed, _limit_caching(experiment, dataset, frozen_layers)
 
 
@@ -120,8 +123,9 @@ def _build_task_model(
     return model.with_caches(FrozenLayers(), experiment.training.checkpoint_activations)
 
 
-def _has_frozen_dropout(section: ModelSection) -> bool:
+def _has_frozen_dropout(section: ModelSection, model: Model) -> bool:
     """Return whether frozen layers keep their dropout in training. By default, those from the Hub do not."""
     if section.frozen_dropout is not None:
         return section.frozen_dropout
-    return not registry.is_pretrained(section.name)
+    is_object = model.shared_weights is not None and isinstance(model.skeleton, Pretrained)
+    return section.legacy_object if is_object else not registry.is_pretrained(section.name)

@@ -6,7 +6,7 @@ called through `make_anywhere`, so that code that names a GPU also works in a pr
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
@@ -15,19 +15,21 @@ from torch import nn
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom.cuda_redirection import make_anywhere
-from fedgen.custom.origin import names_custom_code
+from fedgen.custom.origin import is_pretrained_model, names_custom_code
 from fedgen.custom.torchscript import refuse_compiled
 from fedgen.custom.weight_copies import check_supported, contains_hugging_face
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import load_adapters, load_weights
 from fedgen.errors import SettingError
-from fedgen.federation.model.hugging_face_objects import dataset_kind, prepare_module
+from fedgen.federation.model.hugging_face_objects import ModelUse, prepare_module
 from fedgen.federation.model.quantisation import check_start_weights, mark_quantised
 from fedgen.machine.compilation import notice_compiler
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.builtin.logistic_mlp_cnn import Network, TokenNetwork
+from fedgen.models.hub.model import HubModel
 from fedgen.models.hub.peft_adapters import load_factors, load_saved_modules, merge_adapter
-from fedgen.models.hub.pretrained import SavedNetwork
+from fedgen.models.hub.pretrained import SavedNetwork, Transformers, reorder_head
+from fedgen.models.hub.task_modules import Pretrained
 from fedgen.models.inspection.last_layer import LastLayer
 from fedgen.models.lora import Lora
 from fedgen.models.shared_weights import MadeAhead
@@ -49,17 +51,25 @@ def build_module_factory(experiment: Experiment, dataset: Dataset, mapped: bool 
         built = make_anywhere(partial(build, targets=dataset.targets))
         rng_after = torch.get_rng_state()
     if not isinstance(built, nn.Module):
-        return _network_factory(section, built, dataset, mapped)
+        make = _network_factory(section, built, dataset, mapped)
+        return partial(_with_ordered_head, make, dataset.classes) if experiment.training.compute_loss else make
     check_supported(built)
     if not contains_hugging_face(built):
         return partial(make_anywhere, build)
     # Such a model is slow to load. The first call that starts from the same random state gets the one built here.
-    kind = dataset_kind(experiment, dataset)
+    prepare = partial(prepare_module, ModelUse.of(experiment, dataset))
 
     def load_again() -> nn.Module:
-        return prepare_module(section, kind, make_anywhere(build))
+        return prepare(make_anywhere(build))
 
-    return MadeAhead(make=load_again, module=prepare_module(section, kind, built), before=rng_before, after=rng_after)
+    return MadeAhead(make=load_again, module=prepare(built), before=rng_before, after=rng_after)
+
+
+def _with_ordered_head(make: Callable[[], nn.Module], classes: Sequence[str]) -> nn.Module:
+    module = make()
+    if isinstance(module, Pretrained):
+        reorder_head(module, classes)
+    return module
 
 
 def _network_factory(section: ModelSection, network: object, dataset: Dataset, mapped: bool) -> Callable[[], nn.Module]:
@@ -69,7 +79,7 @@ def _network_factory(section: ModelSection, network: object, dataset: Dataset, m
             f"model.name {section.name!r} is neither a torch.nn.Module nor a class whose module(input_shape, outputs) "
             "makes one"
         )
-    if dataset.kind == "custom":
+    if dataset.kind == "custom" and not isinstance(network, HubModel | Transformers):
         raise SettingError(
             f"model.name {section.name!r} is built for the shapes of inputs and targets, which only "
             "training.compute_loss knows; name a torch.nn.Module of your own, 'module:Class'"
@@ -114,7 +124,10 @@ def with_start_weights(
             load_weights(module, weights_file, partial(fit_weights, module, last_layer))
 
         # 2. Freeze what `model.trained` leaves out. For LoRA, this attaches new adapters.
-        subset.choose(module)
+        if type(subset) is Lora and is_pretrained_model(module):  # an object that `compute_loss` gets unwrapped
+            subset.attach(module, is_hugging_face=not section.legacy_object)
+        else:
+            subset.choose(module)
         mark_quantised(section, module)
         if section.frozen_statistics:
             keep_evaluation_mode(module, dropout=bool(section.frozen_dropout))

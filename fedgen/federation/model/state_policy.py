@@ -1,4 +1,4 @@
-"""Decides which tensors of a custom module its clients send, and which stay with them, such as a counter."""
+"""Decides which tensors of a module its clients send, and which stay with them, such as a counter."""
 
 from __future__ import annotations
 
@@ -7,27 +7,60 @@ from dataclasses import replace
 from fedgen import registry
 from fedgen.custom.origin import names_custom_code
 from fedgen.errors import SettingError
+from fedgen.models.changing_buffers import StatePolicy
+from fedgen.models.hub.task_modules import with_wrapper_prefix
 from fedgen.models.model import Model
+from fedgen.models.quantised import base_weight, quantised_layers
+from fedgen.models.tensor_kinds import tensor_of
+from fedgen.models.weights_on_demand import SavedModel
 from fedgen.settings.experiment import Experiment
+from fedgen.settings.sections import ModelSection
 
 
 def with_state_policy(experiment: Experiment, model: Model) -> Model:
-    """Decide which changing tensors of a custom module are sent, and whether custom code gets copies of its inputs."""
+    """Decide which changing tensors of a module are sent, and whether custom code gets copies of its inputs."""
     section = experiment.model
-    if not names_custom_code(section.name) and (section.aggregated_tensors or section.local_tensors):
-        raise SettingError(
-            f"model.aggregated_tensors and model.local_tensors name tensors of a custom module, and model.name is "
-            f"{section.name!r}; leave them out"
-        )
     policy = replace(
         model.policy,
         is_checked=names_custom_code(section.name) and section.aggregate_changes,  # unexpected changes are then errors
         why_local=_why_buffers_are_local(experiment),
         why_sent=_why_parameters_are_sent(experiment),
     )
+    if policy.aggregated or policy.local:
+        policy = _with_named_tensors(section, policy, model)
     names = (section.name, section.loss_name, *section.metric_names)
     may_change_inputs = bool(experiment.training.compute_loss) or any(names_custom_code(name) for name in names)
     return model.replace(policy=policy, copies_inputs=may_change_inputs)
+
+
+def _with_named_tensors(section: ModelSection, policy: StatePolicy, model: Model) -> StatePolicy:
+    """Adapt the patterns of the policy to the model. Raises SettingError if it cannot have such tensors."""
+    is_custom = names_custom_code(section.name)
+    if not is_custom and not isinstance(model, SavedModel):
+        raise SettingError(
+            "model.aggregated_tensors and model.local_tensors name tensors of a custom module or of a pretrained "
+            f"model, and model.name is {section.name!r}; leave them out"
+        )
+    if is_custom and model.shared_weights is None:
+        return policy
+    module = model.skeleton
+    policy = replace(
+        policy,
+        aggregated=tuple(with_wrapper_prefix(module, pattern) for pattern in policy.aggregated),
+        local=tuple(with_wrapper_prefix(module, pattern) for pattern in policy.local),
+    )
+    if is_custom:
+        return policy
+    policy.check_patterns(module)
+    changing = [*policy.aggregated_names(module), *policy.local_names(module)]
+    quantised = {id(base_weight(layer)) for layer in quantised_layers(module).values()}
+    for name in changing:
+        if id(tensor_of(module, name)) in quantised:
+            raise SettingError(
+                f"{name!r} is quantised to 4 bits, and cannot change; remove it from model.aggregated_tensors and "
+                "model.local_tensors, or use the model without quantisation"
+            )
+    return replace(policy, is_checked=bool(changing))
 
 
 def _is_private(experiment: Experiment) -> bool:

@@ -63,7 +63,8 @@ def _lora_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterat
             f"peft would also adapt {join_weight_names(missing)}, and fedgen keeps these weights frozen; "
             "to adapt them for the merged export only, name them in model.trained.patterns"
         )
-    if is_pretrained(section) and (why := why_not_exportable(section, model, dataset.x[:2])):
+    trial_inputs = dataset.x[: 0 if dataset.kind == "custom" else 2]  # only the user's code can pass custom samples
+    if is_pretrained(section) and (why := why_not_exportable(section, model, trial_inputs)):
         yield f"`fedgen export` will write the merged model only, and refuse --adapter: {why}"
 
 

@@ -69,7 +69,7 @@ def frozen_cache_note(federation: Federation) -> str:
 
 def missing_weights_note(federation: Federation) -> str:
     module = federation.learner.model.skeleton
-    if not isinstance(module, Pretrained) or has_weights(module.home):
+    if not isinstance(module, Pretrained) or module.is_custom or has_weights(module.home):
         return ""
     name = display_name(module.home)
     is_local_folder = name == module.home  # a folder in the Hub's cache is displayed as the model's name

@@ -19,7 +19,8 @@ from torch import Tensor, nn
 from fedgen import registry
 from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.bugs import raise_if_bug
-from fedgen.custom.origin import names_custom_code
+from fedgen.custom.origin import is_pretrained_model, names_custom_code
+from fedgen.custom.weight_copies import has_custom_forward
 from fedgen.data.embedded.custom_encoder import EncoderAndHead
 from fedgen.data.embedded.embeddings import encoder_of
 from fedgen.data.torch_sets.receiver import Numbering
@@ -115,7 +116,8 @@ class InputTrial:
                 with own_global_generators(), torch.no_grad():
                     module = self._module.train(training)
                     first_sample_twice = x[[0, 0]]
-                    return module(first_sample_twice)
+                    outputs = module(first_sample_twice)
+                    return getattr(outputs, "logits", outputs) if is_pretrained_model(module) else outputs
             except Exception:
                 raise_if_bug()
                 continue
@@ -130,7 +132,7 @@ class InputTrial:
 
     def _find_byte_form(self, x: Tensor) -> tuple[ByteForm, str]:
         """Return the form in which the module gets uint8 samples, and a remark if they are converted."""
-        if self._module is None:
+        if self._module is None or (is_pretrained_model(self._module) and not has_custom_forward(self._module)):
             return "pixels", ""
         takes_bytes = self._try_module(x) is not None
         if not takes_bytes and self._takes_pixels(x):

@@ -70,7 +70,9 @@ def probe_model(
         logits_form = None if dataset.kind == "masks" else OutputForm(dataset.targets)
         model = adapt_measures(section, model, logits_form, dataset)
         probed, frozen = _probe_pretrained(model, section, x, y, without_dropout)
-        return probed.replace(form=logits_form), frozen
+        probed = probed.replace(form=logits_form)
+        has_changing_tensors = probed.policy.is_checked  # which the settings name
+        return (probe_training(probed, x, y), frozen.without_cache()) if has_changing_tensors else (probed, frozen)
     if model.alternates:  # a GAN, which computes its own losses
         check_objectives(section, model, dataset)
         model = probe_training(model, x, y).replace(form=None)

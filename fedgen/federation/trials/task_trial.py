@@ -31,6 +31,7 @@ from fedgen.federation.trials.watched_calls import WatchedCalls
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.custom_task import CustomTask, TaskFindings, TaskModel, scalar_names
 from fedgen.models.model import Model
+from fedgen.models.weights_on_demand import SavedModel, SavedTaskModel
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.sections import ModelSection
 from fedgen.training.engines.choose import TRIAL_SAMPLES
@@ -52,7 +53,7 @@ def as_task_model(experiment: Experiment, dataset: Dataset, model: Model) -> Mod
         training.batch_weight,
         has_test_loop=training.evaluate is not None,
     )
-    return model.as_a(TaskModel, task=task)
+    return model.as_a(SavedTaskModel if isinstance(model, SavedModel) else TaskModel, task=task)
 
 
 @dataclass(frozen=True)

@@ -48,7 +48,7 @@ class ImageFormat:
 
     def apply_to(self, x: Tensor) -> Tensor:
         """Images x[b, channels, h, w] with 0 .. 1, grey or coloured, as the model has learned from them."""
-        x = x.expand(-1, 3, -1, -1) if x.shape[1] == 1 else x
+        x = x.expand(-1, len(self.mean), -1, -1) if x.shape[1] == 1 else x
         if x.shape[2:] != self.size:
             x = functional.interpolate(x, self.size, mode="bicubic", antialias=True).clamp(0, 1)
         mean, deviation = (constant(each, x.device, x.dtype)[:, None, None] for each in (self.mean, self.deviation))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
@@ -13,7 +14,7 @@ from fedgen.contracts.targets import Targets
 from fedgen.data.hub_models import HubSnapshot, Revision
 from fedgen.errors import SettingError
 from fedgen.models.hub.images import ImageFormat
-from fedgen.models.hub.pretrained import KeepHead, SavedNetwork, language_model, with_head
+from fedgen.models.hub.pretrained import KeepHead, SavedNetwork, language_model, model_for_custom_samples, with_head
 from fedgen.models.hub.prompt import load_prompted_model
 from fedgen.models.hub.task_modules import Pretrained
 from fedgen.registry import register
@@ -26,7 +27,8 @@ class HubModel(SavedNetwork):
     """Any model of the Hugging Face hub by its name, or a folder: name = "distilbert/distilbert-base-uncased".
 
     For images a classifier of images; for tokens a classifier of texts, or a language model where the targets are
-    tokens, too.  A head for the same classes is kept, any other is newly initialised.
+    tokens, too.  A head for the same classes is kept, any other is newly initialised. For the samples of
+    `training.compute_loss`, the model has the class as which it was saved.
 
     Raises SettingError where the model cannot be had, or does not fit the data.
     """
@@ -53,10 +55,12 @@ class HubModel(SavedNetwork):
 
     def map_weights(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
         folder = str(HubSnapshot.of(self.pretrained, self.revision, weights=self.prompt is not None).folder)
+        if self.targets.kind == "custom":
+            return model_for_custom_samples(folder, self.targets, use_safetensors=True)
         if len(input_shape) == 3:
             loader = "AutoModelForImageClassification"
             model, new, order = with_head(loader, folder, self.targets, outputs, self.keep_head, use_safetensors=True)
-            return ImageOutputs(model, folder, new, order)
+            return ImageOutputs(model, folder, ImageFormat.of(folder), new, order)
         named = f"model.name {self.pretrained!r}"
         if self.prompt is not None:
             if len(input_shape) != 1:
@@ -68,9 +72,11 @@ class HubModel(SavedNetwork):
 class ImageOutputs(Pretrained):
     """An image classifier, for x[b, channels, h, w] in 0..1."""
 
-    def __init__(self, model: nn.Module, home: str, new: list[str], order: list[int] | None) -> None:
+    def __init__(
+        self, model: nn.Module, home: str, form: ImageFormat, new: Sequence[str], order: Sequence[int] | None
+    ) -> None:
         super().__init__(model, home, new, order)
-        self.form = ImageFormat.of(home)
+        self.form = form
 
     def forward(self, x: Tensor) -> Tensor:
         return self.ordered(self.model(pixel_values=self.form.apply_to(x)).logits)

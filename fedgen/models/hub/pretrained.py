@@ -184,21 +184,70 @@ def class_order(known: Mapping[int, str], names: Sequence[str]) -> list[int] | N
 def language_model(
     folder: str, named: str, targets: Targets, shape: tuple[int, ...], outputs: int, keep: bool, **settings: object
 ) -> Pretrained:
-    """Load a text generator if the targets are tokens, else a text classifier. `named` is the setting, for errors."""
+    """Load a text generator for targets that are tokens, or a classifier. `named` is the setting, for errors."""
     length = shape[-1]
-    if targets.kind == "tokens":
+    labels_tokens = targets.kind == "tokens" and _saved_class(folder).endswith("ForTokenClassification")
+    if targets.kind == "tokens" and not labels_tokens:
         writer = text_generator(folder, len(shape) == 2, **settings)
         _check_length(writer.model, length, named)
         writer.new = frozenset() if keep else writer.new
         return writer
-    loader = "AutoModelForSequenceClassification"
-    classifier, new, order = with_head(loader, folder, targets, outputs, keep, **settings)
+    if labels_tokens:  # such data do not say how many labels there are, so the saved head stays
+        classifier, new, order = from_folder("AutoModelForTokenClassification", folder, **settings), [], None
+    else:
+        loader = "AutoModelForSequenceClassification"
+        classifier, new, order = with_head(loader, folder, targets, outputs, keep, **settings)
     try:
         tokenizer = from_folder("AutoTokenizer", folder)
     except SettingError:  # the data need none
         return Outputs(classifier, folder, filler(classifier.config), new, order)
     _check_length(classifier, length, named, tokenizer.model_max_length)
     return Outputs(classifier, folder, filler(tokenizer), new, order, "token_type_ids" in tokenizer.model_input_names)
+
+
+def model_for_custom_samples(folder: str, targets: Targets, **settings: object) -> Pretrained:
+    """Load a model as the class that has saved it. A text encoder becomes a classifier if the samples have labels."""
+    transformers = package("transformers")
+    config_class, saved_class = type(from_folder("AutoConfig", folder)), _saved_class(folder)
+    is_text_encoder = config_class in transformers.MODEL_FOR_MASKED_LM_MAPPING
+    if targets.names and is_text_encoder and saved_class.endswith(("Model", "ForMaskedLM", "ForPreTraining")):
+        loader = "AutoModelForSequenceClassification"
+        classifier, new, _ = with_head(loader, folder, targets, targets.outputs, keep=False, **settings)
+        return Pretrained(classifier, folder, new)
+    model, loading_info = from_folder(
+        auto_class_of(config_class, saved_class), folder, **settings, output_loading_info=True
+    )
+    return Pretrained(model, folder, sorted({*loading_info["missing_keys"]} & dict(model.named_parameters()).keys()))
+
+
+def _saved_class(folder: str) -> str:
+    names = settings_in(folder, "config.json").get("architectures")
+    return str(names[0]) if names else ""
+
+
+def auto_class_of(config_class: type, model_class: str) -> str:
+    """Name a class of transformers, such as AutoModelForCausalLM, that loads a model class; else AutoModel."""
+    transformers = package("transformers")
+    same_task = f"AutoModelFor{model_class.rpartition('For')[2]}"
+    loaders = [name for name in dir(transformers) if name.startswith("AutoModelFor")]
+    for loader in sorted(loaders, key=lambda name: name != same_task):
+        models = getattr(transformers, loader)._model_mapping
+        if config_class in models and getattr(models[config_class], "__name__", "") == model_class:
+            return loader
+    return "AutoModel"
+
+
+def reorder_head(module: Pretrained, classes: Sequence[str]) -> None:
+    """Put the rows of a classifier's head into the order of the classes, for code that calls the model directly."""
+    config = module.model.config
+    _, head = head_of(module.model, config.num_labels)
+    if module.order is None or head is None:
+        return
+    for parameter in head.parameters():
+        parameter.data = parameter.data[module.order]
+    config.id2label = dict(enumerate(classes))
+    config.label2id = {name: index for index, name in config.id2label.items()}
+    module.order = None
 
 
 def causal_loader(config: Any) -> str:
@@ -255,6 +304,8 @@ class Transformers(SavedNetwork):
     each_token: ClassVar[bool] = True
 
     def map_weights(self, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
+        if self.targets.kind == "custom":
+            return model_for_custom_samples(self.folder, self.targets)
         named = f"model.folder {self.folder!r}"
         module = language_model(self.folder, named, self.targets, input_shape, outputs, self.keep_head)
         module.new = module.new if self.train_new else frozenset()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import re
 import sys
 from collections.abc import Sequence
@@ -32,14 +33,24 @@ IGNORE_PADDING = re.compile(
 )
 """The other settings under which prompts can share a batch. Any that is not listed may count or read padding."""
 
+OWN_ARGUMENTS = frozenset({"ids", "wanted", "x"})
+"""The arguments of the wrappers' `forward`."""
+
 
 class Pretrained(nn.Module):
     """A model of transformers from the folder `home`. Its `state_dict()` has the names of that folder's files.
 
-    `new` names the randomly initialised parameters, and `order` maps classes to outputs (None: the model's order).
+    `wrapper(x)` returns logits. Calls with the keywords of transformers, such as `wrapper(input_ids=x)`, and attributes
+    such as `generate` and `config` are passed on to the model, so that custom code can use them.
+
+    Attributes:
+        new: The names of the randomly initialised parameters.
+        order: The output of each class, or None if the model has the same order.
+        is_custom: Whether the user's code has made the model. It may then be one of peft, and `home` a name on the Hub.
     """
 
     order: Tensor | None
+    is_custom = False
 
     def __init__(self, model: Any, home: str, new: Sequence[str] = (), order: Sequence[int] | None = None) -> None:
         super().__init__()
@@ -50,12 +61,30 @@ class Pretrained(nn.Module):
         self.register_state_dict_post_hook(_without_prefix)  # type: ignore[no-untyped-call]
         self.register_load_state_dict_pre_hook(_with_prefix)  # type: ignore[no-untyped-call]
 
+    def __call__(self, *inputs: Any, **keywords: Any) -> Any:
+        is_call_of_model = not keywords.keys() <= OWN_ARGUMENTS
+        return self.model(*inputs, **keywords) if is_call_of_model else super().__call__(*inputs, **keywords)
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            if name.startswith("_") or name == "model":
+                raise
+            return getattr(self.model, name)
+
     def ordered(self, outputs: Tensor) -> Tensor:
+        """Return logits in the order of the classes."""
+        outputs = self._in_full_precision(outputs)
         return outputs if self.order is None else outputs.index_select(-1, self.order)
+
+    def _in_full_precision(self, logits: Tensor) -> Tensor:
+        """The user may have loaded the model in 16 bits, and losses need float32."""
+        return logits.float() if self.is_custom else logits
 
 
 class Outputs(Pretrained):
-    """A text classifier, for tokens int64[b, t] or for sentence pairs int64[b, 2, t] with their token types.
+    """A classifier of texts or of their tokens, for int64[b, t] or for sentence pairs int64[b, 2, t] with token types.
 
     padding: The token that pads rows on the right. It is masked by its position, as it may also end a text.
     token_types: Whether the model takes the token types of a pair.
@@ -85,7 +114,9 @@ class Outputs(Pretrained):
         elif self.token_types:
             inputs["token_type_ids"] = ids[:, 1]
         inputs["attention_mask"] = (~filled).long()
-        return self.ordered(self.model(**_without_common_padding(inputs)).logits)
+        logits = self.ordered(self.model(**_without_common_padding(inputs)).logits)
+        scores_tokens = logits.dim() == 3
+        return nn.functional.pad(logits, (0, 0, 0, ids.shape[-1] - logits.shape[1])) if scores_tokens else logits
 
 
 def _without_common_padding(inputs: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -157,8 +188,7 @@ class LanguageModel(Pretrained):
             inputs["decoder_input_ids"] = self._decoder_inputs(ids[:, 1])[:, :length]
         else:
             inputs = {"input_ids": ids[:, :length]}
-        logits: Tensor = self.model(**inputs, use_cache=False).logits
-        return logits
+        return self._in_full_precision(self.model(**inputs, use_cache=False).logits)
 
     def _decoder_inputs(self, answers: Tensor) -> Tensor:
         if hasattr(self.model, "prepare_decoder_input_ids_from_labels"):
@@ -184,16 +214,23 @@ class LanguageModel(Pretrained):
         return list(generated[:, 1 if self.is_encoder_decoder else prompts.shape[1] :].tolist())
 
 
-class CustomLanguageModel(LanguageModel):
-    """A `LanguageModel` around the user's own model of transformers or peft, which may compute in half precision."""
-
-    def _logits(self, ids: Tensor, length: int) -> Tensor:
-        return super()._logits(ids, length).float()
-
-
 def without_wrapper(module: nn.Module) -> nn.Module:
     """Return the module as the user's code has made it."""
-    return module.model if isinstance(module, CustomLanguageModel) else module
+    return module.model if isinstance(module, Pretrained) and module.is_custom else module
+
+
+def inner_model(module: Any) -> Any:
+    """Return the model of transformers or peft within a wrapper, and any other module unchanged."""
+    return module.model if isinstance(module, Pretrained) else module
+
+
+def with_wrapper_prefix(module: nn.Module, pattern: str) -> str:
+    """Adapt a pattern of tensor names to a wrapper, if it matches only the names within the model of transformers."""
+    if not isinstance(module, Pretrained):
+        return pattern
+    names = [name for name, _ in (*module.named_parameters(), *module.named_buffers())]
+    prefixed = f"model.{pattern}"
+    return prefixed if fnmatch.filter(names, prefixed) and not fnmatch.filter(names, pattern) else pattern
 
 
 def _accept_padding(input_ids: Tensor, attention_mask: Tensor | None) -> None:

@@ -70,7 +70,7 @@ class FlowerClients(LocalSgd):
     config: Annotated[Config, Field(description="entries of each message's config, beside `server-round`")] = field(
         default_factory=dict
     )
-    traits: ClassVar[Traits] = Traits(own_data=True)
+    traits: ClassVar[Traits] = Traits(own_data=True, suggested={"optimizer": {"name": "sgd"}})  # it has its own
 
     def __post_init__(self) -> None:
         self._load()

@@ -8,12 +8,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from fedgen.basics.idle import NoEffect
+from fedgen.basics.json_types import Table
 from fedgen.basics.used_settings import (
     CENTRAL_NOISE_KEYS,
     RULE_KEYS,
 )
 from fedgen.federation import Federation
+from fedgen.federation.defaults.model_objects import finetuning_optimizer
 from fedgen.server.formatting import format_count, join_words
+from fedgen.settings.choice import Choice, PartKind
 from fedgen.settings.experiment import Experiment
 from fedgen.settings.idle import SettingValues
 from fedgen.training.watched_settings import WATCHED_KEYS
@@ -50,10 +53,12 @@ def bypassable_in_every_round(federation: Federation, rounds: int) -> Iterator[N
 def _list_training_keys(federation: Federation) -> list[str]:
     """Return the settings of local training whose use is recorded.
 
-    A resumed run has resolved values for two of them, which look as if the user had set them. They are left out
-    if they equal what the defaults resolve to.
+    A resumed run has resolved values for some of them, and a pretrained model a default optimiser, which look as if
+    the user had set them. They are left out if they equal what the defaults resolve to.
     """
-    resolved_defaults = {"training.epochs": 1, "training.keep_optimizer": federation.run_info.gossip}
+    resolved_defaults: Table = {"training.epochs": 1, "training.keep_optimizer": federation.run_info.gossip}
+    if adam := finetuning_optimizer(federation.experiment.model, federation.learner.model.skeleton):
+        resolved_defaults["training.optimizer"] = PartKind("optimizer").complete(Choice.model_validate(adam))
     values = by_dotted_key(federation.experiment)
     at_default = {key for key, default in resolved_defaults.items() if values[key] == default}
     return [key for key in WATCHED_KEYS.values() if key not in at_default]

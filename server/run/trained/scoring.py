@@ -93,7 +93,8 @@ def score_initial_weights(session: Session) -> Metrics:
     section = federation.experiment.model
     # A custom module may be trained already, and a method without gradients easily ruins it.
     may_be_trained = has_custom_module(federation.experiment) and not federation.method_traits.gradients
-    has_given_weights = section.weights is not None or is_pretrained(section) or may_be_trained
+    holds_pretrained_model = is_pretrained(section) or federation.learner.model.shared_weights is not None
+    has_given_weights = section.weights is not None or holds_pretrained_model or may_be_trained
     if not is_scored(federation) or not (has_given_weights or federation.custom_evaluation):
         return {}
 

@@ -39,6 +39,7 @@ from fedgen.machine.device import HOST, device_of, has_gpu
 from fedgen.machine.process import restoring_torch_settings
 from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.chunked_evaluation import TOKENS
+from fedgen.models.hub.task_modules import Pretrained
 from fedgen.parameters import Tensors
 from fedgen.server.run.loop_choice import loop_of
 from fedgen.server.run.resuming.run_record import LOCAL_TENSORS, Recorded
@@ -81,7 +82,7 @@ class StoredModels:
         # A pretrained model may reject the samples of zeros, as T5's classifier does for their lack of an end token.
         needs_samples = is_pretrained(experiment.model) or experiment.training.compute_loss
         probe = ProbeResult.of_pretrained(experiment.training.engine) if needs_samples else None
-        if probe is not None and experiment.training.compute_loss:
+        if probe is not None and (experiment.training.compute_loss or experiment.model.local_tensors):
             probe = replace(probe, local_tensors=_local_tensor_names(folder, experiment, loaded[0]))
         with cuda_as_host(experiment.training.on_gpu and not is_pretrained(experiment.model)):
             components = Components(
@@ -111,7 +112,9 @@ class StoredModels:
         if not learner.model.local_statistics:
             return tensors
         local_tensors = learner.trainer.buffers_of(self._block_of(client))
-        return tensors | {name: values[0] for name, values in local_tensors.items() if name in tensors}
+        prefix = "model." if isinstance(learner.model.skeleton, Pretrained) else ""  # which a state dict lacks
+        own = {name.removeprefix(prefix): values[0] for name, values in local_tensors.items()}
+        return tensors | {name: value for name, value in own.items() if name in tensors}
 
     def _own_row(self, client: str | int) -> Tensor:
         return self.components.method.personalised_models(self._block_of(client))[0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from safetensors.torch import load_file
 from torch import Tensor, nn
@@ -18,7 +18,7 @@ from fedgen.data.embedded.embeddings import EncodedInputReader
 from fedgen.data.language.texts import Embedded
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
-from fedgen.models.hub.task_modules import CustomLanguageModel, without_wrapper
+from fedgen.models.hub.task_modules import inner_model, without_wrapper
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.run.trained.trained_model import trained_model
 from fedgen.server.store import file_names
@@ -68,8 +68,9 @@ def trained_module(folder: Path, client: str | int | None, best: bool, like: nn.
         generator: nn.Module = registry.plugin("trained_generator")(folder, client, best)
         return generator
     trained = trained_model(folder, client, best, predicts=False)
-    if isinstance(trained.module, CustomLanguageModel):
-        return without_wrapper(trained.module)
+    model = inner_model(trained.module) if experiment.training.compute_loss else without_wrapper(trained.module)
+    if model is not trained.module:
+        return cast(nn.Module, model)
     standardising(trained.module, trained.preparation)
     intake = trained.preparation.intake
     if experiment.data.encoder is None or not isinstance(intake, EncodedInputReader):

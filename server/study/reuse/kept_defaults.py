@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.federation.defaults.model_objects import load_custom_module, pretrained_models_in
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.formatting import join_words
 from fedgen.server.study.planning.plan import PlannedRun
@@ -15,14 +16,27 @@ from fedgen.settings import apply_history
 from fedgen.settings.choice import format_value
 from fedgen.settings.experiment import Experiment
 
+OBJECT_DEFAULTS = {
+    "training.auto_optimizer": ("training.optimizer", "sgd"),
+    "model.legacy_object": ("model.legacy_object", True),
+}
+"""Keys that matter only if a custom model holds a pretrained one -> the setting that gives their earlier default."""
+
 
 def kept_default_warnings(
     stored: StoredRuns, planned: Sequence[PlannedRun], matched: Sequence[PlannedRun]
 ) -> list[WarningNote]:
     """Warn of each setting in which `matched`, the result of `stored.match(planned)`, keeps an earlier value."""
     counts = Counter[str]()
+    is_pretrained: dict[str, bool] = {}  # by model.name, as a function has to be called to find out
     for planned_run, matched_run in zip(planned, matched, strict=True):
         kept = _replaced_defaults(planned_run, matched_run) | stored.differing_stored_values(matched_run)
+        of_objects = dict(OBJECT_DEFAULTS[key] for key in kept if key in OBJECT_DEFAULTS)
+        model = matched_run.experiment.model
+        if of_objects and model.name not in is_pretrained:
+            is_pretrained[model.name] = bool(pretrained_models_in(load_custom_module(model)))
+        kept = {key: value for key, value in kept.items() if key not in OBJECT_DEFAULTS}
+        kept |= of_objects if is_pretrained.get(model.name) else {}
         counts.update(f"{key} = {format_value(value)}" for key, value in kept.items())
     return [
         Topic.LEGACY.warning(
