@@ -5,6 +5,7 @@ from __future__ import annotations
 from fedgen import registry
 from fedgen.basics.notes import WarningNote
 from fedgen.contracts.dataset import Dataset
+from fedgen.federation.defaults.hub_revisions import pin_revisions
 from fedgen.federation.notes.order_notes import RETURNED_ORDERS
 from fedgen.federation.samples import load_dataset
 from fedgen.machine.process import restoring_torch_settings
@@ -32,7 +33,7 @@ def load_data(experiment: Experiment) -> Dataset:
     """
     registry.search_in(experiment.search_path)
     register_objects(experiment)
-    dataset = load_dataset(experiment).dataset
+    dataset = load_dataset(pin_revisions(experiment)).dataset  # which gives it the tokenizer of the model
     if dataset.file_order is None or experiment.data.legacy_order:
         return dataset
     RETURNED_ORDERS.add(dataset.file_order.digest)
