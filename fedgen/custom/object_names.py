@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 from fedgen import registry
 from fedgen.custom.objects import HeldObject, is_module, lookup, references_in
 from fedgen.custom.origin import is_function, is_importable
+from fedgen.custom.records import Records, is_hugging_face_dataset
 from fedgen.custom.short_forms import (
     are_index_lists,
     expand_short_form,
@@ -29,6 +30,9 @@ from fedgen.moved_modules import stable_path
 
 DATA_KEYS = ("data.dataset", "data.dataset.name", "data.dataset.dataset", "data.dataset.dataset.name")
 """The keys that take data objects. A data set may wrap another one, which it has as its parameter `dataset`."""
+
+TEXT_KEYS = re.compile(r"data(\.dataset)+\.(train|test)(\..*)?")
+"""The keys at or below which a `datasets.Dataset` takes the place of a file of texts."""
 
 TOPOLOGY_KEYS = ("gossip.topology", "gossip.topology.name")
 
@@ -54,6 +58,8 @@ def replace_objects_by_names(value: Any, held: list[HeldObject], key: str = "") 
     value = expand_short_form(key, value)
     if key in DATA_KEYS and is_data_object(value):
         return _hold(_copy_containers(value), held, is_data=True)
+    if TEXT_KEYS.fullmatch(key) and is_hugging_face_dataset(value):
+        return _hold(Records.of(value), held)
     if key in TOPOLOGY_KEYS and is_graph_or_matrix(value):
         return _hold(deepcopy(value), held)
     if key == "data.partition" and are_index_lists(value):

@@ -47,6 +47,10 @@ class Source(ABC):
         """Load the data set like `load_for`, for a GAN. The user's samples may then lack labels."""
         return self.load_for(folder, column)
 
+    def for_regression(self) -> Source:
+        """Return the source for a loss of regression, which may read its labels as numbers."""
+        return self
+
     def check_partition(self, name: str, parameters: Mapping[str, object]) -> None:
         """Raise SettingError if the train/test split was made for another partition."""
         return None

@@ -16,8 +16,10 @@ from fedgen.basics.arrays import Array
 from fedgen.contracts.targets import ORDINARY, TargetKind
 from fedgen.data.targets import Reading
 from fedgen.errors import SettingError
+from fedgen.files.categories import encode_names
 from fedgen.old_names import with_old_members
 from fedgen.registry import register
+from fedgen.settings.history import Since
 
 if TYPE_CHECKING:
     from fedgen.contracts.dataset import Dataset
@@ -61,6 +63,28 @@ class Partition(ABC):
     def owned(self, dataset: Dataset, folder: Path) -> Ownership | None:
         """Return the samples' owners, if the data or a file define them. Each keeps a sample in the hold-out split."""
         return None
+
+
+@dataclass(frozen=True, kw_only=True)
+class LabelPartition(Partition):
+    """Base class of partitions by class, where the values of a column may take the place of the classes."""
+
+    by: Annotated[
+        str,
+        Field(description="column to partition by, such as a category; default: the classes"),
+        Since("0.7", before=""),
+    ] = ""
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
+
+    def column_labels(self, dataset: Dataset) -> Labels:
+        """Return int64[s], the index of each training sample's value of the column `by`."""
+        if self.by not in dataset.columns:
+            known = f"; it has {', '.join(dataset.columns)}" if dataset.columns else ""
+            raise SettingError(
+                f"data.partition.by = {self.by!r} is no column of categories in data.dataset {dataset.name!r}{known}; "
+                "name one that its tables or texts have"
+            )
+        return encode_names(dataset.columns[self.by])[1]
 
 
 def sample_means(y: Array) -> Numbers:
@@ -110,7 +134,7 @@ class Quantiles(Partition):
 
 @register("partition", "shards")
 @dataclass(frozen=True, kw_only=True)
-class SortedShards(Partition):
+class SortedShards(LabelPartition):
     """Pathological non-IID partition of the FedAvg paper: every client holds a few shards sorted by class.
 
     The samples are cut into clients * per_client pieces of equal size, up to one sample, and each client gets
@@ -124,7 +148,6 @@ class SortedShards(Partition):
     """
 
     per_client: Annotated[int, Field(ge=1, description="number of shards per client; fewer is more non-IID")] = 2
-    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     def split(self, labels: Array, clients: int, generator: np.random.Generator) -> Shards:
         return _deal_sorted(labels, clients, self.per_client, generator)
@@ -235,7 +258,7 @@ class Few(Partition):
 
 @register("partition", "dirichlet")
 @dataclass(frozen=True, kw_only=True)
-class Dirichlet(Partition):
+class Dirichlet(LabelPartition):
     """Non-IID label skew: every class is divided among the clients in proportions p ~ Dirichlet(alpha).
 
     An alpha of 0.1 gives most clients one or two classes, and 100 is close to IID (up to infinity). A client left with
@@ -250,7 +273,6 @@ class Dirichlet(Partition):
 
     alpha: Annotated[float, Field(gt=0, description="Dirichlet concentration; smaller is more non-IID")] = 0.3
     minimum: Annotated[int, Field(ge=1, description="minimum number of samples per client")] = 1
-    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes",)
 
     display_name = "Dirichlet"
 

@@ -37,6 +37,8 @@ FUNCTIONS: Mapping[type, Callable[..., Tensor]] = {
 CROSS_ENTROPY_LOSSES = (functional.cross_entropy, functional.nll_loss)
 """These divide by the total weight of the targets, rather than by their number."""
 
+REGRESSION_LOSSES = (functional.mse_loss, functional.l1_loss, functional.huber_loss, functional.smooth_l1_loss)
+
 EXPECTED_SCALES: Mapping[Callable[..., Tensor], tuple[str, ...]] = {
     functional.cross_entropy: ("logits", "log_probabilities"),
     functional.nll_loss: ("log_probabilities",),

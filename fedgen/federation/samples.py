@@ -23,7 +23,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom.origin import names_custom_code
 from fedgen.federation.data.reading import build_source, create_input_trial, read_with_trial, trains_gan
 from fedgen.federation.data.standardising import normalises_itself, standardise_data
-from fedgen.federation.target_checks import target_types_of_measures
+from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial
 from fedgen.files.folders import data_folder
 from fedgen.files.measurements import TAKEN
@@ -137,6 +137,7 @@ def _cache_keys(experiment: Experiment, input_trial: InputTrial | None) -> tuple
         "partition_column": str(data.partition.params.get("by", "")),
         "encoding": (repr(data.encoder), experiment.training.device, experiment.training.precision),
         "seed_loading": data.seed_loading,
+        "has_regression_loss": has_regression_loss(experiment),
         "trains_gan": trains_gan(experiment),
         "day": str(reading_day_for(experiment)),
     }

@@ -12,9 +12,12 @@ from fedgen import conformity, registry
 from fedgen.contracts import Attack, Method
 from fedgen.contracts.targets import TargetKind, Targets
 from fedgen.custom.origin import names_custom_code
-from fedgen.data.partition import Partition
+from fedgen.data.partition import LabelPartition, Partition
 from fedgen.errors import ErrorCollector, SettingError
+from fedgen.evaluation.losses import absolute_error, huber, mean_squared_error
 from fedgen.evaluation.measure import declared_traits
+from fedgen.evaluation.torch_losses import REGRESSION_LOSSES
+from fedgen.federation.measures import find_measure
 from fedgen.settings.experiment import Experiment
 
 
@@ -42,6 +45,8 @@ def check_target_types(
             if targets.kind in target_types(component_kind, other_name, other):
                 fitting.append(other_name)
     remedy = f"choose from {', '.join(fitting)}, or your own" if fitting else "choose another, or leave it out"
+    if isinstance(component, type) and issubclass(component, LabelPartition):
+        remedy = f"name a column of categories as data.partition.by, or {remedy}"
     raise SettingError(
         f"{setting} {name!r} is made for {' or '.join(supported_types)}, and the targets of the data are "
         f"{targets.kind}; {remedy}"
@@ -49,14 +54,34 @@ def check_target_types(
 
 
 def target_types_of_measures(experiment: Experiment) -> list[tuple[TargetKind, ...]]:
-    """Return the target types that the loss supports, and those of each metric."""
+    """Return the target types that the loss supports, and those of each metric, to interpret ambiguous targets.
+
+    A metric of classes that also scores tokens, such as accuracy, is no evidence that a row of integers is tokens.
+    """
     named = [("loss", experiment.model.loss_name), *(("metric", name) for name in experiment.model.metric_names)]
-    return [declared_traits(registry.find(component_kind, name)).target_types for component_kind, name in named]
+    of_loss, *of_metrics = (declared_traits(registry.find(kind, name)).target_types for kind, name in named)
+    for place, types in enumerate(of_metrics):
+        if "masks" in types and "numbers" not in types:
+            of_metrics[place] = tuple(each for each in types if each != "tokens")
+    return [of_loss, *of_metrics]
+
+
+def has_regression_loss(experiment: Experiment) -> bool:
+    """Return whether `model.loss` is a loss of regression, of fedgen or of torch."""
+    loss = find_measure("loss", experiment.model.loss)
+    return loss in (mean_squared_error, absolute_error, huber) or getattr(loss, "function", None) in REGRESSION_LOSSES
 
 
 def has_own_data(experiment: Experiment) -> bool:
     """Return whether the method's clients load their data themselves, as those of a Flower app do."""
     return bool(registry.declared_class("method", experiment.training.method.name).traits.own_data)
+
+
+def partitions_by_column(experiment: Experiment) -> bool:
+    """Return whether a column takes the place of the classes in the partition, so that any targets suit it."""
+    chosen = experiment.data.partition
+    partition = registry.find("partition", chosen.name)
+    return bool(chosen.params.get("by")) and isinstance(partition, type) and issubclass(partition, LabelPartition)
 
 
 def partitions_by_rank(experiment: Experiment, targets: Targets) -> bool:
@@ -80,7 +105,7 @@ def check_targets(experiment: Experiment, targets: Targets) -> None:
     """Raise one SettingError for all components that do not support this kind of targets."""
     chosen = []  # the setting, the kind of component, and its name
     partition_reads_targets = not has_own_data(experiment) and targets.kind != "custom"
-    if partition_reads_targets and not partitions_by_rank(experiment, targets):
+    if partition_reads_targets and not (partitions_by_rank(experiment, targets) or partitions_by_column(experiment)):
         chosen.append(("data.partition", "partition", experiment.data.partition.name))
     chosen.append(("training.method", "method", experiment.training.method.name))
     chosen += [("training.wrappers", "wrapper", wrapper.name) for wrapper in experiment.training.wrappers]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -51,7 +52,7 @@ def locate(folder: Path, name: str, key: str) -> Path:
     if (key, name) in RECEIVED:
         return RECEIVED[key, name]
     own = Path(name).expanduser()
-    places = [*dict.fromkeys(each / own for each in (folder, *map(Path, registry.search_folders()), Path.cwd()))]
+    places = [*dict.fromkeys(each / own for each in _search_folders(folder))]
     for place in places:
         if there := _find_existing(place):
             return there
@@ -59,6 +60,22 @@ def locate(folder: Path, name: str, key: str) -> Path:
         f"{key} = {name!r} does not exist; looked for {', '.join(map(str, places))}; correct {key}, or set "
         "runtime.data_dir, or the variable FEDGEN_DATA_DIR, to the folder that holds it"
     )
+
+
+def expand_pattern(folder: Path, name: str, key: str) -> list[str]:
+    """Return the sorted files that a pattern such as "data/*.csv" matches, for `locate`; none if it is a plain path."""
+    own, folders = Path(name).expanduser(), _search_folders(folder)
+    if not any(sign in name for sign in "*?[") or any(_find_existing(each / own) for each in folders):
+        return []
+    for each in folders:
+        matches = glob.glob(str(own), root_dir=each, recursive=True)
+        if files := sorted(match for match in matches if (each / match).is_file()):
+            return files
+    raise SettingError(f"{key} = {name!r} matches no file; looked in {', '.join(map(str, folders))}; correct {key}")
+
+
+def _search_folders(folder: Path) -> list[Path]:
+    return [*dict.fromkeys((folder, *map(Path, registry.search_folders()), Path.cwd()))]
 
 
 def _find_existing(place: Path) -> Path | None:

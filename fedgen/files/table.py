@@ -412,7 +412,7 @@ def placed_columns(
             )
     texts = [[cells[place] for _, cells in rows] for place in places]
     lines = [line for line, _ in rows]
-    return ([[*map(_text, cells)] for cells in texts] if rules.checks_text_rows else texts), lines
+    return ([[*map(normalise_text, cells)] for cells in texts] if rules.checks_text_rows else texts), lines
 
 
 def _named_rows(
@@ -469,7 +469,7 @@ def _json_rows(path: Path, columns: Sequence[str]) -> list[Row]:
     return rows
 
 
-def _text(cell: str) -> str:
+def normalise_text(cell: str) -> str:
     """Normalise a cell to NFC, with ordinary spaces."""
     return cell if cell.isascii() else normalize("NFC", cell).replace("\u00a0", " ")
 

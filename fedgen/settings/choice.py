@@ -327,6 +327,8 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
     dataset = data.get("dataset") if isinstance(data, Mapping) else getattr(data, "dataset", None)
     model = model.model_dump() if isinstance(model, Choice) else {"name": model} if isinstance(model, str) else model
     name = name_of(dataset)  # anything that the user gave, such as an array
+    if isinstance(name, str) and name in ("text", "tokenised") and isinstance(model, Mapping):
+        return _with_regression_defaults(tables, dataset, model)
     if not isinstance(name, str) or name not in ("chat", "corpus") or not isinstance(model, Mapping):
         return dict(tables)
     model, training = dict(model), tables.get("training", {})
@@ -341,6 +343,22 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
         keys = dataset.params if isinstance(dataset, Choice) else dataset if isinstance(dataset, Mapping) else {}
         data = {"partition": "natural" if keys.get("client") else "iid", **data}
     return {**tables, "data": data, "model": model}
+
+
+def _with_regression_defaults(tables: Mapping[str, object], dataset: object, model: Mapping[str, object]) -> Table:
+    """Return the tables with a metric and a partition for a regression on sentences, unless they name others.
+
+    A module that holds no pretrained model keeps the general defaults, with which stored runs may have begun.
+    """
+    keys = dataset.params if isinstance(dataset, Choice) else dataset if isinstance(dataset, Mapping) else {}
+    has_regression_loss = name_of(model.get("loss")) in ("mean_squared_error", "absolute_error", "huber")
+    is_plain_module = ":" in str(model.get("name")) and not _may_hold_pretrained(model)
+    if not has_regression_loss or keys.get("kind") == "classes" or is_plain_module:
+        return dict(tables)
+    data = tables.get("data")
+    if isinstance(data, Mapping):
+        data = {"partition": "natural" if keys.get("client") else "iid", **data}
+    return {**tables, "data": data, "model": {"metrics": ("r_squared",), **model}}
 
 
 def with_gan_defaults(tables: Mapping[str, object]) -> Table:

@@ -98,6 +98,24 @@ def _dataset_before_encoding(tables: Tables) -> Tables:
     return dataset if isinstance(dataset, Mapping) else {"name": dataset}
 
 
+def is_part_of_banking77(train: object) -> bool:
+    return isinstance(train, str) and PurePath(train).parent.name == "banking77"
+
+
+def trains_on_own_texts(tables: Tables) -> bool:
+    """Return whether a data set of texts trains on other files than Banking77's, whose test file is then wrong."""
+    return not is_part_of_banking77(_dataset_before_encoding(tables).get("train", "banking77/train.csv"))
+
+
+def trains_on_other_conversations(tables: Tables) -> bool:
+    """Return whether the data set "chat" has another `train` than the default, to which test.jsonl belongs."""
+    return bool(get(tables, "data.dataset.train", "train.jsonl") != "train.jsonl")
+
+
+def may_have_regression_loss(tables: Tables) -> bool:
+    return bool(get(tables, "model.loss", "cross_entropy") != "cross_entropy")
+
+
 def _lists_shards(tables: Tables) -> bool:
     """Return whether the partition is the file that a run has written, which determines the order of its samples."""
     path = PurePath(str(get(tables, "data.partition.path", "")))

@@ -103,6 +103,8 @@ def _describe_automatic(run: Run, key: str) -> str:
         return ""
     if key == RATE and value == "auto":
         return "the learning rate is measured by each run"
+    if value == "auto":  # a data set resolves it only when it is read
+        return ""
     if key == "federation.cohort" and isinstance(value, float):
         return "the cohort is all clients" if value == 1 else f"the cohort is {100 * value:g} % of the clients"
     return f"f = {value}" if key == BOUND else f"{key} = {label_of(value)}"

@@ -18,7 +18,7 @@ from fedgen.server.store.file_names import CLIENT_TESTS, PREPARATION
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.choice import name_of
-from fedgen.settings.conditions import is_gossip, lists_edges, lists_sorted_samples, uses_spsa
+from fedgen.settings.conditions import is_gossip, lists_edges, lists_sorted_samples, trains_on_own_texts, uses_spsa
 
 CORRECTED = "corrections"
 """In environment.json: the names of the corrections that the code had when the run began."""
@@ -176,6 +176,26 @@ def _keeps_frozen_dropout(run: StoredRun) -> bool:
     is_switched_off = get(run.config, "model.frozen_dropout") is False and ":" in get(run.config, "model.name", "")
     return is_switched_off and any(events_with(run.folder, b"it has running statistics"))
 
+
+def _tests_own_texts_on_banking77(run: StoredRun) -> bool:
+    """Return whether a corpus was tested on the default file, or an encoded data set, which stores no defaults."""
+    inner = get(run.config, "data.dataset.dataset")
+    if name_of(inner) in ("corpus", "text", "tokenised"):
+        has_default_test = get(run.config, "data.dataset.dataset.test") is None
+    else:  # other labelled texts were refused, as they lack Banking77's classes
+        is_corpus = get(run.config, "data.dataset.name") == "corpus"
+        has_default_test = is_corpus and get(run.config, "data.dataset.test") == BANKING77_TEST
+    return has_default_test and trains_on_own_texts(run.config)
+
+
+BANKING77_TEST = "banking77/test.csv"
+
+DEFAULT_TEST_TEXTS = Correction(
+    "default_test_texts",
+    "without data.dataset.test, the model was tested on the texts of Banking77",
+    _tests_own_texts_on_banking77,
+    is_kept=True,
+)
 
 FIXED_TRANSFORMS = Correction(
     "fixed_transforms",
@@ -350,6 +370,7 @@ CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "frozen_dropout", "model.frozen_dropout = false was ignored in a module with BatchNorm", _keeps_frozen_dropout
     ),
+    DEFAULT_TEST_TEXTS,
 )
 """All corrections, oldest first."""
 
@@ -362,7 +383,11 @@ def correction_names() -> list[str]:
 def dataset_as_begun(run: StoredRun, dataset: Table) -> Table:
     """Give a run's `data.dataset`, or the data set that it encodes, the parameters that keep its samples."""
     kept: Table = {}
-    for correction, parameter in ((FIXED_TRANSFORMS, {"read_once": True}), (ENCODED_LABEL_ORDER, {"reading": 3})):
+    for correction, parameter in (
+        (FIXED_TRANSFORMS, {"read_once": True}),
+        (ENCODED_LABEL_ORDER, {"reading": 3}),
+        (DEFAULT_TEST_TEXTS, {"test": BANKING77_TEST}),
+    ):
         if correction.is_missing_in(run) and correction.affects(run):
             kept |= parameter
     if kept and dataset["name"] == "encoded":

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -17,20 +18,29 @@ from torch import Tensor
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.targets import IGNORED
-from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import pin_revision
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.chat_format import ChatFormat, TokenisedConversation
 from fedgen.data.language.conversations import Columns, Conversation
 from fedgen.data.language.prompts import Prompts
-from fedgen.data.targets import name_indices, owner_indices
+from fedgen.data.language.text_files import (
+    TEST_SHARE,
+    TRAIN,
+    SampleFacts,
+    Split,
+    TestFiles,
+    TextFile,
+    TextSource,
+    TrainFiles,
+)
 from fedgen.errors import SettingError
 from fedgen.files.folders import locate
 from fedgen.files.parquet import SUFFIXES
 from fedgen.files.progress import say
 from fedgen.files.table import remarks_on
 from fedgen.registry import register
-from fedgen.settings.history import Historical, Since
+from fedgen.settings import conditions
+from fedgen.settings.history import DefaultChanged, Historical, Since
 
 OF_MODEL = "model"
 """The default tokenizer, which the experiment replaces with that of its pretrained model."""
@@ -39,17 +49,17 @@ TOGETHER = 500
 """The number of conversations that are tokenised between two progress reports."""
 
 
-class TokenisedFile(NamedTuple):
-    """The examples of a file, the owner of each, and remarks on what was truncated or changed."""
+class TokenisedSplit(NamedTuple):
+    """The examples of a split, the number of each one's conversation, and remarks on what was truncated or changed."""
 
     examples: list[TokenisedConversation]
-    clients: list[str]
+    conversations: list[int]
     remarks: tuple[str, ...]
 
 
 @register("dataset", "chat")
 @dataclass(frozen=True, kw_only=True)
-class Chat(Source):
+class Chat(TextSource):
     """Conversations or prompts with answers, in the model's chat template; only the answers count in the loss.
 
     For a causal model, x[s, t] has the tokens and y[s, t] the tokens that follow, IGNORED outside the answers. For an
@@ -58,12 +68,13 @@ class Chat(Source):
     Raises SettingError with the line of a record that is not a conversation.
     """
 
-    train: Annotated[str, Field(description="JSONL, JSON, CSV or Parquet file in the data directory")] = "train.jsonl"
-    test: Annotated[str, Field(description="JSONL, JSON, CSV or Parquet file in the data directory")] = "test.jsonl"
+    train: TrainFiles = "train.jsonl"
+    test: Annotated[
+        TestFiles, DefaultChanged("0.7", before="test.jsonl", where=conditions.trains_on_other_conversations)
+    ] = "auto"
     prompt: Annotated[str | None, Field(description="prompt column; default: recognise the layout")] = None
     completion: Annotated[str | None, Field(description="answer column; default: recognise the layout")] = None
     messages: Annotated[str | None, Field(description="column of whole conversations; default: recognise it")] = None
-    client: Annotated[str | None, Field(description="column that names the client of each training record")] = None
     tokenizer: Annotated[
         str, Field(description="pretrained model whose tokenizer and chat template are used; default: the model itself")
     ] = OF_MODEL
@@ -84,58 +95,87 @@ class Chat(Source):
         Historical(),
     ] = False
 
+    def default_test(self, folder: Path) -> float | str:
+        if self.train != "train.jsonl":
+            return TEST_SHARE
+        beside = locate(folder, "train.jsonl", TRAIN).with_name("test.jsonl")
+        return str(beside) if beside.exists() else TEST_SHARE
+
     def load(self, folder: Path) -> Dataset:
-        paths = [locate(folder, self.train, "data.dataset.train"), locate(folder, self.test, "data.dataset.test")]
-        conversations = [self._read(paths[0], self.client), self._read_test(paths[1])]
+        return self.load_with_column(folder, "")
+
+    def load_with_column(self, folder: Path, column: str) -> Dataset:
+        files = self.find_files(folder, column)
+        training = [each for file in files.train.files for each in self._read(file, files.client, column)]
+        test = [each for file in files.test.files for each in self._read_test(file, files.client, column)]
+        conversations = [*training, *test]
+        owners = np.array([each.client for each in conversations])
+        groups = np.array([each.group for each in conversations])
+        facts = files.hold_out(SampleFacts(owners, groups, np.arange(len(conversations)) >= len(training)))
         prompts = self._prompts()
         say("loading the tokenizer")
         form = prompts.chat_format()
-        training, test = (self._tokenise_all(form, *each) for each in zip(conversations, paths, strict=True))
-        examples = [*training.examples, *test.examples]
+        examples, numbers, changes = self._tokenise_all(form, training, files.train)
+        if test:
+            of_test = self._tokenise_all(form, test, files.test)
+            examples += of_test.examples
+            numbers += [len(training) + number for number in of_test.conversations]
+            changes += of_test.remarks
+        facts = facts.select(numbers)
         width = max(max(len(each.source), len(each.tokens) - (not each.source)) for each in examples)
-        x, y = _tensors(training.examples, width, form.tokenizer.padding)
-        test_x, test_y = _tensors(test.examples, width, form.tokenizer.padding)
-        clients, client = ((), None) if self.client is None else name_indices(np.array(training.clients))
-        encodings = remarks_on(*(path for path in paths if path.suffix.lower() not in SUFFIXES))
-        unused = self._note_unused([*conversations[0], *conversations[1]])
-        return Dataset(
-            name=Path(self.train.removesuffix(".gz")).stem,
+        padding = form.tokenizer.padding
+        x, y = _tensors([*compress(examples, ~facts.is_test)], width, padding, bool(examples[0].source))
+        test_x, test_y = _tensors([*compress(examples, facts.is_test)], width, padding, bool(examples[0].source))
+        paths = [file.source for file in (*files.train.files, *files.test.files) if isinstance(file.source, Path)]
+        remarks = (
+            *remarks_on(*(path for path in paths if path.suffix.lower() not in SUFFIXES)),
+            *self._note_unused(conversations),
+            *files.note_repeated((each.client, str(each.messages)) for each in training),
+            *changes,
+        )
+        dataset = Dataset(
+            name=files.name,
             x=x,
             y=y,
             test_x=test_x,
             test_y=test_y,
             classes=form.tokenizer.names(folder),
             kind="tokens",
-            client=client,
-            clients=clients,
-            test_owner=owner_indices(clients, np.array(test.clients) if any(test.clients) else None),
-            remarks=tuple(dict.fromkeys((*encodings, *unused, *training.remarks, *test.remarks))),
+            remarks=tuple(dict.fromkeys(remarks)),
             intake=prompts,
         )
+        return files.annotate(dataset, facts)
 
-    def _read(self, path: Path, client: str | None) -> list[Conversation]:
+    def _read(self, file: TextFile, client: str | None, group: str) -> list[Conversation]:
         if self.messages and (self.prompt or self.completion):
             raise SettingError("data.dataset has messages, and also prompt or completion; leave one layout out")
-        conversations = [*Columns(self.prompt, self.completion, client, True, self.messages, self.legacy).read(path)]
+        columns = Columns(self.prompt, self.completion, client, True, self.messages, self.legacy, group)
+        conversations = [columns.conversation(*record) for record in file.records(columns.is_header, self.legacy)]
         if not conversations:
-            raise SettingError(f"{path} has no records; expected one conversation per line")
-        return conversations
+            raise SettingError(f"{file.name} has no records; expected one conversation per line")
+        return [replace(each, client=file.client) for each in conversations] if file.client else conversations
 
-    def _read_test(self, path: Path) -> list[Conversation]:
+    def _read_test(self, file: TextFile, client: str | None, group: str) -> list[Conversation]:
         try:
-            return self._read(path, self.client)
+            return self._read(file, client, group)
         except SettingError:  # a test file need not name the owners
-            return self._read(path, None)
+            return self._read(file, None, group)
 
-    def _note_unused(self, conversations: Sequence[Conversation]) -> tuple[str, ...]:
+    def _note_unused(self, conversations: Sequence[Conversation]) -> Iterator[str]:
+        """Warn of unused text. Columns of metadata, such as a category, get only a note."""
         counts = Counter(what for each in conversations for what in each.unused)
         counts.pop(f"the column {self.client!r}", None)
-        listed = ", ".join(f"{what} ({count:,} of {len(conversations):,} records)" for what, count in counts.items())
-        return (
-            (Topic.UNUSED_DATA.warning(f"the model does not see {listed}; move what it needs into the messages"),)
-            if counts
-            else ()
-        )
+        as_metadata = Counter(what for each in conversations for what in each.metadata)
+        texts: list[str] = []
+        metadata: list[str] = []
+        for what, count in counts.items():
+            listed = metadata if as_metadata[what] == count else texts
+            listed.append(f"{what} ({count:,} of {len(conversations):,} records)")
+        if texts:
+            advice = "move what it needs into the messages"
+            yield Topic.UNUSED_DATA.warning(f"the model does not see {', '.join(texts)}; {advice}")
+        if metadata:
+            yield f"the model does not see {', '.join(metadata)}"
 
     def _prompts(self) -> Prompts:
         if self.tokenizer == OF_MODEL:
@@ -153,13 +193,14 @@ class Chat(Source):
         prompts = Prompts(self.tokenizer, parameters, self.prompt, self.completion, self.max_new_tokens)
         return replace(prompts, answer_pattern=self.answer_pattern, messages=self.messages, legacy=self.legacy)
 
-    def _tokenise_all(self, form: ChatFormat, conversations: Sequence[Conversation], path: Path) -> TokenisedFile:
+    def _tokenise_all(self, form: ChatFormat, conversations: Sequence[Conversation], split: Split) -> TokenisedSplit:
         """Tokenise and truncate the conversations. A sample is left out if none of its answer remains."""
-        examples, clients, lengths = [], [], []
+        name = Path(split.name).name
+        examples, numbers, lengths = [], [], []
         changed: dict[str, list[str]] = {}
         for number, conversation in enumerate(conversations):
             if number % TOGETHER == 0:
-                say(f"tokenising {path.name}: {number:,} of {len(conversations):,} records")
+                say(f"tokenising {name}: {number:,} of {len(conversations):,} records")
             own = form.examples(conversation)
             for change in own[0].changes:
                 changed.setdefault(change, []).append(conversation.place)
@@ -167,21 +208,23 @@ class Chat(Source):
                 lengths.append(max(len(example.tokens), len(example.source)))
                 if (kept := self._truncate(example)) is not None:
                     examples.append(kept)
-                    clients.append(conversation.client)
+                    numbers.append(number)
         remarks = tuple(
             f"{change}, in {len(places):,} of {len(conversations):,} records, first in {places[0]}"
             for change, places in changed.items()
         )
         remedy = f"the longest has {max(lengths):,}; raise data.dataset.length"
         if not examples:
-            raise SettingError(f"{path}: no sample has an answer within its first {self.length} tokens, and {remedy}")
+            raise SettingError(
+                f"{split.name}: no sample has an answer within its first {self.length} tokens, and {remedy}"
+            )
         truncated, dropped = sum(length > self.length for length in lengths), len(lengths) - len(examples)
-        remark = f"{path.name}: {truncated:,} of {len(lengths):,} samples are truncated to {self.length} tokens"
+        remark = f"{name}: {truncated:,} of {len(lengths):,} samples are truncated to {self.length} tokens"
         if dropped:
             remark += f", and {dropped:,} are left out because none of their answer remains"
-        return TokenisedFile(
+        return TokenisedSplit(
             examples,
-            clients,
+            numbers,
             (*remarks, Topic.UNUSED_DATA.warning(f"{remark}; {remedy}")) if truncated or dropped else remarks,
         )
 
@@ -193,9 +236,10 @@ class Chat(Source):
         return TokenisedConversation(tokens[: self.length], scored[: self.length], source) if has_target else None
 
 
-def _tensors(examples: Sequence[TokenisedConversation], width: int, padding: int) -> tuple[Tensor, Tensor]:
+def _tensors(
+    examples: Sequence[TokenisedConversation], width: int, padding: int, has_source: bool
+) -> tuple[Tensor, Tensor]:
     """Return x and y, padded on the right."""
-    has_source = bool(examples[0].source)
     x = np.full((len(examples), 2, width) if has_source else (len(examples), width), padding, np.int64)
     y = np.full((len(examples), width), IGNORED, np.int64)
     for row, (tokens, scored, source, _) in enumerate(examples):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ast
 import json
+import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -47,12 +48,16 @@ CONTEXTS = ("input", "context")
 MASKS = ("weight", "loss_mask", "loss", "train", "training")
 """Fields of a message that keep an answer out of the loss if they are 0 or false."""
 
+METADATA = re.compile(r"\s*(\S{1,40}\s+){0,3}\S{1,40}\s*")
+"""A value of up to four words, such as a category or an identifier."""
+
 
 @dataclass(frozen=True)
 class Conversation:
     """The messages of one record. `place` names its file and line, and `client` its owner.
 
-    `masked` has the indices of answers that are only context, and `unused` describes the ignored fields.
+    `masked` has the indices of answers that are only context, and `unused` describes the ignored fields, of which
+    `metadata` are the columns with a label or an identifier. `group` is the value of the partition's column.
     """
 
     place: str
@@ -60,6 +65,8 @@ class Conversation:
     client: str = ""
     masked: frozenset[int] = frozenset()
     unused: tuple[str, ...] = ()
+    metadata: tuple[str, ...] = ()
+    group: str = ""
 
     @property
     def answer(self) -> str | None:
@@ -78,6 +85,7 @@ class Columns:
 
     needs_answer: Whether records are for training or evaluation. Prompts for generation need no answer.
     legacy: Read as older runs did: without history and masks, and without contexts if `prompt` is named.
+    group: The column by which the conversations are partitioned, which a record may lack.
     """
 
     prompt: str | None = None
@@ -86,6 +94,7 @@ class Columns:
     needs_answer: bool = True
     messages: str | None = None
     legacy: bool = False
+    group: str = ""
 
     def read(self, path: Path) -> Iterator[Conversation]:
         """Yield the conversations of a file. Raises SettingError with the first line that holds none."""
@@ -100,14 +109,20 @@ class Columns:
             client = (
                 "" if self.client is None else _text(_take_required(dict(record), self.client), self.client).strip()
             )
+            group = _take(dict(record), self.group) if self.group else None
+            group = "" if group is None else _text(group, self.group).strip()
             turns = self._turns(rest, unused)
             messages = self._until_last_answer(turns)
         except ValueError as error:
             raise SettingError(f"{place}: {error}") from None
-        unused += [f"the column {name!r}" for name in [*rest] if _take(rest, name) is not None]
+        if self.group:
+            _take(rest, self.group)
+        values = {f"the column {name!r}": value for name in [*rest] if (value := _take(rest, name)) is not None}
+        metadata = tuple(column for column, value in values.items() if _is_metadata(value))
+        unused += values
         unused += ["messages after the last answer"] * (len(messages) < len(turns))
         masked = frozenset(number for number, (_, counts) in enumerate(turns) if not (counts or self.legacy))
-        return Conversation(place, messages, client, masked, tuple(dict.fromkeys(unused)))
+        return Conversation(place, messages, client, masked, tuple(dict.fromkeys(unused)), metadata, group)
 
     def is_header(self, names: Collection[str]) -> bool:
         return bool(self._layouts(names))
@@ -182,6 +197,11 @@ def _take(record: dict[str, Any], name: str) -> Any:
     value = value.tolist() if isinstance(value, np.ndarray) else value  # as pandas reads the lists of Parquet
     is_empty = value != value or value in ([], {}) or (isinstance(value, str) and not value.strip())  # pandas has NaN
     return None if is_empty else value
+
+
+def _is_metadata(value: Any) -> bool:
+    """Return whether a value is a number or a short name, such as a category, rather than text for the model."""
+    return isinstance(value, int | float) or (isinstance(value, str) and METADATA.fullmatch(value) is not None)
 
 
 def _take_required(record: dict[str, Any], name: str) -> Any:

@@ -17,14 +17,14 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.data.dataset import count_duplicates
 from fedgen.data.embedded.embeddings import Encoding, Norm, Parts, TruncatingEncoder, build_component, pin_revision
 from fedgen.data.hub_models import Revision
-from fedgen.data.language.texts import Embedded, Sentences
+from fedgen.data.language.texts import Embedded, Sentences, Texts
 from fedgen.registry import register
 
 
 @register("dataset", "text")
 @dataclass(frozen=True, kw_only=True)
 class EmbeddedSentences(Sentences):
-    """Sentences with labels from two text files, as embeddings of a frozen text encoder.
+    """Sentences with labels from text files, as embeddings of a frozen text encoder.
 
     Files are separated by commas or tabs, may be compressed by gzip, and may lack a header.  The encoder is a
     registered one, or a class of your own as 'module:Class' whose encode(texts) gives one row of numbers a text.
@@ -45,6 +45,10 @@ class EmbeddedSentences(Sentences):
     norm: Norm = 10.0
 
     def load(self, folder: Path) -> Dataset:
+        return self.load_with_column(folder, "")
+
+    def load_with_column(self, folder: Path, column: str) -> Dataset:
+        files = self.find_files(folder, column)
         parameters = pin_revision(self.parameters, self.revision)
         encoder = build_component("text_encoder", "data.dataset.encoder", self.encoder, parameters)
         encoding = Encoding(self.encoder, parameters, self.norm)
@@ -52,11 +56,12 @@ class EmbeddedSentences(Sentences):
         remarks: list[str] = []
         factors: list[float] = []
 
-        def encode(*parts: list[str]) -> Parts:
+        def encode(*splits: Texts) -> Parts:
+            parts = [texts for texts, *_ in splits]
             training = {*parts[0]}
             alike = sum(text in training for text in parts[1])
             if isinstance(encoder, TruncatingEncoder):
-                for file, texts in zip((self.train, self.test), parts, strict=True):
+                for file, texts in zip((files.train.name, files.test.name), parts, strict=True):
                     remarks.extend(_note_truncation(texts, encoder.limit, file))
             (x, test_x), factor, _ = encoding.embeddings(
                 folder, encoder, json.dumps(parts), lambda: self._encode_samples(encoder, encoding, *parts)
@@ -65,13 +70,13 @@ class EmbeddedSentences(Sentences):
             if alike and not count_duplicates(x, test_x):  # an encoder may round them differently
                 remarks.append(
                     Topic.LEAK.warning(
-                        f"{alike:,} of {len(parts[1]):,} texts of {self.test} are also in {self.train}; "
+                        f"{alike:,} of {len(parts[1]):,} texts of {files.test.name} are also in {files.train.name}; "
                         "remove them from one file"
                     )
                 )
             return x, test_x
 
-        dataset = self.dataset(folder, f"{Path(self.train).stem} by {self.encoder}", encode)
+        dataset = self.encoded(files, f"{files.name} by {self.encoder}", encode)
         read = self.text, self.label, self.reading
         intake = Embedded(*read, self.encoder, factors[0], parameters)
         return replace(dataset, remarks=(*dataset.remarks, *remarks), intake=intake)

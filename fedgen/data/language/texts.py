@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import chain
+from dataclasses import dataclass, field, replace
+from itertools import chain, compress
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -21,23 +21,24 @@ from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.intake import InputReader, RawSamples
-from fedgen.contracts.targets import IGNORED
+from fedgen.contracts.targets import IGNORED, GivenLabels, TargetKind
 from fedgen.data.dataset import Source
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.intake import ARRAYS, IMAGE_SUFFIXES, SKIP, TOGETHER, complete_samples, require_input, row_numbers
-from fedgen.data.targets import (
-    checked_class_indices,
-    labels_as_read,
-    name_indices,
-    owner_indices,
-    owners_as_read,
+from fedgen.data.language.text_columns import TextColumns
+from fedgen.data.language.text_files import TextFiles, TextSource
+from fedgen.data.targets import checked_class_indices, labels_as_read
+from fedgen.errors import SettingError
+from fedgen.files.table import (
+    are_numbers,
+    number,
+    place_of,
+    placed_columns,
 )
-from fedgen.errors import ErrorCollector, SettingError
-from fedgen.files.folders import locate
-from fedgen.files.table import are_numbers, note_unused_cells, place_of, placed_columns, read_columns, remarks_on
 from fedgen.files.text import read_text
 from fedgen.files.values import Frame
-from fedgen.settings.history import DefaultChanged, Historical
+from fedgen.settings import conditions
+from fedgen.settings.history import DefaultChanged, Historical, Since
 
 
 class Tokenizer(ABC):
@@ -126,16 +127,6 @@ def cut_remark(rows: Sequence[Sequence[int]], length: int, where: str, setting: 
     )
 
 
-def read_test_owners(path: Path, columns: Sequence[str], client: str | None, reading: int) -> Array | None:
-    """Return the column `client` of a test file with these other `columns`, or None if it does not name owners."""
-    if client is None:
-        return None
-    try:
-        return np.array(read_columns(path, [*columns, client], reading)[-1])
-    except SettingError:
-        return None
-
-
 def sequences(rows: Sequence[Sequence[int]], length: int) -> tuple[Tensor, Tensor]:
     """Concatenate rows and cut them into inputs and next-token targets int64[s, length], IGNORED at the end.
 
@@ -153,15 +144,21 @@ def sequences(rows: Sequence[Sequence[int]], length: int) -> tuple[Tensor, Tenso
     return x.view(-1, length), y.view(-1, length)
 
 
+Texts = list[list[str]]
+"""The columns of texts of one split: one, or two for sentence pairs."""
+
+
 @dataclass(frozen=True, kw_only=True)
-class Sentences(Source):
+class Sentences(TextSource):
     """Base class of data sets of labelled sentences."""
 
-    train: Annotated[str, Field(description="CSV, TSV or JSONL file in the data directory")] = "banking77/train.csv"
-    test: Annotated[str, Field(description="CSV, TSV or JSONL file in the data directory")] = "banking77/test.csv"
     text: Annotated[str, Field(description="text column; without a header, its index from 0")] = "text"
     label: Annotated[str, Field(description="label column")] = "category"
-    client: Annotated[str | None, Field(description="column that names the client of each training text")] = None
+    kind: Annotated[
+        Literal["auto", "classes", "numbers"],
+        Field(description="type of the labels; auto: numbers if model.loss is one of regression"),
+        Since("0.7", before="classes", where=conditions.may_have_regression_loss),
+    ] = "auto"
     reading: Annotated[
         Literal[1, 2, 3, 4],
         Field(description="version of the rules for reading samples; 1 to 3 reproduce older runs"),
@@ -171,72 +168,51 @@ class Sentences(Source):
 
     @property
     def columns(self) -> list[str]:
-        """The columns that make a sample and its target."""
+        """The columns that make a sample and its target. Any after the first two hold further texts."""
         return [self.text, self.label]
+
+    def for_regression(self) -> Source:
+        return replace(self, kind="numbers") if self.kind == "auto" else self
 
     def dataset(self, folder: Path, name: str, encode: Callable[[list[str], list[str]], Sequence[Tensor]]) -> Dataset:
         """Build the data set from `encode(training texts, test texts)`. All file errors are reported together."""
-        errors = ErrorCollector()
-        paths, texts, labels = [], [], []
-        for key, file in (("train", self.train), ("test", self.test)):
-            with errors.collecting():
-                paths.append(locate(folder, file, f"data.dataset.{key}"))
-                columns = self._read(paths[-1])
-                texts.append(columns[0])
-                labels.append(np.array(columns[1]))
-        clients: tuple[str, ...] = ()
-        client = None
-        if paths:
-            with errors.collecting():
-                clients, client = owners(paths[0], self.client, self.reading)
-        errors.check()
-        both_files = f"{paths[0]} with the test file {paths[1]}"
-        classes, (y, test_y) = labels_as_read(
-            self.reading, checked_class_indices(labels[0], labels[1], both_files), *labels
-        )
-        if ReadingRules(self.reading).sorts_text_labels_by_value and are_numbers(classes):
-            order = sorted(range(len(classes)), key=lambda index: float(classes[index]))
-            classes = tuple(classes[index] for index in order)
-            new_index = torch.tensor(order).argsort()
-            y, test_y = new_index[y], new_index[test_y]
-        x, test_x = encode(*texts)
-        return Dataset(
-            name=name,
-            x=x,
-            y=y,
-            test_x=test_x,
-            test_y=test_y,
-            classes=classes,
-            client=client,
-            clients=clients,
-            test_owner=owner_indices(clients, read_test_owners(paths[1], self.columns, self.client, self.reading)),
-            remarks=remarks_on_texts(paths, self.columns, self.client, self.reading),
-        )
+        return self.encoded(self.find_files(folder), name, lambda training, test: encode(training[0], test[0]))
 
-    def _read(self, path: Path) -> list[list[str]]:
-        texts, labels = read_columns(path, [self.text, self.label], self.reading)
-        if ReadingRules(self.reading).checks_text_rows and not all(map(str.strip, labels)):
-            row = [*map(str.strip, labels)].index("")
-            raise SettingError(f"{path}: text {row + 1} ({texts[row]!r:.40}) has no label; add it, or delete the text")
-        return [texts, labels]
+    def encoded(self, files: TextFiles, name: str, encode: Callable[[Texts, Texts], Sequence[Tensor]]) -> Dataset:
+        """Build the data set like `dataset`, where `encode` gets all columns of texts of each split."""
+        read = TextColumns.read(files, self.columns, self.reading, has_labels=True)
+        texts, cells, *further_texts = read.cells
+        labels = np.array(cells)
+        is_regression = self.kind == "numbers"
+        if is_regression and (wrong := next((cell for cell in cells if not number(cell)), None)) is not None:
+            raise SettingError(
+                f"column {self.label!r} has {wrong!r} for the text {texts[cells.index(wrong)]!r:.40}, and a "
+                "regression needs numbers; correct it, or name another column as data.dataset.label"
+            )
+        facts = files.hold_out(read.facts, None if is_regression else labels)
+        splits = ~facts.is_test, facts.is_test
+        classes: tuple[str, ...] = ()
+        if is_regression:
+            y, test_y = (torch.tensor([*map(float, labels[split])]) for split in splits)
+        else:
+            where = f"{files.train.name} with {files.test.name}"
+            classes, y, test_y = self._number_classes(labels[splits[0]], labels[splits[1]], where)
+        x, test_x = encode(*([[*compress(column, split)] for column in (texts, *further_texts)] for split in splits))
+        kind: TargetKind = "numbers" if is_regression else "classes"
+        dataset = Dataset(name, x, y, test_x, test_y, classes, kind=kind, remarks=read.remarks)
+        if is_regression and torch.equal(y, y.round()):  # such as ratings, which partitions by class can divide
+            dataset = replace(dataset, given_labels=GivenLabels())
+        return files.annotate(dataset, facts, self.reading)
 
-
-def remarks_on_texts(
-    paths: Sequence[Path], columns: Sequence[str], client: str | None, reading: int
-) -> tuple[str, ...]:
-    """Return the notes on the encoding and on the unused parts of the training and the test file."""
-    unused = note_unused_cells(paths[0], [*columns, *filter(None, [client])], reading)
-    if paths[1] != paths[0]:
-        unused += note_unused_cells(paths[1], columns, reading)
-    return *remarks_on(*paths), *unused
-
-
-def owners(path: Path, column: str | None, reading: int = 2) -> tuple[tuple[str, ...], Tensor | None]:
-    """Return the clients' names and the owner int64[s] of each line, if a column is given."""
-    if column is None:
-        return (), None
-    cells = np.array(read_columns(path, [column], reading)[0])
-    return owners_as_read(reading, name_indices(cells), cells)
+    def _number_classes(self, training: Array, test: Array, where: str) -> tuple[tuple[str, ...], Tensor, Tensor]:
+        """Return the names of the classes, and the class indices of both splits."""
+        known = checked_class_indices(training, test, where, 'model.loss = "mean_squared_error"')
+        classes, (y, test_y) = labels_as_read(self.reading, known, training, test)
+        if not (ReadingRules(self.reading).sorts_text_labels_by_value and are_numbers(classes)):
+            return classes, y, test_y
+        order = sorted(range(len(classes)), key=lambda index: float(classes[index]))
+        new_index = torch.tensor(order).argsort()
+        return tuple(classes[index] for index in order), new_index[y], new_index[test_y]
 
 
 PLAIN = (".txt", ".text")

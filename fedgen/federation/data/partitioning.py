@@ -23,17 +23,19 @@ from fedgen.contracts.dataset import Dataset, FileOrder
 from fedgen.custom.origin import names_custom_code
 from fedgen.custom.tracebacks import format_exception
 from fedgen.data.index_lists import ListedSamples
-from fedgen.data.partition import Ownership, Partition, Shard
+from fedgen.data.partition import LabelPartition, Ownership, Partition, Shard
 from fedgen.data.sample_order import SORTED, recorded_order
 from fedgen.data.targets import given_values
 from fedgen.errors import SettingError
-from fedgen.federation.target_checks import check_target_types, partitions_by_rank, target_types
+from fedgen.federation.target_checks import check_target_types, partitions_by_column, partitions_by_rank, target_types
 from fedgen.files.folders import data_folder
 from fedgen.settings.experiment import Experiment
 from fedgen.streams import Streams
 
 
 def check_partition(experiment: Experiment, dataset: Dataset) -> None:
+    if partitions_by_column(experiment):
+        return
     name = experiment.data.partition.name
     partition = registry.find("partition", name)
     has_no_labels = dataset.labelled.kind == "custom"  # the samples are the user's objects, and `data.label` is unset
@@ -116,7 +118,7 @@ def _call_partition(experiment: Experiment, dataset: Dataset, training: Tensor, 
         raise SettingError(f"data.partition {name!r} reads the inputs, which only training.compute_loss understands")
     offered = _split_arguments(dataset, training, data_folder(experiment.runtime.data_dir), arguments)
     try:
-        labels = _partition_labels(experiment, dataset)[training].numpy()
+        labels = _partition_labels(experiment, partition, dataset)[training].numpy()
         split: Any = partition.split(labels, clients, generator, **offered)
         shards = [np.asarray(shard) for shard in split]
     except SettingError as error:
@@ -133,8 +135,10 @@ def _call_partition(experiment: Experiment, dataset: Dataset, training: Tensor, 
     return [training[torch.from_numpy(shard.astype(np.int64))] for shard in shards]
 
 
-def _partition_labels(experiment: Experiment, dataset: Dataset) -> Tensor:
-    """Return the labels by which the partition divides the samples: their ranks, or else the user's own values."""
+def _partition_labels(experiment: Experiment, partition: Partition, dataset: Dataset) -> Tensor:
+    """Return the labels by which the partition divides the samples: a column, ranks, or the user's own values."""
+    if isinstance(partition, LabelPartition) and partition.by:
+        return torch.from_numpy(partition.column_labels(dataset))
     if partitions_by_rank(experiment, dataset.targets):  # 3, 7, 9 become 0, 1, 2
         ranks: Tensor = dataset.y.flatten().unique(return_inverse=True)[1]
         return ranks

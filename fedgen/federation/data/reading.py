@@ -21,7 +21,7 @@ from fedgen.data.embedded.encoder_device import encoding_for
 from fedgen.data.targets import describe_outputs, resolve_kind
 from fedgen.errors import SettingError
 from fedgen.federation.custom_training import load_function
-from fedgen.federation.target_checks import target_types_of_measures
+from fedgen.federation.target_checks import has_regression_loss, target_types_of_measures
 from fedgen.federation.trials.input_trial import InputTrial, has_custom_encoder, has_custom_module, has_custom_networks
 from fedgen.files.folders import data_folder
 from fedgen.files.iterables import limiting_streams
@@ -38,7 +38,7 @@ def read_dataset(experiment: Experiment) -> Dataset:
 def build_source(experiment: Experiment) -> Source:
     data = experiment.data
     source: Source = registry.build("dataset", data.dataset.name, data.dataset.params, seeded=data.seed_loading)
-    return source
+    return source.for_regression() if has_regression_loss(experiment) else source
 
 
 def create_input_trial(experiment: Experiment) -> InputTrial | None:

@@ -17,6 +17,7 @@ TEST_REMEDIES = {
     "images": "divide the images between the folders train and test, or add x_test and y_test to an .npz file",
     "sequences": TEST_ARRAYS,
     "table": "set data.dataset.test to a second file, or to a column with the values train and test",
+    **dict.fromkeys(("chat", "corpus", "text", "tokenised"), "set data.dataset.test to a file"),
 }
 """How each reader that can hold out samples is given a test set."""
 

@@ -48,7 +48,7 @@ def test_an_error_about_a_test_label_names_the_test_file(tmp_path: Path) -> None
     write_csv(tmp_path, "banking77/test.csv", ["my card is lost,lost_card"])
     write_csv(tmp_path, "fruit.csv", ["banana,fruit", "stone,other", "kiwi,fruit"])
     with pytest.raises(SettingError, match=r"fruit\.csv.*banking77/test\.csv.*'lost_card'"):
-        EmbeddedSentences(train="fruit.csv").load(tmp_path)
+        EmbeddedSentences(train="fruit.csv", test="banking77/test.csv").load(tmp_path)
 
 
 @pytest.mark.parametrize(

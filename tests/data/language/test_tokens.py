@@ -63,21 +63,21 @@ def test_byte_pair_encoding_round_trips_and_is_shared_by_corpora(folder: Path) -
 
 
 @pytest.mark.parametrize(
-    ("files", "has_note"),
+    ("files", "is_tested_on_banking77"),
     [
-        ({"train": "texts.csv"}, True),
+        ({"train": "texts.csv"}, False),
         ({"train": "texts.csv", "test": "texts.csv"}, False),
-        ({"train": "banking77/part.csv"}, False),
-        ({}, False),
+        ({"train": "banking77/part.csv"}, True),
+        ({}, True),
     ],
     ids=["only train", "both", "part of banking77", "defaults"],
 )
-def test_a_custom_corpus_says_if_it_is_tested_on_banking77(files, has_note, folder):
+def test_only_banking77_is_tested_on_its_test_file(files, is_tested_on_banking77, folder):
     (folder / "banking77").mkdir()
     for name in ("train", "part", "test"):
         (folder / f"banking77/{name}.csv").write_text("text\nmy card is lost\n")
-    corpus = Corpus(**files, parameters={"files": ["texts.csv:text"], "pairs": 0}).load(folder)
-    assert any("data.dataset.test" in remark for remark in corpus.remarks) == has_note
+    corpus = Corpus(**files, parameters={"files": ["texts.csv:text"], "pairs": 0}, length=4).load(folder)
+    assert ("my card" in written(map(chr, corpus.test_x.flatten()))) == is_tested_on_banking77
 
 
 def test_a_corpus_is_split_into_sequences_per_client(folder: Path) -> None:

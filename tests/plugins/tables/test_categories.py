@@ -13,7 +13,7 @@ from data_files import load, write
 from messages import missing
 from PIL import Image
 
-from fedgen.data.language.texts import owners
+from fedgen.data.language.tokenised import Corpus
 from fedgen.errors import SettingError
 from fedgen.files.categories import reading
 
@@ -68,7 +68,8 @@ def test_labels_and_owners_are_read_alike(tmp_path: Path) -> None:
     data = load(tmp_path, "table")
     assert (len(data.clients), len(data.classes)) == (2, 2)
     write(tmp_path, "texts.csv", ["text,who", "a,3", "b,3.0", "c,4"])
-    assert owners(tmp_path / "texts.csv", "who")[0] == ("3", "4")
+    tokenizer = {"parameters": {"files": ["texts.csv:text"]}}
+    assert Corpus(train="texts.csv", test="texts.csv", client="who", **tokenizer).load(tmp_path).clients == ("3", "4")
 
 
 def test_labels_of_arrays_are_read_alike(tmp_path: Path) -> None:

@@ -5,18 +5,15 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from fedgen import registry
-from fedgen.basics.amounts import note_unused
 from fedgen.basics.notes import Topic
 from fedgen.basics.reading_rules import ReadingRules
-from fedgen.data.client_files import KEY, client_paths
-from fedgen.data.vision.image_decoding import visible
+from fedgen.data.client_files import KEY, ClientFiles
 from fedgen.errors import SettingError
 from fedgen.files.categories import reading
-from fedgen.files.folders import locate
 from fedgen.files.table import CellTable, concat_tables, matching_name
 from fedgen.plugins.tables.inference.column_roles import TableSettings, has_identifier_name
 
@@ -27,30 +24,13 @@ FEWEST_REPEATED = 5
 """The number of rows that two files must share for a note."""
 
 
-@dataclass(frozen=True)
-class ClientTables:
-    """The file of each client, and notes on other files in their folder."""
-
-    files: Mapping[str, Path]
-    remarks: tuple[str, ...] = ()
+class ClientTables(ClientFiles):
+    """The table of each client."""
 
     @classmethod
     def of(cls, folder: Path, path: str | Sequence[str] | Mapping[str, str], test: object) -> ClientTables | None:
-        """Find the tables listed in `path`, or those in that folder except the `test` file. None for a single file."""
-        if not isinstance(path, str):
-            return cls(client_paths(folder, path))
-        if not (home := locate(folder, path, KEY)).is_dir():
-            return None
-        entries = [entry for entry in visible(home) if Path(str(test)).parts[-2:] != entry.parts[-2:]]
-        tables = [
-            entry
-            for entry in entries
-            if entry.name.lower().removesuffix(".gz").endswith(registry.TABLES) and not entry.name.startswith("~$")
-        ]
-        if not tables:
-            raise SettingError(f"{home} is a folder without tables; expected a CSV, Excel or Parquet file per client")
-        others = sorted({entry.name for entry in entries} - {table.name for table in tables})
-        return cls(client_paths(folder, [*map(str, tables)]), note_unused(home.name, "files", others))
+        """Find the tables that `path` stands for, except the `test` file. None for a single file."""
+        return cls.find(folder, path, KEY, registry.TABLES, lambda file: Path(str(test)).parts[-2:] == file.parts[-2:])
 
     def read(
         self, read: Callable[[Path, CellTable | None], CellTable], column: str, settings: TableSettings

@@ -1,0 +1,272 @@
+"""The settings `train` and `test` of the data sets of texts: finds their files, and divides their samples."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated
+
+import numpy as np
+import torch
+from pydantic import Field
+
+from fedgen.basics.arrays import Array
+from fedgen.basics.notes import Topic
+from fedgen.contracts.dataset import Dataset, Places
+from fedgen.custom import objects
+from fedgen.data.client_files import ClientFiles, Paths, common_name
+from fedgen.data.dataset import Source
+from fedgen.data.holdout import Share, draw_test_mask
+from fedgen.data.targets import name_indices, owner_indices, owners_as_read
+from fedgen.errors import ErrorCollector, SettingError
+from fedgen.files.folders import locate
+from fedgen.files.record_files import Placed, read_records
+from fedgen.settings import conditions
+from fedgen.settings.history import DefaultChanged
+
+TRAIN, TEST = "data.dataset.train", "data.dataset.test"
+
+BANKING77_TEST = "banking77/test.csv"
+
+SUFFIXES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".xlsx", ".parquet", ".pq")
+"""The files of a folder that are read."""
+
+TEST_SHARE = 0.2
+"""The fraction of the samples that is held out if there is no test file."""
+
+FEWEST_REPEATED = 5
+"""The number of records that two files must share for a warning."""
+
+TrainFiles = Annotated[
+    Paths,
+    Field(description="file of texts; or one for each client, as a folder, a pattern, a list or a table by name"),
+]
+TestFiles = Annotated[
+    Share | Paths,
+    Field(description="files like `train`, or a fraction of its samples; auto: 0.2, or the default data's test file"),
+]
+
+
+@dataclass(frozen=True)
+class TextFile:
+    """A file, or the reference to a `datasets.Dataset`, as `source`. `name` is that in messages.
+
+    `client` owns all its records, if it is not "".
+    """
+
+    source: Path | str
+    name: str
+    client: str = ""
+
+    def records(self, is_header: Callable[[Collection[str]], bool], legacy: bool = False) -> Iterator[Placed]:
+        """Yield the records, as `read_records` does."""
+        if isinstance(self.source, Path):
+            return read_records(self.source, is_header, legacy)
+        rows = objects.get(self.source).rows()
+        return ((f"{self.name}, row {number}", row) for number, row in enumerate(rows))
+
+
+@dataclass(frozen=True)
+class Split:
+    """The files of the training or the test set. `name` stands for all of them in messages."""
+
+    name: str
+    files: tuple[TextFile, ...] = ()
+    remarks: tuple[str, ...] = ()
+
+    @classmethod
+    def find(cls, folder: Path, paths: Paths, key: str, excluded: Collection[Path | str] = ()) -> Split:
+        """Locate the files of the setting `key`. A folder or a pattern leaves out those that are `excluded`."""
+        if objects.is_reference(paths):
+            return cls(key, (TextFile(str(paths), key),))
+        if isinstance(paths, Mapping) and {"train", "test"} <= paths.keys():
+            raise SettingError(
+                f"{key} has the keys 'train' and 'test', and each key is one client; give one split as {TRAIN}, and "
+                f"the other as {TEST}"
+            )
+        if any(objects.references_in(paths)):
+            by_name = paths if isinstance(paths, Mapping) else dict(enumerate(paths))
+            files = []
+            for name, path in by_name.items():
+                source = path if objects.is_reference(path) else locate(folder, path, key)
+                files.append(TextFile(source, f"{key}[{name!r}]", str(name)))
+            return cls(key, tuple(files))
+        resolved = {path.resolve() for path in excluded if isinstance(path, Path)}
+        found = ClientFiles.find(folder, paths, key, SUFFIXES, lambda path: path.resolve() in resolved)
+        if found is None:
+            single = locate(folder, str(paths), key)
+            return cls(str(paths), (TextFile(single, str(single)),))
+        files = [TextFile(path, str(path), client) for client, path in found.files.items()]
+        return cls(common_name(paths), tuple(files), found.remarks)
+
+    @property
+    def clients(self) -> list[str]:
+        """The names of the clients, if there is a file for each."""
+        return [file.client for file in self.files if file.client]
+
+
+@dataclass(frozen=True)
+class SampleFacts:
+    """The owner str[s], the value of the partition's column str[s], and the split bool[s] of all samples."""
+
+    owner: Array
+    group: Array
+    is_test: Array
+
+    def select(self, samples: Array | Sequence[int]) -> SampleFacts:
+        return SampleFacts(self.owner[samples], self.group[samples], self.is_test[samples])
+
+
+@dataclass(frozen=True)
+class TextFiles:
+    """The files of a data set of texts.
+
+    Attributes:
+        train, test: The two splits. `test` has no files if the fraction `share` is held out instead.
+        client: The column of owners, unless each file is one client.
+        column: The column by which the samples are partitioned, or "".
+    """
+
+    train: Split
+    test: Split
+    share: float | None
+    client: str | None
+    column: str
+
+    @property
+    def name(self) -> str:
+        """The name of the data set."""
+        return "texts" if self.train.name == TRAIN else Path(self.train.name.removesuffix(".gz")).stem
+
+    @property
+    def has_owners(self) -> bool:
+        return self.client is not None or bool(self.train.clients)
+
+    def hold_out(self, facts: SampleFacts, labels: Array | None = None) -> SampleFacts:
+        """Draw the test samples, if there are no test files. The split is stratified by labels[s], or else by owner."""
+        if self.share is None:
+            return facts
+        strata = facts.owner if labels is None else labels
+        return replace(facts, is_test=draw_test_mask(self.share, strata, self.train.name, [facts.owner, facts.group]))
+
+    def annotate(self, dataset: Dataset, facts: SampleFacts, reading: int = 2) -> Dataset:
+        """Give a data set the owners of its samples, the partition's column, and the places of held-out samples."""
+        training, test = facts.select(~facts.is_test), facts.select(facts.is_test)
+        clients, client = self.index_owners(training.owner, reading) if self.has_owners else ((), None)
+        remarks = [*self.train.remarks, *self.test.remarks, *dataset.remarks]
+        without_group = int((training.group == "").sum())
+        has_column = without_group < len(training.group)
+        if has_column and without_group:
+            remarks.append(f"{without_group:,} training samples have no {self.column!r}, and form one category")
+        return replace(
+            dataset,
+            client=client,
+            clients=clients,
+            test_owner=owner_indices(clients, test.owner) if clients and any(test.owner) else None,
+            columns={self.column: training.group} if has_column else {},
+            places=None if self.share is None else Places(np.flatnonzero(~facts.is_test), len(facts.is_test)),
+            is_per_client=bool(self.train.clients),
+            remarks=tuple(remarks),
+        )
+
+    def index_owners(self, owners: Array, reading: int) -> tuple[tuple[str, ...], torch.Tensor]:
+        """Return the clients' names, and the index int64[s] of each owner. Numbered files are ordered by value."""
+        if not self.train.clients:
+            names, indices = owners_as_read(reading, name_indices(owners), owners)
+            assert indices is not None
+            return names, indices
+        names = tuple(sorted({*owners.tolist()}, key=_natural_order))
+        index_of = {name: index for index, name in enumerate(names)}
+        return names, torch.tensor([index_of[owner] for owner in owners.tolist()])
+
+    def note_repeated(self, records: Iterable[tuple[str, Hashable]]) -> tuple[str, ...]:
+        """Warn if most of a client's file is also in another one. `records` are (owner, contents) of `train`."""
+        first_owner: dict[Hashable, str] = {}
+        sizes: Counter[str] = Counter()
+        shared: Counter[tuple[str, str]] = Counter()
+        for owner, contents in dict.fromkeys(records if self.train.clients else ()):
+            sizes[owner] += 1
+            if (other := first_owner.setdefault(contents, owner)) != owner:
+                shared[other, owner] += 1
+        for (one, other), count in shared.most_common(1):
+            if count >= FEWEST_REPEATED and 2 * count > min(sizes[one], sizes[other]):
+                return (
+                    Topic.DUPLICATES.warning(
+                        f"the files of the clients {one!r} and {other!r} have {count:,} records in common; if one is a "
+                        f"copy or a merged file, leave it out of {TRAIN}, which may be a pattern"
+                    ),
+                )
+        return ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class TextSource(Source):
+    """Base class of the data sets of texts."""
+
+    train: TrainFiles = "banking77/train.csv"
+    test: Annotated[TestFiles, DefaultChanged("0.7", before=BANKING77_TEST, where=conditions.trains_on_own_texts)] = (
+        "auto"
+    )
+    client: Annotated[str | None, Field(description="column that names the client of each training record")] = None
+
+    def count_clients(self, folder: Path) -> int:
+        return len(self.find_files(folder).train.clients)
+
+    def load_for(self, folder: Path, column: str) -> Dataset:
+        return self.load(folder) if column in ("", "client") else self.load_with_column(folder, column)
+
+    def load_with_column(self, folder: Path, column: str) -> Dataset:
+        """Load the data set with this column of its files among `Dataset.columns`, if they have it."""
+        return self.load(folder)
+
+    def find_files(self, folder: Path, column: str = "") -> TextFiles:
+        """Locate the files. Raises one SettingError for both splits."""
+        errors = ErrorCollector()
+        chosen = self.default_test(folder) if self.test == "auto" else self.test
+        test = Split("the held-out texts")
+        if not isinstance(chosen, float):
+            with errors.collecting():
+                test = Split.find(folder, chosen, TEST)
+        train = errors.also(lambda: Split.find(folder, self.train, TRAIN, [file.source for file in test.files]))
+        if train.clients and self.client is not None:
+            remark = f"data.dataset.client = {self.client!r} is not used, as each file is one client"
+            train = replace(train, remarks=(*train.remarks, remark))
+        are_lists = isinstance(self.train, list) and isinstance(chosen, list)
+        owners = _match_clients(train.clients, test.clients, are_lists)
+        test = replace(test, files=tuple(replace(file, client=owners.get(file.client, "")) for file in test.files))
+        share = chosen if isinstance(chosen, float) else None
+        return TextFiles(train, test, share, None if train.clients else self.client, column)
+
+    def default_test(self, folder: Path) -> float | str:
+        """Return the test file that belongs to the default `train`, or a fraction for any other data."""
+        return BANKING77_TEST if conditions.is_part_of_banking77(self.train) else TEST_SHARE
+
+
+def _match_clients(clients: Sequence[str], test_names: Sequence[str], are_lists: bool) -> dict[str, str]:
+    """Return the client of each test file: by its name, by what distinguishes the names, or by its place in a list.
+
+    >>> _match_clients(["train_1", "train_10", "train_2"], ["test_2", "test_1", "test_10"], are_lists=False)
+    {'test_2': 'train_2', 'test_1': 'train_1', 'test_10': 'train_10'}
+    """
+    if not clients or {*clients} & {*test_names}:
+        return {name: name for name in test_names if name in clients}
+    client_by_core = dict(zip(_cores(clients), clients, strict=True))
+    test_cores = _cores(test_names)
+    if len(client_by_core) == len(clients) and {*test_cores} <= client_by_core.keys():
+        return {name: client_by_core[core] for name, core in zip(test_names, test_cores, strict=True)}
+    return dict(zip(test_names, clients, strict=True)) if are_lists and len(clients) == len(test_names) else {}
+
+
+def _cores(names: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return the words and numbers of each name, without those words that all names share."""
+    parts = [re.findall(r"[^\W\d_]+|\d+", name) for name in names]
+    shared = {part for own in parts[:1] for part in own if all(part in others for others in parts)}
+    return [tuple(part for part in own if part.isdecimal() or part not in shared) for own in parts]
+
+
+def _natural_order(name: str) -> tuple[list[int | str], str]:
+    """Return a key by which client_2 precedes client_10."""
+    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", name)], name
