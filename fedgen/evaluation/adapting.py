@@ -14,6 +14,7 @@ from fedgen.contracts.targets import IGNORED
 from fedgen.errors import SettingError
 from fedgen.evaluation.losses import binary_cross_entropy, cross_entropy, one_logit_cross_entropy, tokens_of
 from fedgen.evaluation.measure import Adapted, Measure, declared_traits, is_mean
+from fedgen.evaluation.metrics import accuracy, token_accuracy
 from fedgen.evaluation.torch_losses import LEAST_WEIGHT
 
 PerSample = Callable[[Tensor, Tensor], Tensor]
@@ -39,6 +40,8 @@ def _converted(measure: PerSample, form: OutputForm, always: bool) -> PerSample:
                 f"{form.targets.classes} classes; choose cross_entropy"
             )
         measure = cross_entropy  # which is the same for two classes
+    if measure is accuracy and kind == "tokens":
+        measure = token_accuracy
     if form.is_plain and not always:
         return measure
     if measure is cross_entropy and (kind, form.binary, form.scale) == ("classes", True, "logits"):

@@ -120,10 +120,10 @@ class BalancedAccuracy(OfConfusion):
 class OfCounts(OfConfusion):
     """Base class of metrics of the true positives, predictions and occurrences of each class or label in a set."""
 
-    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "labels", "masks")
+    target_types: ClassVar[tuple[TargetKind, ...]] = ("classes", "labels", "masks", "tokens")
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the counts [b, 3, c] of each sample's labels or pixels; for classes, see `OfConfusion`."""
+        """Return the counts [b, 3, c] of each sample's labels, pixels or tokens; for classes, see `OfConfusion`."""
         if self.targets.kind == "classes":
             return super().__call__(outputs, targets)
         if self.targets.kind == "labels":
@@ -131,8 +131,9 @@ class OfCounts(OfConfusion):
             return torch.stack([predicted & true, predicted, true], dim=1)
         predicted = outputs.argmax(-1).where(targets != IGNORED, IGNORED)
         each = (predicted.where(predicted == targets, IGNORED), predicted, targets)
-        pixels = torch.stack(each, dim=1)
-        return torch.stack([(pixels == label).sum(-1) for label in range(self.targets.classes)], dim=-1)
+        positions = torch.stack(each, dim=1)
+        classes = outputs.shape[-1] if self.targets.kind == "tokens" else self.targets.classes  # not the vocabulary
+        return torch.stack([(positions == label).sum(-1) for label in range(classes)], dim=-1)
 
     def finish(self, values: Tensor) -> Tensor:
         return super().finish(values) if self.targets.kind == "classes" else self.of_counts(*values.sum(0))

@@ -16,9 +16,9 @@ from fedgen.registry import register
 
 
 @register("metric", "accuracy")
-@measure("classes", "masks", lower_is_better=False, takes_logits=True)
+@measure("classes", "masks", "tokens", lower_is_better=False, takes_logits=True)
 def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """1 where the largest of outputs[b, c] is the target, else 0; of masks, the fraction of the pixels."""
+    """1 where the largest of outputs[b, c] is the target, else 0; of masks and tokens, the fraction of them."""
     return (outputs.argmax(-1) == targets).double()
 
 

@@ -68,7 +68,7 @@ def find_outputs(
     candidates: dict[TargetKind, int] = {
         "classes": classes if is_scored and target.numel() == 1 else 0,
         "labels": target.numel() if is_binary and len(squeezed(target)) <= 1 else 0,
-        "tokens": shape[-1] if is_integer and len(shape) == 2 and shape[:1] == target else 0,
+        "tokens": shape[-1] if is_integer and len(shape) == 2 and shape[:1] == target and not one_each else 0,
         "masks": classes if is_scored and target.numel() > 1 else 0,
         "numbers": target.numel() if one_each else 0,
     }

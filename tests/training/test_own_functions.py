@@ -318,6 +318,14 @@ def test_a_requested_accuracy_that_cannot_be_computed_gets_a_note():
     assert "accuracy" not in notes_before(linear(), training=training)
 
 
+@pytest.mark.extra
+def test_a_resumed_run_does_not_take_the_default_accuracy_for_a_request(tiny, tmp_path):
+    for rounds in (1, 2):
+        experiment = tiny(training={"compute_loss": cross_entropy_of}, federation={"rounds": rounds})
+        fedgen.run(experiment, tmp_path / "run", resume=True)
+    assert "accuracy cannot be computed" not in (tmp_path / "run/events.jsonl").read_text()
+
+
 def test_a_requested_metric_of_a_gan_gets_a_note(tiny):
     gan = {"name": "gan", "networks": "mlp", "metrics": ["auc"]}
     assert "'auc' cannot be computed" in " ".join(notes(Federation(tiny(model=gan, training={"method": "fedsyn"}))))

@@ -14,7 +14,7 @@ from fedgen.federation.notes import bound_notes, cohort_note, data_notes, robust
 from fedgen.federation.notes.finetuning_notes import finetuning_notes
 from fedgen.federation.notes.function_notes import function_notes
 from fedgen.federation.notes.gossip_notes import gossip_notes
-from fedgen.federation.notes.module_notes import module_notes
+from fedgen.federation.notes.module_notes import module_notes, requested_accuracy_note
 from fedgen.federation.notes.order_notes import sample_order_note
 from fedgen.federation.trials.output_trial import output_notes
 from fedgen.settings.apply_history import historical_notes
@@ -93,6 +93,8 @@ def notes(federation: Federation, of_data: bool = True, of_training_samples: boo
         *training_notes.cross_evaluation_notes(federation),
         *function_notes(federation),
         *module_notes(federation),
+        # A resumed run has stored all its settings, so it cannot tell a default from a request.
+        *_run_checks(federation, (requested_accuracy_note,) if of_data else ()),
         *output_notes(experiment.model, federation.learner.model.form),
         *finetuning_notes(experiment.model, federation.learner.model, federation.dataset),
         *_run_checks(federation, checks),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from fedgen.basics.debugging import is_debugging
-from fedgen.basics.notes import Topic
+from fedgen.basics.notes import Topic, topic_of
 from fedgen.custom.module_copy import describe_dropped_hooks
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
@@ -52,6 +52,20 @@ def module_notes(federation: Federation) -> list[str]:
     custom_loss_notes = model.findings.notes if isinstance(model, TaskModel) else ()
     results = [check(federation) for check in checks]
     return [*filter(None, results), *custom_loss_notes]
+
+
+def requested_accuracy_note(federation: Federation) -> str:
+    """Warn if the user has asked for accuracy, and `training.compute_loss` returns nothing to compute it from."""
+    section, model = federation.unresolved.model, federation.learner.model
+    is_requested = "metrics" in section.model_fields_set and "accuracy" in section.metric_names
+    if not is_requested or not isinstance(model, TaskModel) or model.task.has_test_loop or "accuracy" in model.metrics:
+        return ""
+    if any(topic_of(note) == Topic.METRICS for note in model.findings.notes):  # the trial has said why
+        return ""
+    return Topic.METRICS.warning(
+        'accuracy cannot be computed, and is left out; let training.compute_loss return "outputs" and "targets" too, '
+        "or set model.metrics = []"
+    )
 
 
 def _head_note(federation: Federation) -> str:

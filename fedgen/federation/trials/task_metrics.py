@@ -22,11 +22,12 @@ from torch import Tensor
 from fedgen import registry
 from fedgen.basics.notes import Topic
 from fedgen.contracts.outputs import OutputForm, Scale
-from fedgen.contracts.targets import KINDS, Targets
+from fedgen.contracts.targets import IGNORED, KINDS, Targets
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.adapting import adapted, without_padding
+from fedgen.evaluation.losses import cross_entropy
 from fedgen.evaluation.measure import Measure, Weigh, declared_traits, finish_metric, is_mean
 from fedgen.evaluation.metric_names import MetricName
 from fedgen.evaluation.outputs import find_outputs
@@ -98,7 +99,7 @@ def add_output_metrics(
         training_outputs = training_result.get("outputs")
         if isinstance(training_outputs, Tensor) and training_outputs.shape == outputs.shape:
             outputs = training_outputs  # whose autograd graph tells a sigmoid from small logits
-        form = _find_form(section, metrics, outputs, targets, calls)
+        form = _find_form(section, metrics, outputs, targets, calls, training_result["loss"])
         with_metrics = replace(findings, metrics=tuple(metrics), form=form, has_other_rows=len(outputs) != batch_size)
         if form is not None and form.targets.kind in ("classes", "tokens", "masks"):
             with_metrics = with_padding(with_metrics, section, training_result, calls)
@@ -113,19 +114,23 @@ def add_output_metrics(
 def _refuse_or_warn(
     section: ModelSection, names: list[str], result: Mapping[str, Any], error: Exception
 ) -> tuple[str, ...]:
-    """Raise SettingError for failed metrics that the user chose. For the default, warn if it seems to be wanted."""
+    """Raise SettingError for failed metrics that the user chose. For the default, warn if there are outputs."""
     why = str(error) if isinstance(error, FedgenError) else format_exception(error)
     has_default_metrics = section.metrics == ModelSection(name=section.name).metrics
     if not has_default_metrics:
         raise SettingError(f"model.metrics = {names} cannot be computed: {why}") from error
     returns_predictions = any(key in result for key in ("outputs", "targets", "logits"))
-    is_wanted = "metrics" in section.model_fields_set or returns_predictions
     text = f"accuracy cannot be computed from the outputs, and is left out: {why}, or set model.metrics = []"
-    return (Topic.METRICS.warning(text),) if is_wanted else ()
+    return (Topic.METRICS.warning(text),) if returns_predictions else ()
 
 
 def _find_form(
-    section: ModelSection, metrics: Mapping[str, Choice], outputs: Tensor, targets: Tensor, calls: WatchedCalls
+    section: ModelSection,
+    metrics: Mapping[str, Choice],
+    outputs: Tensor,
+    targets: Tensor,
+    calls: WatchedCalls,
+    loss: Tensor,
 ) -> OutputForm | None:
     """Infer what the outputs mean, such as logits of classes. Return None if the metrics accept any targets."""
     kinds_by_metric = [declared_traits(registry.find("metric", each.name)).target_types for each in metrics.values()]
@@ -133,6 +138,8 @@ def _find_form(
     if accept_any_targets:
         return None
     common_kinds = [kind for kind in KINDS if all(kind in kinds for kinds in kinds_by_metric)]
+    if "masks" in common_kinds and _may_be_masks(outputs, targets, loss):
+        common_kinds = [kind for kind in common_kinds if kind != "tokens"]
     declared_scale: Scale | None = None
     if section.output_kind != "auto" and section.output_kind != "legacy":
         declared_scale = section.output_kind
@@ -140,6 +147,17 @@ def _find_form(
     if calls.has_recorded:
         is_bounded = calls.are_probabilities(outputs)
     return find_outputs(outputs, targets, common_kinds, declared_scale, is_bounded)
+
+
+def _may_be_masks(outputs: Tensor, targets: Tensor, loss: Tensor) -> bool:
+    """Return whether outputs[b, n, n] have their classes first, as torch's losses do, rather than last like tokens.
+
+    They are tokens if a target is IGNORED, or if the loss is their cross-entropy.
+    """
+    if targets.dim() != 2 or outputs.shape != (*targets.shape, targets.shape[1]) or (targets == IGNORED).any():
+        return False
+    indices = targets.long().clamp(0, outputs.shape[-1] - 1)
+    return not torch.allclose(cross_entropy(outputs, indices).mean().float(), loss.float().mean(), rtol=1e-4)
 
 
 def _try_metric(name: str, metric: PerSample, outputs: Tensor, targets: Tensor) -> None:
