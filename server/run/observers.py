@@ -107,6 +107,9 @@ class Observers:
         self._warned: set[str] = set()
         self._calling = True  # calls wait until the run starts
 
+    def add(self, observer: Observer) -> None:
+        self._observers.append(observer)
+
     @property
     def has_command_view(self) -> bool:
         return any(isinstance(observer, ProgressView) and observer.is_of_command for observer in self._observers)

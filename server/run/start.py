@@ -18,6 +18,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.defaults.auto_rule import describe_auto
 from fedgen.files.atomic import Unwritable, write_json, write_text
+from fedgen.files.keys import get
 from fedgen.files.local_path import local_path
 from fedgen.machine.cores import cores_used_by
 from fedgen.machine.process import restoring_torch_settings
@@ -46,6 +47,7 @@ from fedgen.server.run.resuming.allowed_changes import (
     with_settings_of,
 )
 from fedgen.server.run.resuming.code_changes import CurrentCode, compare_samples
+from fedgen.server.run.resuming.current_inputs import WrittenFiles
 from fedgen.server.run.resuming.given_objects import changes_in, register_objects, substitutes_for
 from fedgen.server.run.resuming.run_record import (
     Recorded,
@@ -58,7 +60,7 @@ from fedgen.server.run.views import with_view
 from fedgen.server.screen.view_base import show_progress
 from fedgen.server.screen.warning_log import print_notes
 from fedgen.server.store import file_names, own_sources, run_folder
-from fedgen.server.store.code_identity import CodeChanges
+from fedgen.server.store.code_identity import PACKAGES, CodeChanges
 from fedgen.server.store.corrections import warnings_for_run
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.settings.conflicts import check_situation
@@ -195,10 +197,12 @@ def _run_in_new_folder(
         run_folder.choose(folder, experiment.experiment.name)  # another job may have used it while this one was loading
         code = current_code.with_input_files(current_code.identity(experiment, folder), experiment)
         environment = describe_environment(folder, federation, search_path, code.record())
+        environment[PACKAGES] = {**get(environment, PACKAGES), **code.packages}
         if auto_rule := describe_auto(given_experiment, federation.experiment):  # resolved.toml has only its result
             environment["auto_rule"] = auto_rule
         if text is None:
             text = experiment_file.dump(experiment)
+        all_observers.add(WrittenFiles(folder, environment, code))
         _write_first_files(folder, federation, environment, text, deployment)
         runner = Runner(
             folder=folder,
@@ -317,6 +321,7 @@ def _continue_run(
 
         # 3. The run folder, in the current format.
         environment = recorded.upgrade(resumed_experiment, code, code_changes, adjustment)
+        all_observers.add(WrittenFiles(folder, environment, code))
         if has_other_weights or environment != recorded.environment:
             write_json(folder / file_names.ENVIRONMENT, environment)
         _restore_missing_files(runner)

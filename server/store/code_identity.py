@@ -6,17 +6,21 @@ With its settings and its data, this is the identity of a run. `resume`, studies
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from fedgen.basics.notes import Topic, WarningNote
 from fedgen.custom.analysis.job_environment import describes_job
 from fedgen.server.formatting import clip_text, join_words
-from fedgen.server.store.file_names import MAIN
+from fedgen.server.store.file_names import MAIN, METRICS, RESULT
 from fedgen.server.store.moved_project import FOLDER, recorded_sources
+from fedgen.server.store.named_inputs import NamedInputs, WatchedFiles
 
 MAIN_MODULE = "__main__"
 
@@ -38,11 +42,19 @@ PYTHON, PLACE = "<python>", f"<{FOLDER}>"
 FILES, VARIABLES, USED_CODE = "code", "variables", "used_code"
 """In environment.json: the parts of a `CodeIdentity`. Versions up to 0.5 did not write the last one."""
 
+INPUTS = "inputs"
+"""In `USED_CODE`: the `NamedInputs`."""
+
+PACKAGES = "packages"
+"""In environment.json: {package: its version, or None if it was not installed}."""
+
 ACCEPTED, CHANGED = "accepted_code", "changed_code"
 """In environment.json: later code for which a study keeps the run, and what has changed while the run was resumed."""
 
 PATCHED = "the patch of "
 """In `Hashes`: precedes the name of a library's attribute that the user has patched (`library_patches.py`)."""
+
+OTHER_COMMAND_LINE = "it parses the command line, which has changed"
 
 ENVIRONMENT_VARIABLE = re.compile(r"os\.environ\['(.*)'\]")
 
@@ -90,7 +102,18 @@ class CodeIdentity:
         assignments: The further statements that matter only if `variables` cannot be compared.
         data_variables: One hash of the values that a custom data set reads, or "" if some cannot be hashed.
         imports_late: Whether a function imports one of the user's modules, so that a call may add variables.
-        unknown: The inputs of the current code that cannot be hashed. They are not stored.
+        inputs: The files and environment variables that the code names; None in the records of versions up to 0.6.
+        packages: The versions of the installed packages that the code uses. A run stores them with the others.
+        arguments: The command line without the program, which a run stores as its command.
+
+    Only a stored run has:
+        began: When it began, in seconds since 1970.
+        interrupted: If it has no result, when it logged its last round, or 0 if it has logged none.
+
+    Only the current code has:
+        unknown: The inputs that cannot be hashed.
+        parses_command_line: Whether the code reads `arguments` itself.
+        found_files: The files of `inputs`, with their sizes and times.
     """
 
     files: Sources = field(default_factory=dict)
@@ -101,13 +124,33 @@ class CodeIdentity:
     assignments: StatementHashes = field(default_factory=dict)
     data_variables: str | None = None
     imports_late: bool = False
+    inputs: NamedInputs | None = None
+    packages: Mapping[str, str | None] = field(default_factory=dict)
+    arguments: tuple[str, ...] = ()
+    began: float = 0
+    interrupted: float | None = None
     unknown: frozenset[str] = frozenset()
+    parses_command_line: bool = False
+    found_files: WatchedFiles | None = None
 
     @classmethod
     def read(cls, environment: Mapping[str, Any], folder: Path) -> CodeIdentity:
         """Read the record of the run in a folder, with the present paths of the files that have moved with it."""
         used_code = {name: value for name, value in environment.get(USED_CODE, {}).items() if name in _USED_CODE_FIELDS}
-        return cls(recorded_sources(environment, folder), environment.get(VARIABLES, {}), **used_code)
+        inputs = environment.get(USED_CODE, {}).get(INPUTS)
+        began = 0.0
+        with suppress(KeyError, TypeError, ValueError):
+            began = datetime.fromisoformat(environment["started"]).timestamp() + 1  # it is rounded down
+        return cls(
+            recorded_sources(environment, folder),
+            environment.get(VARIABLES, {}),
+            **used_code,
+            inputs=None if inputs is None else NamedInputs(**inputs),
+            packages=environment.get(PACKAGES) or {},
+            arguments=_arguments_in(environment.get("command") or []),
+            began=began,
+            interrupted=None if (folder / RESULT).exists() else _time_of_last_round(folder),
+        )
 
     def record(self) -> dict[str, Any]:
         """Return the entries for environment.json."""
@@ -115,12 +158,50 @@ class CodeIdentity:
         return {
             FILES: self.files,
             **({VARIABLES: dict(self.variables)} if self.variables else {}),
-            USED_CODE: used_code,
+            USED_CODE: used_code | ({} if self.inputs is None else {INPUTS: asdict(self.inputs)}),
         }
 
     def changes_to(self, other: CodeIdentity) -> CodeChanges:
         """Compare with a later record, or with that of another run."""
-        return self.changed_sources(other) | self.changed_variables(other)
+        changes = self.changed_sources(other) | self.changed_variables(other) | self._changed_inputs(other)
+        if other.parses_command_line and other.arguments != self.arguments:
+            changes |= CodeChanges(unknown=frozenset({OTHER_COMMAND_LINE}))
+        return changes
+
+    def other_versions(self, current: CodeIdentity) -> set[str]:
+        """Describe the packages of the current code of which this run had another version."""
+        versions = ((name, self.packages.get(name), now) for name, now in current.packages.items())
+        return {f"{name} {before} instead of {now}" for name, before, now in versions if before not in (None, now)}
+
+    def _changed_inputs(self, other: CodeIdentity) -> CodeChanges:
+        """Compare the files and environment variables that the code names."""
+        if other.inputs is None or 0 in (self.interrupted, other.interrupted):  # no round depends on them yet
+            return CodeChanges()
+        if self.inputs is None:
+            unrecorded = self._unrecorded_inputs(other, other.inputs)
+            return CodeChanges(unknown=frozenset(f"an earlier version did not record {name}" for name in unrecorded))
+        files, doubtful = self.inputs.changed_files(other.inputs)
+        if self.interrupted is not None:  # it may have been killed before it could record what it wrote
+            older = {name for name, time in other._file_times().items() if time <= self.interrupted}
+            doubtful |= (files & older) | (files - self.inputs.files.keys())
+            files -= doubtful
+        set_by_run = {name for each in (self, other) for name, value in each.variables.items() if not value}
+        variables = self.inputs.changed_environment(other.inputs) - set_by_run
+        unknown = frozenset(f"{name} has changed, but may be an output" for name in doubtful)
+        return CodeChanges(frozenset(files | variables), unknown, frozenset(files))
+
+    def _file_times(self) -> dict[str, float]:
+        return dict(self.found_files.times) if self.found_files else {}
+
+    def _unrecorded_inputs(self, current: CodeIdentity, inputs: NamedInputs) -> set[str]:
+        """Return what an earlier version did not record, except the files that are older than its run."""
+        times = current._file_times()
+        if self.definitions is not None:
+            for module in current.files.keys() - self.files.keys() - {MAIN_MODULE}:
+                with suppress(OSError):
+                    times[module] = os.path.getmtime(current.files[module]["file"])
+        variables = inputs.environment.keys() - self.variables.keys() - current.variables.keys()
+        return {name for name, time in times.items() if time > self.began} | variables
 
     def changed_sources(self, other: CodeIdentity) -> CodeChanges:
         """Compare the statements and the input files."""
@@ -140,7 +221,10 @@ class CodeIdentity:
         if self.definitions is None or other.definitions is None:  # earlier versions recorded other modules
             return set()
         definitions, sources = self.definitions | other.definitions, self.files | other.files
-        files = {sources[key]["file"] for key in self.files.keys() ^ other.files.keys() if definitions.get(key)}
+        modules = self.files.keys() ^ other.files.keys()
+        if (self.inputs is None) != (other.inputs is None):  # versions up to 0.6 missed the imports within objects
+            modules &= (self if self.inputs is None else other).files.keys()
+        files = {sources[key]["file"] for key in modules if definitions.get(key)}
         return {file for file in files if not Path(file).exists()} or files
 
     def _changed_in(self, key: str, other: CodeIdentity) -> set[str]:
@@ -185,8 +269,13 @@ class CodeIdentity:
         of_modules = {
             name for name in in_only_one if not (ENVIRONMENT_VARIABLE.match(name) or name.startswith(PATCHED))
         }
+        if (self.inputs is None) != (other.inputs is None):  # versions up to 0.6 had credentials and unread options
+            still_set = {f"os.environ[{name!r}]" for name in os.environ} & in_only_one
+            obsolete = (of_modules | still_set).intersection(before if self.inputs is None else after)
+            in_only_one, of_modules = in_only_one - obsolete, of_modules - obsolete
         if of_modules and (self.imports_late or other.imports_late):  # one process has imported more than the other
-            unknown |= {f"{name} was not yet imported" for name in after.keys() - before.keys()}
+            compared = {f"{module}.{name}" for module, names in (other.definitions or {}).items() for name in names}
+            unknown |= {f"{name} was not yet imported" for name in after.keys() - before.keys() - compared}
         elif self.definitions is None or other.definitions is None:  # earlier versions found other variables
             changed = changed or set(filter(ENVIRONMENT_VARIABLE.match, in_only_one))
         else:
@@ -217,6 +306,20 @@ _USED_CODE_FIELDS = (
     "data_variables",
     "imports_late",
 )
+
+
+def _time_of_last_round(folder: Path) -> float:
+    try:
+        status = (folder / METRICS).stat()
+    except OSError:
+        return 0
+    return status.st_mtime_ns / 1e9 if status.st_size else 0
+
+
+def _arguments_in(command: list[str]) -> tuple[str, ...]:
+    """Return a stored command without its program, which may be "python main.py" or "python -m lab"."""
+    program_length = 1 if command[:1] != ["python"] else 3 if command[1:2] == ["-m"] else 2
+    return tuple(command[program_length:])
 
 
 def is_accepted(current: CodeIdentity, environment: Mapping[str, Any], folder: Path) -> bool:

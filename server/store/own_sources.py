@@ -8,15 +8,19 @@ import sys
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from hashlib import sha256
+from hashlib import file_digest, sha256
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import decode_source, find_spec, resolve_name
 from pathlib import Path
 from symtable import SymbolTable, symtable
 from threading import Lock
+from typing import Any
+
+import numpy as np
 
 from fedgen import registry
 from fedgen.custom import objects
+from fedgen.custom.analysis.variable_hashes import UserModules
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_user_code, notebook
 from fedgen.custom.tracebacks import format_exception
@@ -25,6 +29,7 @@ from fedgen.data.device_trace import KEY as TRACE
 from fedgen.data.index_lists import KEY
 from fedgen.errors import SettingError
 from fedgen.files.folders import data_folder, locate
+from fedgen.files.measurements import key_of, load_or_measure
 from fedgen.server.store.code_identity import Sources
 from fedgen.server.store.file_names import CARD, MAIN, RESULT
 from fedgen.server.store.pickled_objects import dumps
@@ -108,6 +113,9 @@ WEIGHTS, GENERATOR = "model.weights", "data.synthetic.generator"
 
 NAMED = re.compile(r"([A-Za-z_][\w.]*):([A-Za-z_]\w*)")
 
+LARGE_BYTES = 1 << 20
+"""The hash of a larger file is cached for as long as its size and time are unchanged."""
+
 _PARSING = Lock()
 """Held while a source is parsed: Python 3.11 counts the depth of all threads together, and fails when they differ."""
 
@@ -123,7 +131,26 @@ def hash_script(names: Sequence[str]) -> dict[str, str]:
 
 
 def hash_file(file: Path) -> dict[str, str]:
-    return {"file": str(file), "sha256": sha256(file.read_bytes()).hexdigest() if file.is_file() else ""}
+    return {"file": str(file), "sha256": _hash_contents(file) if file.is_file() else ""}
+
+
+def _hash_contents(file: Path) -> str:
+    def read() -> str:
+        with file.open("rb") as contents:
+            return file_digest(contents, "sha256").hexdigest()
+
+    status = file.stat()
+    if status.st_size <= LARGE_BYTES:
+        return read()
+    key = key_of("sha256", file.resolve(), status.st_size, status.st_mtime_ns)
+    return str(load_or_measure(key, lambda: {"sha256": np.array(read())})["sha256"])
+
+
+class ProjectModules(UserModules):
+    """The names of the user's modules, whether or not they have been imported."""
+
+    def __contains__(self, name: Any) -> bool:
+        return super().__contains__(name) if name in sys.modules else name[:1].isidentifier() and bool(file_of(name))
 
 
 def modules_of(names: Iterable[str]) -> dict[str, Path]:

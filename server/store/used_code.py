@@ -16,7 +16,7 @@ import ast
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import cache, lru_cache
 from hashlib import sha256
@@ -53,9 +53,14 @@ class UseKind(IntEnum):
 
 
 class UsedCode:
-    """The statements that were found so far. `strings` are the texts of the settings, which may name modules."""
+    """The statements that were found so far. `strings` are the texts of the settings, which may name modules.
+
+    Attributes:
+        imported_packages: The top-level names of all modules of which these statements use something.
+    """
 
     def __init__(self, strings: Collection[str] = ()) -> None:
+        self.imported_packages = set[str]()
         self._strings = strings
         self._sources: dict[str, ModuleSource] = {}
         self._uses: dict[tuple[str, str], UseKind] = {}  # by (module, name)
@@ -68,6 +73,21 @@ class UsedCode:
         self._import(module)
         if name is not None and module in self._sources:
             self._use(module, (name,), UseKind.CODE)
+
+    def add_imports(self, module: str, package: str, function: ast.stmt) -> None:
+        """Add what a function uses of the modules that it imports itself, but not its globals."""
+        inner_imports = self._import_within(function, package)
+        for dotted in _dotted_names(function):
+            self._use_inner_import(module, dotted, inner_imports, UseKind.CODE)
+        for target in inner_imports.get("*", ()):
+            self._use_imported(target.split("."), UseKind.CODE)
+
+    def statements(self) -> Iterator[ast.stmt]:
+        """Yield the statements of the user's modules other than the script."""
+        for module, name in self._uses:
+            source = self._sources[module]
+            if module != MAIN_MODULE:
+                yield from source.effects if name == EFFECTS else source.bindings.get(name, ())
 
     def hashes(self) -> tuple[StatementHashes, StatementHashes]:
         """Return the hashes of the statements that are always compared, and of those that hashes of values cover."""
@@ -135,6 +155,7 @@ class UsedCode:
     def _use_imported(self, parts: Sequence[str], use: UseKind) -> None:
         """Add what a dotted name such as lab.rules.SCALE stands for, if it begins with one of the user's modules."""
         dotted = ".".join(parts)
+        self.imported_packages.add(parts[0])
         self._import(dotted)
         self._uses_all_modules |= bool(LOOKUPS_ANYWHERE.fullmatch(dotted))
         owner = dotted.removesuffix(".__dict__")
@@ -157,30 +178,41 @@ class UsedCode:
 
     def _follow(self, module: str, statement: ast.stmt, use: UseKind) -> None:
         """Add all that a statement uses."""
-        source = self._sources[module]
-        inner_imports = defaultdict[str, list[str]](list)
-        for node in ast.walk(statement):
-            for loaded in loaded_modules(node, source.package):
-                self._import(loaded)
-            for name, target in imported_names(node, source.package):
-                inner_imports[name].append(target)
-            self._uses_all_modules |= _collects_subclasses(node)
+        inner_imports = self._import_within(statement, self._sources[module].package)
+        self._uses_all_modules |= any(map(_collects_subclasses, ast.walk(statement)))
         global_names = _global_names(statement)
         for dotted in _dotted_names(statement):
-            name, *attributes = dotted
-            for target in inner_imports.get(name, ()):
-                self._use_imported([*target.split("."), *attributes], use)
+            name = dotted[0]
+            self._use_inner_import(module, dotted, inner_imports, use)
             if name in global_names:
                 self._use(module, dotted, use)
             if name in global_names and name in LOOKUPS_IN_MODULE:
                 self._use_whole(module)
-            if dotted[-1] in IMPORTS_BY_NAME:
-                self._use_modules_named_by_text(module)
             self._uses_all_modules |= bool(LOOKUPS_ANYWHERE.fullmatch(".".join(dotted)))
+
+    def _import_within(self, statement: ast.stmt, package: str) -> dict[str, list[str]]:
+        """Add the modules that a statement imports, and return what each name that it imports may stand for."""
+        inner_imports = defaultdict[str, list[str]](list)
+        for node in ast.walk(statement):
+            for loaded in loaded_modules(node, package):
+                self._import(loaded)
+            for name, target in imported_names(node, package):
+                inner_imports[name].append(target)
+        return inner_imports
+
+    def _use_inner_import(
+        self, module: str, dotted: tuple[str, ...], inner_imports: Mapping[str, list[str]], use: UseKind
+    ) -> None:
+        """Add what a dotted name stands for, if its statement imports that, or if it imports modules by name."""
+        name, *attributes = dotted
+        for target in inner_imports.get(name, ()):
+            self._use_imported([*target.split("."), *attributes], use)
+        if dotted[-1] in IMPORTS_BY_NAME and self._is_user_module(module):
+            self._use_modules_named_by_text(module)
 
     def _use_modules_named_by_text(self, module: str) -> None:
         """Add the modules whose names this module may compute from its texts and those of the settings."""
-        nodes = (node for statement in self._sources[module].statements for node in ast.walk(statement))
+        nodes = (node for statement in self._read(module).statements for node in ast.walk(statement))
         strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
         script = script_file()
         file = script if module == MAIN_MODULE else self._file_of(module)

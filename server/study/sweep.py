@@ -185,6 +185,7 @@ def run_sweep(
     for warning in reuse_warnings:
         view.alert(warning)  # a script gets these as Python warnings, which it can turn into errors
     logged_warnings = [*plan.setting_warnings, *(comparison.acceptance_warnings() if options.accept_code else ())]
+    logged_warnings += comparison.kept_run_warnings(superseded)
     print_notes([*logged_warnings, *plan.notes, *announce_repeats(folder, superseded)])
     print_notes(privacy_warnings(plan.study_index, superseded, plan.runs))
     index = replace(plan.study_index, warnings=(*reuse_warnings, *logged_warnings))

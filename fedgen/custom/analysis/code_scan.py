@@ -17,8 +17,9 @@ from fedgen.custom.analysis.bytecode import global_names_in, walk_code
 READS_ANY_ATTRIBUTE = {"getattr", "vars", "__dict__"}
 READS_ENVIRONMENT = {"environ", "getenv"}
 DYNAMIC_BUILTINS = {"eval", "exec", "globals", "__import__", "input"}
+DYNAMIC_CALLS = {"import_module"}
 READS_FILES = {
-    *("open", "load", "load_file", "loadtxt", "genfromtxt", "fromfile", "memmap", "import_module"),
+    *("open", "load", "load_file", "loadtxt", "genfromtxt", "fromfile", "memmap"),
     *("read_text", "read_bytes", "read_csv", "read_json", "read_parquet"),
 }
 
@@ -30,7 +31,9 @@ class CodeScan:
         user_modules: The names of all of the user's modules. Imports of others, except `__main__`, are ignored.
         accessible_modules: The user's modules that the code holds in a variable or imports, by name.
         imported_in_functions: The names of the user's modules that are imported inside a function.
-        unknown_inputs: Descriptions of the inputs that only running the code would reveal, such as "fit calls open".
+        unknown_inputs: Descriptions of the inputs that only running the code would reveal, such as "fit calls eval".
+        file_reads: Descriptions of the calls that seem to read files, such as "fit calls open".
+        unimported: {a module that has not been imported yet: a description, such as "fit imports plots"}.
     """
 
     def __init__(self, user_modules: Container[str]) -> None:
@@ -38,14 +41,17 @@ class CodeScan:
         self.accessible_modules: dict[str, ModuleType] = {}
         self.imported_in_functions = set[str]()
         self.unknown_inputs = set[str]()
+        self.file_reads = set[str]()
+        self.unimported: dict[str, str] = {}
         self._names_and_strings = set[str]()
 
     def scan_names(self, function: FunctionType) -> None:
         """Record the names and strings in a function, and its calls whose input is unknown."""
         for code in walk_code(function.__code__):
             self._names_and_strings.update(code.co_names, _strings_in(code.co_consts))
-            calls = READS_FILES.intersection(code.co_names) | DYNAMIC_BUILTINS.intersection(global_names_in(code))
+            calls = DYNAMIC_CALLS.intersection(code.co_names) | DYNAMIC_BUILTINS.intersection(global_names_in(code))
             self.unknown_inputs.update(f"{function.__qualname__} calls {name}" for name in calls)
+            self.file_reads.update(f"{function.__qualname__} calls {name}" for name in READS_FILES & {*code.co_names})
 
     def scan_imports(self, function: FunctionType) -> None:
         """Record the user's modules that a function imports. This imports none of them."""
@@ -58,7 +64,7 @@ class CodeScan:
                 if module in sys.modules:
                     self.accessible_modules[module] = sys.modules[module]
                 else:
-                    self.unknown_inputs.add(f"{code.co_qualname} imports {module}")
+                    self.unimported[module] = f"{code.co_qualname} imports {module}"
 
     def attributes_read_from(self, module: ModuleType) -> dict[str, object]:
         """Return the attributes of a module that the code may read."""
@@ -91,7 +97,7 @@ def qualified_name(module: str, name: str) -> str:
 def _possible_imports(code: CodeType, package: str) -> set[str]:
     """Return every module that the import statements of some code in `package` could mean."""
     modules: set[str] = set()
-    for name, level in _import_statements(code):
+    for name, level in import_statements(code):
         top_level_package = name.partition(".")[0]
         base_package = package.rsplit(".", level - 1)[0] if level > 1 else package
         as_relative_import = f"{base_package}.{name}".strip(".")
@@ -100,7 +106,7 @@ def _possible_imports(code: CodeType, package: str) -> set[str]:
     return modules | submodules
 
 
-def _import_statements(code: CodeType) -> Iterator[tuple[str, int]]:
+def import_statements(code: CodeType) -> Iterator[tuple[str, int]]:
     """Yield the module and the number of leading dots of each import: ("config", 2) for `from ..config import LR`."""
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     for position, instruction in enumerate(instructions):

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from types import FunctionType
 from typing import Any
@@ -57,13 +57,19 @@ class Reach:
     objects: list[object] = field(default_factory=list)
 
 
-def find_reach(roots: Iterable[object], user_modules: Iterable[str] = (), strings: Iterable[str] = ()) -> Reach:
+def find_reach(
+    roots: Iterable[object],
+    user_modules: Container[str] = (),
+    strings: Iterable[str] = (),
+    graph: ObjectGraph | None = None,
+) -> Reach:
     """Follow these objects into the user's code.
 
     `user_modules` are the modules that this code may import inside its functions. `strings` are texts from outside the
-    code, such as settings and command-line arguments, which may name one of these modules.
+    code, such as settings and command-line arguments, which may name one of these modules. The `graph` says which
+    objects within a value are followed; by default, all are.
     """
-    return _Walker(roots, user_modules, strings).walk()
+    return _Walker(roots, user_modules, strings, graph or ObjectGraph()).walk()
 
 
 class _Walker:
@@ -72,12 +78,14 @@ class _Walker:
     The first variables are the roots, which get numbers as names. Each function that is found adds those that it reads.
     """
 
-    def __init__(self, roots: Iterable[object], user_modules: Iterable[str], strings: Iterable[str]) -> None:
+    def __init__(
+        self, roots: Iterable[object], user_modules: Container[str], strings: Iterable[str], graph: ObjectGraph
+    ) -> None:
         self.reach = Reach(strings=set(strings))
         self._found_variables = {str(index): root for index, root in enumerate(roots)}  # values by name
         self._visited_ids: set[int] = set()
-        self._graph = ObjectGraph()
-        self._user_modules = set(user_modules)
+        self._graph = graph
+        self._user_modules = user_modules
         self._scan = CodeScan(self._user_modules)  # finds in bytecode what is imported, or read as `module.name`
         self._functions_with_unscanned_imports: list[FunctionType] = []
         self._has_dynamic_imports = False
@@ -152,7 +160,7 @@ class _Walker:
             self._record_user_function(function, module)
             self._scan.scan_names(function)
             self._functions_with_unscanned_imports.append(function)
-        for name, value in globals_read_by(function).items():
+        for name, value in self._graph.globals_of(function).items():
             self._found_variables[qualified_name(module, name)] = value
 
     def _record_user_function(self, function: FunctionType, module: str) -> None:
@@ -169,15 +177,17 @@ class _Walker:
 
     def _follow_strings(self) -> None:
         """Reach what a string names as in "lab.nets.Dense", and the modules whose names the code may compute."""
-        imported = (self._user_modules - {"__main__"}) & sys.modules.keys()
         for string in self.reach.strings:
             dotted_path = string.replace(":", ".")  # it may be written as "lab.nets:Dense"
             module, _, name = dotted_path.rpartition(".")
-            if module in imported and name in vars(sys.modules[module]):
+            if self._is_imported(module) and name in vars(sys.modules[module]):
                 self._add_variables(module, [name])
         if self._has_dynamic_imports:
-            for module in modules_with_computable_names(imported, self.reach.strings):
+            for module in filter(self._is_imported, modules_with_computable_names([*sys.modules], self.reach.strings)):
                 self._add_variables(module, vars(sys.modules[module]))
+
+    def _is_imported(self, module: str) -> bool:
+        return module != "__main__" and module in sys.modules and module in self._user_modules
 
     def _add_variables(self, module: str, names: Iterable[str]) -> None:
         """Record these variables of a module, and queue them for a visit."""

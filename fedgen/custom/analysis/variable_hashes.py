@@ -10,6 +10,7 @@ project. A variable is unchanged if any of its hashes is. Both are stable hashes
 from __future__ import annotations
 
 import dis
+import io
 import os
 import sys
 from collections.abc import Container, Iterable, Mapping
@@ -28,6 +29,8 @@ from fedgen.custom.analysis.tokenizer_state import is_tokenizer
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.custom.origin import is_user_code
 
+RESOURCES = ("_thread.lock", "_thread.RLock", "_csv.writer")
+
 
 @dataclass(frozen=True)
 class Variables:
@@ -35,19 +38,35 @@ class Variables:
 
     Attributes:
         hashes: The name of each variable -> the hash of its value.
-        unknown: Descriptions of the inputs that cannot be hashed, such as files that the code opens.
+        uncheckable: Descriptions of the inputs that cannot be hashed, such as what the code passes to `eval`.
+        file_reads: Descriptions of the calls that seem to read files.
+        unimported: {a module that a function imports, and that has not been imported yet: a description}.
+        resources: Descriptions of the locks and logs, which cannot be hashed, but are no inputs either.
         imports_late: Whether a function imports one of the user's modules, so that a call may add variables.
-        is_complete: Whether the hashes cover the values of all variables that the code names.
+        are_all_hashed: Whether the hashes cover the values of all variables that were found.
         portable_hashes: The portable hashes, where they differ from `hashes`.
         exact_hashes: The two hashes that versions up to 0.6 gave a variable, where they differ from the stable ones.
     """
 
     hashes: dict[str, str]
-    unknown: list[str]
+    uncheckable: set[str]
+    file_reads: set[str]
+    unimported: dict[str, str]
+    resources: set[str]
     imports_late: bool
-    is_complete: bool
+    are_all_hashed: bool
     portable_hashes: dict[str, str] = field(default_factory=dict)
     exact_hashes: dict[str, list[str]] = field(default_factory=dict)
+
+    @property
+    def unknown(self) -> list[str]:
+        """Descriptions of all that the hashes do not cover."""
+        return sorted({*self.uncheckable, *self.file_reads, *self.unimported.values(), *self.resources})
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the hashes cover the values of all variables that the code names."""
+        return self.are_all_hashed and not self.unimported
 
 
 def variables_read_by(
@@ -95,14 +114,11 @@ def is_user_module(module: object) -> bool:
     return module.__name__ == "__main__" or any(path and is_user_code(path) for path in paths)
 
 
-@dataclass(frozen=True)
 class UserModules(Container[str]):
-    """The names of the user's imported modules, and `others`. Listing them would examine thousands of modules."""
-
-    others: Container[str] = ()
+    """The names of the user's imported modules. Listing them would examine thousands of modules."""
 
     def __contains__(self, name: Any) -> bool:
-        return name in self.others or is_user_module(sys.modules.get(name))
+        return is_user_module(sys.modules.get(name))
 
 
 class VariableReader(Hasher):
@@ -126,6 +142,7 @@ class VariableReader(Hasher):
         self._scan = CodeScan(user_modules)  # finds what is read as `module.name`, or from the environment
         self._current_variable = ""  # the name of the one that is being hashed, for messages
         self._opaque_values = set[str]()  # descriptions of the variables that cannot be hashed completely
+        self._resources = set[str]()  # the same for those that hold locks and logs
 
     def read(self) -> Variables:
         """Hash the variables until no new ones appear."""
@@ -133,12 +150,14 @@ class VariableReader(Hasher):
         while unhashed := sorted(self._work_list.keys() - hashes.keys()):
             hashes |= {name: self._hash_variable(name) for name in unhashed}
             self._work_list |= self._scan.variables()
-        late_imports = self._scan.imported_in_functions
         return Variables(
             hashes,
-            unknown=sorted({*self._scan.unknown_inputs, *self._opaque_values}),
-            imports_late=bool(late_imports),
-            is_complete=not self._opaque_values and late_imports <= sys.modules.keys(),
+            uncheckable=self._scan.unknown_inputs | self._opaque_values,
+            file_reads=self._scan.file_reads,
+            unimported=self._scan.unimported,
+            resources=self._resources,
+            imports_late=bool(self._scan.imported_in_functions),
+            are_all_hashed=not (self._opaque_values or self._resources),
         )
 
     def _hash_variable(self, name: str) -> str:
@@ -210,7 +229,10 @@ class VariableReader(Hasher):
 
     def _opaque_parts(self, value: object) -> Iterable[object]:
         """Record that the current variable has an object whose contents are unknown, such as an open file."""
-        self._opaque_values.add(f"{self._current_variable} holds a {type(value).__name__}")
+        is_log = isinstance(value, io.IOBase) and (value.closed or not value.readable())
+        is_resource = is_log or f"{type(value).__module__}.{type(value).__name__}" in RESOURCES
+        descriptions = self._resources if is_resource else self._opaque_values
+        descriptions.add(f"{self._current_variable} holds a {type(value).__name__}")
         return super()._opaque_parts(value)
 
 

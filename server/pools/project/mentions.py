@@ -64,11 +64,20 @@ class Mentions:
 
     def names(self, path: Path, exactly: bool = False) -> bool:
         """Return whether a file or folder is named. Unless `exactly`, a pattern such as "*.csv" is enough."""
-        if path.name in self._names or (path.suffix in CONFIGURATION and path.stem in self._names):
+        if self.has_name(path.name) or (path.suffix in CONFIGURATION and self.has_name(path.stem)):
             return True
+        pattern = self.pattern_for(path)
+        return bool(pattern) and not (exactly and pattern.startswith("*"))
+
+    def has_name(self, name: str) -> bool:
+        """Return whether a name is among the strings, or is a part of a path there."""
+        return name in self._names
+
+    def pattern_for(self, path: Path) -> str:
+        """Return a pattern that matches a path, if possible one that begins with a name; "" if there is none."""
         name = path.name
         candidates = (pattern for pattern, last_part in self._patterns.items() if last_part.match(name))
-        return any(path.match(pattern) for pattern in candidates if not (exactly and pattern.startswith("*")))
+        return min(filter(path.match, candidates), key=lambda pattern: (pattern.startswith("*"), pattern), default="")
 
     def add_named_module(self, source: bytes) -> None:
         """Add the strings of a module that only a string names. The modules that it imports count as named too."""

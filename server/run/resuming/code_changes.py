@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,16 +25,28 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.custom.analysis.reachable_code import find_reach
-from fedgen.custom.analysis.variable_hashes import UserModules, Variables, variables_read_by
+from fedgen.custom.analysis.variable_hashes import Variables, variables_read_by
 from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.custom.origin import names_custom_code
 from fedgen.data.torch_sets.custom_samples import CustomSamples
 from fedgen.errors import SettingError
+from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.mentions import strings_in_settings
+from fedgen.server.run.resuming.code_mentions import CodeMentions
+from fedgen.server.run.resuming.current_inputs import CurrentInputs
+from fedgen.server.run.resuming.package_versions import package_versions
 from fedgen.server.store import own_sources
-from fedgen.server.store.code_identity import MAIN_MODULE, PLACE, PYTHON, CodeChanges, CodeIdentity
+from fedgen.server.store.code_identity import (
+    ENVIRONMENT_VARIABLE,
+    MAIN_MODULE,
+    PLACE,
+    PYTHON,
+    CodeChanges,
+    CodeIdentity,
+)
 from fedgen.server.store.library_patches import patched_values, script_file
 from fedgen.server.store.moved_project import Move, move_of
+from fedgen.server.store.named_inputs import NamedInputs
 from fedgen.server.store.used_code import UsedCode, short_hash
 from fedgen.settings.experiment import Experiment
 
@@ -115,6 +128,9 @@ class CurrentCode:
         self._read_variables = cache(_read_variables)
         self._read_sources = cache(self._hash_sources)
         self._hash_file = cache(own_sources.hash_file)
+        self._read_mentions = cache(lambda code: CodeMentions(import_all(code.components).values(), code.texts))
+        self._read_inputs = cache(self._hash_inputs)
+        self._read_versions = cache(package_versions)
 
     def identity(self, experiment: Experiment, folder: Path, like: CodeIdentity | None = None) -> CodeIdentity:
         """Return the identity of the code for a run in this folder, without its input files.
@@ -124,8 +140,13 @@ class CurrentCode:
         if (given := _OF_STUDY.get({}).get(folder.resolve())) is not None:
             return given
         code = CustomCode.of(experiment)
-        sources = self._read_sources(code, tuple(own_sources.named_in_main(experiment)))
-        identity = replace(sources, **self._variable_fields(code.components, folder, like))
+        sources, imported = self._read_sources(code, tuple(own_sources.named_in_main(experiment)))
+        identity = replace(
+            sources,
+            **self._variable_fields(code.components, folder, like),
+            packages=self._read_versions(imported | own_sources.named_modules(experiment)),
+        )
+        identity = self._with_named_inputs(identity, code, folder, like)
         if like is None:
             return identity
         if any(objects.is_reference(name) and not objects.lookup(name) for name in (*code.components, *code.data)):
@@ -136,6 +157,32 @@ class CurrentCode:
             missing -= set(like.definitions or ())
         others = {key: self._hash_file(Path(like.files[key]["file"])) for key in missing}
         return replace(identity, files=identity.files | others)
+
+    def _with_named_inputs(
+        self, identity: CodeIdentity, code: CustomCode, folder: Path, like: CodeIdentity | None
+    ) -> CodeIdentity:
+        """Add the files and environment variables that the code names, and describe what it reads besides."""
+        if not code.components:
+            return replace(identity, inputs=NamedInputs())
+        inputs = self._read_inputs(code, folder.resolve().parent)
+        variables = self._read_variables(code.components, None, frozenset())
+        record = inputs.like(like.inputs) if like and like.inputs else inputs.record
+        unknown = identity.unknown | inputs.describe_crowded(record.written)
+        if not inputs.names_any_file:
+            unknown |= variables.file_reads
+        return replace(
+            identity,
+            inputs=record,
+            arguments=tuple(sys.argv[1:]),
+            unknown=unknown,
+            parses_command_line=self._read_mentions(code).parses_command_line,
+            found_files=inputs.found,
+        )
+
+    def _hash_inputs(self, code: CustomCode, runs_folder: Path) -> CurrentInputs:
+        mentions = self._read_mentions(code)
+        modules = {*own_sources.custom_modules({"": code.components}), *(module for module, _, _ in mentions.functions)}
+        return CurrentInputs(mentions, own_sources.modules_of(modules), runs_folder)
 
     def with_input_files(self, identity: CodeIdentity, experiment: Experiment) -> CodeIdentity:
         """Add the hashes of files such as the start weights. Raises SettingError if one is missing."""
@@ -160,32 +207,40 @@ class CurrentCode:
             "portable_variables": variables.portable_hashes,
             "exact_variables": variables.exact_hashes,
             "imports_late": variables.imports_late,
-            "unknown": frozenset(variables.unknown),
+            "unknown": frozenset({*variables.uncheckable, *_unchecked_imports(variables)}),
         }
 
-    def _hash_sources(self, code: CustomCode, names_in_script: tuple[str, ...]) -> CodeIdentity:
-        """Return an identity with only the files and statements of this code."""
+    def _hash_sources(self, code: CustomCode, names_in_script: tuple[str, ...]) -> tuple[CodeIdentity, frozenset[str]]:
+        """Return an identity with only the files and statements of this code, and the packages that these use."""
+        variables = self._read_variables(code.components, None, frozenset())  # before anything else touches them
         names = [*code.components, *code.data, *code.app]
         modules = own_sources.custom_modules({"": names})
+        used = UsedCode(code.texts)
         try:
-            used = UsedCode(code.texts)
             for module, name in _entry_points(names):
                 used.add(module, name)
+            for module, package, function in self._read_mentions(code).functions:
+                used.add_imports(module, package, function)
             definitions, assignments = used.hashes()
             files = own_sources.hash_modules([*modules, *definitions])
             definitions = {name: {} for name, source in files.items() if source["file"].endswith(".py")} | definitions
         except RecursionError:  # a source that is nested too deeply is compared as a whole
             definitions, assignments, files = {}, {}, own_sources.hash_modules(modules)
-        if code.app or not self._read_variables(code.components, None, frozenset()).is_complete:
-            definitions = {module: hashes | assignments.pop(module, {}) for module, hashes in definitions.items()}
+        # Assignments count by their text where values are missing, as are those that a module reads on its import.
+        has_values = variables.are_all_hashed and not code.app
+        for module in definitions.keys() & (
+            own_sources.modules_of(variables.unimported) if has_values else definitions
+        ):
+            definitions[module] |= assignments.pop(module, {})
         if MAIN_MODULE in {*modules, *definitions}:
             files[MAIN_MODULE] = own_sources.hash_script(names_in_script)
-        return CodeIdentity(
+        identity = CodeIdentity(
             files=files,
             definitions=definitions,
             assignments=assignments,
             data_variables=self._hash_data_variables(code),
         )
+        return identity, frozenset(used.imported_packages)
 
     def _hash_data_variables(self, code: CustomCode) -> str | None:
         if not code.data:
@@ -215,7 +270,32 @@ def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: fro
     files = own_sources.modules_of(own_sources.custom_modules({"": names}))
     project_folders = {str(file.absolute().parent) for file in (*files.values(), script_file()) if file}
     moved_folder = (str(move.new), str(move.old)) if move else None
-    return variables_read_by(roots, UserModules(files), moved_folder, hashed_whole, JobValues(project_folders))
+    modules = own_sources.ProjectModules()
+    return _without_credentials(
+        variables_read_by(roots, modules, moved_folder, hashed_whole, JobValues(project_folders))
+    )
+
+
+def _without_credentials(variables: Variables) -> Variables:
+    """Remove the credentials in the environment, and the variables that are copies of them."""
+    secrets = {name: value for name, value in os.environ.items() if credentials.is_credential(name, value)}
+    long_secrets = {name: value for name, value in secrets.items() if len(value) >= credentials.SHORTEST_SECRET}
+    hashes = variables_read_by(long_secrets).hashes.values()
+    removed = {f"os.environ[{name!r}]" for name in secrets}
+    removed |= {name for name, value in variables.hashes.items() if value in hashes}
+    return replace(
+        variables,
+        hashes={name: value for name, value in variables.hashes.items() if name not in removed},
+        portable_hashes={name: value for name, value in variables.portable_hashes.items() if name not in removed},
+    )
+
+
+def _unchecked_imports(variables: Variables) -> Iterator[str]:
+    """Describe the modules that are yet to be imported, and whose source does not show all values that they read."""
+    for module, description in variables.unimported.items():
+        others = own_sources.modules_of([module]).keys() & sys.modules.keys()
+        if any(not module.startswith(f"{other}.") for other in others):  # the script may have set their variables
+            yield description
 
 
 @contextmanager
@@ -234,6 +314,8 @@ def without_unstable(identity: CodeIdentity, experiment: Experiment, folder: Pat
     if not before or folder.resolve() in _OF_STUDY.get({}):
         return before
     now = CurrentCode().variables(CustomCode.of(experiment).components, folder, like=identity).variables
+    if identity.imports_late:  # the run has not changed the variables that it has imported
+        now = {name: value for name, value in now.items() if name in before or ENVIRONMENT_VARIABLE.match(name)}
     return {name: value if now.get(name) == value else "" for name, value in {**now, **before}.items()}
 
 

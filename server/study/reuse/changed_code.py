@@ -15,16 +15,16 @@ from fedgen.basics.notes import Topic, WarningNote
 from fedgen.errors import MOST_SHOWN, SettingError
 from fedgen.federation.samples import reusing_data
 from fedgen.files.atomic import write_json
-from fedgen.server.formatting import format_count
+from fedgen.server.formatting import format_count, join_words
 from fedgen.server.run.resuming.code_changes import CurrentCode
 from fedgen.server.store import file_names
-from fedgen.server.store.code_identity import ACCEPTED, CodeChanges, CodeIdentity, is_accepted
+from fedgen.server.store.code_identity import ACCEPTED, OTHER_COMMAND_LINE, CodeChanges, CodeIdentity, is_accepted
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.superseded import next_destination
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.changed_data import DataCheck
-from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER
+from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER, begun_folders
 
 
 @dataclass
@@ -38,6 +38,8 @@ class RunComparison:
         changed_code: What has changed in the code, variables and input files of a run.
         changed_data: What has changed in its samples, graph or pretrained weights.
         unknown: All that could not be compared.
+        other_versions: The packages of which a run had another version.
+        other_command_line: The runs whose code parses the command line, and that began with another one.
     """
 
     folder: Path
@@ -46,18 +48,21 @@ class RunComparison:
     changed_code: dict[str, CodeChanges] = field(default_factory=dict)
     changed_data: dict[str, str] = field(default_factory=dict)
     unknown: frozenset[str] = frozenset()
+    other_versions: dict[str, set[str]] = field(default_factory=dict)
+    other_command_line: list[str] = field(default_factory=list)
 
     @classmethod
     def of(cls, index: Index, runs: Sequence[PlannedRun]) -> RunComparison:
         comparison = cls(index.folder)
         current = CurrentCode()
+        written = _files_written_by_runs(index)
         stored_runs = []
         for run in runs:
             folder = index.folder / file_names.RUNS / run.name
             comparison.for_new_run[run.name] = current.identity(run.experiment, folder)
             if (folder / file_names.RESOLVED).is_file():
                 stored = StoredRun(folder, strict=True)
-                comparison._compare_code(run, stored, current, index.variables.get(run.name, {}))
+                comparison._compare_code(run, stored, current, index.variables.get(run.name, {}), written)
                 stored_runs.append((run, stored))
         # The data come last, as loading them may change variables of the user's.
         data_check = DataCheck(since=comparison._since)
@@ -69,15 +74,26 @@ class RunComparison:
         return comparison
 
     def _compare_code(
-        self, run: PlannedRun, stored: StoredRun, current: CurrentCode, variables_in_index: Mapping[str, str]
+        self,
+        run: PlannedRun,
+        stored: StoredRun,
+        current: CurrentCode,
+        variables_in_index: Mapping[str, str],
+        written: Mapping[str, str],
     ) -> None:
         before = replace(stored.code, variables=stored.code.variables or variables_in_index)
+        if before.inputs is not None:
+            before = replace(before, inputs=replace(before.inputs, written=written))
         now = current.with_input_files(current.identity(run.experiment, stored.folder, like=before), run.experiment)
         self.for_stored_run[run.name] = now
         changes = before.changes_to(now)
-        self.unknown |= changes.unknown
+        self.unknown |= changes.unknown - {OTHER_COMMAND_LINE}
         if changes.changed and not is_accepted(now, stored.environment, stored.folder):
             self.changed_code[run.name] = changes
+        if versions := before.other_versions(now):
+            self.other_versions[run.name] = versions
+        if OTHER_COMMAND_LINE in changes.unknown:
+            self.other_command_line.append(run.name)
 
     @property
     def _since(self) -> str:
@@ -130,6 +146,20 @@ class RunComparison:
         text = f"the runs in {self.folder} are reused, but {unknown}; if it has changed, {USE_ANOTHER_FOLDER}"
         return [Topic.UNCHECKED.warning(text)]
 
+    def kept_run_warnings(self, superseded: Collection[str]) -> list[WarningNote]:
+        """Warn of the changes that repeat no run: of the versions of packages, and of the command line."""
+        warnings = []
+        remedy = f"if that affects their results, {USE_ANOTHER_FOLDER}"
+        if kept := [name for name in self.other_versions if name not in superseded]:
+            versions = join_words(sorted({each for name in kept for each in self.other_versions[name]}))
+            warnings.append(f"the study keeps {_name_runs(kept)}, made with {versions}; {remedy}")
+        if kept := [name for name in self.other_command_line if name not in superseded]:
+            warnings.append(
+                f"your code parses the command line itself, and the study keeps {_name_runs(kept)}, made "
+                f"with another command line; {remedy}"
+            )
+        return [Topic.UNCHECKED.warning(text) for text in warnings]
+
     def _describe_code_changes(self) -> str:
         all_changes = CodeChanges()
         for changes in self.changed_code.values():
@@ -142,6 +172,20 @@ class RunComparison:
         return f"{len(changed)} of {format_count(len(self.for_stored_run), 'stored run')} ({example})"
 
 
+def _files_written_by_runs(index: Index) -> dict[str, str]:
+    """Return the `NamedInputs.written` of all runs of a study, as one run may write a file that all of them name."""
+    records = (StoredRun(folder).code.inputs for folder in begun_folders(index))
+    return {name: pattern for inputs in records if inputs for name, pattern in inputs.written.items()}
+
+
+def _first_of(names: list[str]) -> list[str]:
+    return names if len(names) <= MOST_SHOWN + 1 else [*names[:MOST_SHOWN], f"{len(names) - MOST_SHOWN} more"]
+
+
+def _name_runs(names: list[str]) -> str:
+    return f"{format_count(len(names), 'run')} ({join_words(_first_of(names))})"
+
+
 def announce_repeats(folder: Path, reasons: Mapping[str, str]) -> list[str]:
     """Say which runs are superseded and why, given {run: reason}."""
     names_by_reason = defaultdict[str, list[str]](list)
@@ -149,9 +193,8 @@ def announce_repeats(folder: Path, reasons: Mapping[str, str]) -> list[str]:
         names_by_reason[reason].append(name)
     notes: list[str] = []
     for reason, names in names_by_reason.items():
-        shown = names if len(names) <= MOST_SHOWN + 1 else [*names[:MOST_SHOWN], f"{len(names) - MOST_SHOWN} more"]
         notes.append(f"{reason}; moving {format_count(len(names), 'run')} to {next_destination(folder)}")
-        notes += [f"superseded: {name}" for name in shown]
+        notes += [f"superseded: {name}" for name in _first_of(names)]
     return notes
 
 

@@ -18,5 +18,6 @@ def test_every_row_equals_its_run_alone(seeds, tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, env={**os.environ, "OMP_NUM_THREADS": "1"})
     steps = [line for line in done.stderr.splitlines() if line.startswith("---")]
     assert done.returncode == 0, f"{steps}\n{done.stderr[-3000:]}"
-    for outcome in ("superseded", "cannot be continued", "--rerun-changed"):  # the last one is in a refusal
-        assert outcome in done.stderr
+    assert "progress.txt: changed" not in done.stderr
+    for outcome in ("superseded", "cannot be continued", "made with lab_library 1.0", "--rerun-changed"):
+        assert outcome in done.stderr  # the last one is in a refusal

@@ -1,0 +1,134 @@
+"""Hashes the files and environment variables that the code of a run names, and notes which files the run writes."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+from fedgen import registry
+from fedgen.clients.project.files import CONFIGURATION
+from fedgen.custom.analysis.job_environment import JobValues
+from fedgen.errors import FedgenError
+from fedgen.files.atomic import write_json
+from fedgen.server.pools.project.files import FEW_FILES, MAX_LIST_BYTES
+from fedgen.server.pools.project.layout import ProjectLayout
+from fedgen.server.run.resuming.code_mentions import CodeMentions
+from fedgen.server.run.resuming.named_files import FileSearch, FoundFiles
+from fedgen.server.store import file_names, own_sources
+from fedgen.server.store.code_identity import INPUTS, USED_CODE, CodeIdentity
+from fedgen.server.store.named_inputs import NamedInputs
+from fedgen.server.store.used_code import short_hash
+from fedgen.tracking.observer import Observer
+from fedgen.tracking.record import RoundRecord
+
+FILE_NAME = re.compile(r"[^*\s]*\w\.[A-Za-z]\w{0,11}")
+
+WATCHING_SHARE = 0.01
+"""The share of a run's time that may go into looking for written files."""
+
+
+class CurrentInputs:
+    """What some code names, as it is now. `modules` are the files of that code, and runs go into `runs_folder`.
+
+    Attributes:
+        record: The hashes.
+        found: The files with their sizes and times.
+    """
+
+    def __init__(self, code: CodeMentions, modules: Mapping[str, Path], runs_folder: Path) -> None:
+        layout = ProjectLayout.of(modules, [str(folder) for folder in registry.search_folders()], uses_script=True)
+        of_code = layout.code_folders[1:]  # without the working directory, from which a run need not be resumed
+        folders = [*dict.fromkeys([*sorted(of_code, key=lambda folder: len(folder.parts)), Path.cwd()])]
+        job_values = JobValues(map(str, folders))
+        search = FileSearch(code.mentions, folders, runs_folder, job_values)
+        # Variables and configuration files may name further ones.
+        read = set[str]()
+        while True:
+            variables = code.environment_variables()
+            code.mentions.add_strings(variables.values())
+            files = search.find()
+            unread = [name for name in files.keys() - read if files[name].path.suffix in CONFIGURATION]
+            read.update(unread)
+            for file in (
+                files[name] for name in unread if files[name].size <= MAX_LIST_BYTES and not files[name].pattern
+            ):
+                with suppress(OSError):
+                    code.add_configuration(file.path.read_text("utf-8", "replace"))
+            if not unread:
+                break
+        self.found = FoundFiles(search, files, dumps=any("dump" in word for word in code.words))
+        self.record = NamedInputs(
+            files={name: _hash(file.path) for name, file in sorted(files.items())},
+            patterns={name: file.pattern for name, file in sorted(files.items()) if file.pattern},
+            environment={
+                f"os.environ[{name!r}]": short_hash(str(job_values.replace_in(value)))
+                for name, value in variables.items()
+            },
+        )
+
+    @property
+    def names_any_file(self) -> bool:
+        """Whether the code names a file, which need not exist."""
+        return bool(self.found.files) or any(map(FILE_NAME.fullmatch, self.found.search.mentions.strings))
+
+    def describe_crowded(self, written: Mapping[str, str]) -> set[str]:
+        """Describe the patterns with too many files to compare, except those of the `written` files."""
+        counts = Counter(file.pattern for file in self.found.files.values())
+        crowded = {pattern for pattern, count in counts.items() if count > FEW_FILES} - set(written.values())
+        return {f"{pattern or 'it'} names more than {FEW_FILES} files" for pattern in crowded}
+
+    def like(self, before: NamedInputs) -> NamedInputs:
+        """Add what a stored run has written, and those of its files that still exist but are no longer found."""
+        paths = {name: self.found.search.locate(name) for name in before.files.keys() - self.record.files.keys()}
+        others = {name: _hash(path) for name, path in paths.items() if path}
+        patterns = {name: pattern for name, pattern in before.patterns.items() if name in others}
+        files = {**self.record.files, **others}
+        return replace(self.record, files=files, patterns={**self.record.patterns, **patterns}, written=before.written)
+
+
+def _hash(path: Path) -> str:
+    try:
+        return own_sources.hash_file(path)["sha256"][:12]
+    except OSError:  # the code cannot read it either
+        return ""
+
+
+class WrittenFiles(Observer):
+    """Adds the files that a run writes to its `environment`. It does so early, as the run may be killed."""
+
+    def __init__(self, folder: Path, environment: dict[str, Any], code: CodeIdentity) -> None:
+        self._folder = folder
+        self._environment = environment
+        self._found = code.found_files
+        self._next_time = 0.0
+        self._update_environment()  # with what the trial calls have written
+
+    def round(self, record: RoundRecord) -> None:
+        if monotonic() >= self._next_time:
+            self._record()
+
+    def end(self, result: object) -> None:
+        self._record()
+
+    def _update_environment(self) -> bool:
+        """Return whether further files have been written."""
+        if self._found is None:
+            return False
+        known = self._environment[USED_CODE][INPUTS]["written"]
+        further = {name: pattern for name, pattern in self._found.written_since().items() if name not in known}
+        known.update(further)
+        return bool(further)
+
+    def _record(self) -> None:
+        began = monotonic()
+        has_changed = self._update_environment()
+        self._next_time = began + (monotonic() - began) / WATCHING_SHARE
+        if has_changed:
+            with suppress(FedgenError, OSError):  # the run reports a folder that cannot be written
+                write_json(self._folder / file_names.ENVIRONMENT, self._environment)

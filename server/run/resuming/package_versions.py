@@ -1,0 +1,35 @@
+"""Finds the versions of the installed packages that a run uses."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache
+from importlib import metadata
+
+from fedgen.server.store import own_sources
+
+
+def package_versions(modules: Iterable[str]) -> dict[str, str]:
+    """Return {package: version} for torch and these modules, except those of Python, fedgen and the user."""
+    names = {"torch", *(module.partition(".")[0] for module in modules)} - {"", "__main__", "fedgen"}
+    libraries = (name for name in names - sys.stdlib_module_names if name not in own_sources.ProjectModules())
+    return dict(sorted(version for library in libraries for version in _versions_of(library)))
+
+
+def _versions_of(module: str) -> Iterator[tuple[str, str]]:
+    """Yield the packages that provide a module. Most have its name, which spares the slow search of all of them."""
+    try:
+        metadata.version(module)
+        packages = [module]
+    except metadata.PackageNotFoundError:
+        packages = _packages_by_module(tuple(sys.path)).get(module, [])
+    for package in packages:
+        with suppress(metadata.PackageNotFoundError):
+            yield package, metadata.version(package)
+
+
+@cache
+def _packages_by_module(search_path: tuple[str, ...]) -> Mapping[str, list[str]]:
+    return metadata.packages_distributions()

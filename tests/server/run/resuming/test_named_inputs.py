@@ -1,0 +1,269 @@
+"""The identity of a run has the files, environment variables and packages that its code names, and no others."""
+
+import json
+import os
+import sys
+from dataclasses import replace
+from importlib import invalidate_caches
+from pathlib import Path
+from types import ModuleType
+from unittest.mock import patch
+
+import pytest
+from studies import SMALL, play_here
+
+from fedgen import Experiment, SettingError, resume, run, sweep
+from fedgen.server.run.resuming.code_changes import CurrentCode
+from fedgen.server.store import own_sources
+from fedgen.server.store.code_identity import CodeIdentity
+
+IMPORTS = "import argparse, functools, glob, os, sys, threading\nfrom pathlib import Path\n"
+RULE = "def rule(updates):\n    return "
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """start(script, files) executes a script as a new process would, and returns an experiment with its `rule`."""
+    project = tmp_path / "project"
+    project.mkdir()
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.syspath_prepend(project)
+    monkeypatch.chdir(project)
+
+    def forget_project():
+        for name in ("helpers", "settings"):
+            sys.modules.pop(name, None)
+
+    def start(source, files=(), rounds=1):
+        forget_project()
+        for name, text in {"main.py": IMPORTS + source, **dict(files)}.items():
+            (project / name).parent.mkdir(parents=True, exist_ok=True)
+            (project / name).write_text(text)
+        invalidate_caches()
+        script = ModuleType("__main__")
+        script.__file__ = str(project / "main.py")
+        monkeypatch.setitem(sys.modules, "__main__", script)
+        exec(compile(IMPORTS + source, script.__file__, "exec"), vars(script))
+        tables = SMALL | {"federation": {"rounds": rounds, "cohort": 6}, "runtime": {"backend": "serial"}}
+        return Experiment(**tables, aggregation={"rule": script.rule}, tracking={"report": False})
+
+    yield start
+    forget_project()
+
+
+def identity(experiment):
+    return CurrentCode().identity(experiment, Path("runs", "a"))
+
+
+def stored(code):
+    return replace(CodeIdentity.read(json.loads(json.dumps(code.record())), Path("runs", "a")), interrupted=None)
+
+
+def changes_by_edit(start, source, file, others=()):
+    before = stored(identity(start(source, {**dict(others), file: "X = 1"})))
+    return before.changes_to(identity(start(source, {file: "X = 2"})))
+
+
+READ = {
+    "any reader": (f"{RULE}reader('pre.pt')", "pre.pt"),
+    "variable": (f"NAME = 'weights/pre.pt'\n{RULE}reader(NAME)", "weights/pre.pt"),
+    "beside the script": (f"HERE = Path(__file__).parent\n{RULE}reader(HERE / 'a' / 'pre.pt')", "a/pre.pt"),
+    "path": (f"FILE = Path('a/pre.pt').absolute()\n{RULE}reader(FILE)", "a/pre.pt"),
+    "outside the project": (f"{RULE}reader('../shared/pre.pt')", "../shared/pre.pt"),
+    "option": (f"args = argparse.Namespace(init='pre.pt')\n{RULE}reader(args.init)", "pre.pt"),
+    "options passed on": (
+        f"args = argparse.Namespace(init='pre.pt')\nread = lambda o: reader(o.init)\n{RULE}read(args)",
+        "pre.pt",
+    ),
+    "partial": ("rule = functools.partial(lambda updates, name: reader(name), name='pre.pt')", "pre.pt"),
+    "pattern": (f"{RULE}reader(f'prior_{{len(updates)}}.npy')", "prior_6.npy"),
+    "stem": (f"KIND = 'small'\n{RULE}reader(KIND + '.yaml')", "small.yaml"),
+    "glob": (f"{RULE}Path('priors').glob('*.pt')", "priors/a.pt"),
+    "folder": (f"{RULE}from_pretrained('my_model')", "my_model/model.safetensors"),
+    "lambda": ("rule = lambda updates: reader(f'priors/{len(updates)}.pt')", "priors/6.pt"),
+    "import of a partial": (
+        "def f(updates, k):\n    from helpers import X\n    return X\nrule = functools.partial(f, k=1)",
+        "helpers.py",
+    ),
+    "import of a closure": (
+        "def g():\n    def f(updates):\n        import helpers\n        return helpers.X\n    return f\nrule = g()",
+        "helpers.py",
+    ),
+    "import of a method": (
+        "class A:\n    def __call__(self, updates):\n        from helpers import X\n        return X\nrule = A()",
+        "helpers.py",
+    ),
+    "import of a function": ("def rule(updates):\n    from helpers import X\n    return X", "helpers.py"),
+    "import without a source": (
+        "exec('def f(updates, k):\\n    from helpers import X')\nrule = functools.partial(f, k=1)",
+        "helpers.py",
+    ),
+}
+UNREAD = {
+    "other function": (f"def other():\n    return open('pre.pt')\n{RULE}1", "pre.pt"),
+    "other option": (f"args = argparse.Namespace(lr=1, table='a.csv')\n{RULE}args.lr", "a.csv"),
+    "option passed on": (f"args = argparse.Namespace(lr=1, table='a.csv')\n{RULE}print(args)", "a.csv"),
+    "output passed on": (f"CONFIG = dict(lr=1, output_dir='first')\n{RULE}print(**CONFIG)", "first/a.csv"),
+    "key": (f"{RULE}updates['data']", "data/a.csv"),
+    "docstring": ("def rule(updates):\n    'pre.pt'", "pre.pt"),
+    "metric": (f"{RULE}f'loss_{{updates}}'", "loss_curve.png"),
+    "neighbour": (f"{RULE}reader(os.path.join('weights', 'pre.pt'))", "weights/other.pt"),
+    "log": (f"{RULE}open('train.log', 'a')", "train.log"),
+    "open log and lock": (f"LOG, LOCK = open(os.devnull, 'a'), threading.Lock()\nLOG.close()\n{RULE}LOG, LOCK", "a"),
+    "credential": (f"{RULE}open('api_key.txt')", "api_key.txt"),
+    "other name of an import": ("def rule(updates):\n    from helpers import Y\n    return Y", "helpers.py"),
+}
+
+
+@pytest.mark.parametrize("case", READ)
+def test_a_change_of_what_the_code_reads_is_found(start, case):
+    source, file = READ[case]
+    changes = changes_by_edit(start, source, file)
+    assert [name for name in changes.files if name.endswith(file.removeprefix(".."))]
+    assert not changes.unknown
+
+
+@pytest.mark.parametrize("case", UNREAD)
+def test_other_files_neither_count_nor_get_a_note(start, case):
+    changes = changes_by_edit(start, *UNREAD[case], others={"weights/pre.pt": ""})
+    assert not changes.changed
+    assert not changes.unknown
+
+
+@pytest.mark.parametrize(("file", "is_read"), [("pre.pt", True), ("table.csv", False)])
+def test_configuration_files_and_imports_name_further_files(start, file, is_read):
+    helpers = "def read():\n    return parse('a.yaml')['init']"
+    others = {"helpers.py": helpers, "a.yaml": "init: pre.pt\ntable: table.csv"}
+    source = "def rule(updates):\n    import helpers\n    return helpers.read()"
+    assert changes_by_edit(start, source, file, others).changed == ({file} if is_read else set())
+
+
+@pytest.mark.parametrize(
+    ("source", "unknown"),
+    [
+        (f"{RULE}open(str(updates))", "rule calls open"),
+        (f"{RULE}eval('1')", "rule calls eval"),
+        ("import settings\ndef rule(updates):\n    import helpers", "rule imports helpers"),
+    ],
+)
+def test_what_cannot_be_checked_is_named(start, source, unknown):
+    assert identity(start(source, {"helpers.py": "import settings", "settings.py": ""})).unknown == {unknown}
+
+
+@pytest.mark.parametrize(
+    "read", ["os.environ.get(f'LAB_{name.upper()}')", "os.getenv(PREFIX + '_' + name.upper())", "library('LAB_SCALE')"]
+)
+@pytest.mark.parametrize("name", ["LAB_SCALE", "LAB_SEEDS", "LAB_JOB_ID", "LAB_API_KEY"])
+def test_an_environment_variable_counts_whichever_function_reads_it(start, monkeypatch, read, name):
+    source = f"PREFIX = 'LAB'\ndef get(name):\n    return {read}\n{RULE}get('scale'), get('job_id'), get('api_key')"
+    before = stored(identity(start(source)))
+    monkeypatch.setenv(name, "12345678")
+    expected = {"os.environ['LAB_SCALE']"} if name == "LAB_SCALE" else set()
+    assert before.changes_to(identity(start(source))).changed == expected
+
+
+def test_a_crowded_folder_is_named_and_hides_no_other_file(start, monkeypatch):
+    for module in ("named_files", "current_inputs"):
+        monkeypatch.setattr(f"fedgen.server.run.resuming.{module}.FEW_FILES", 1)
+    others = {f"many/{number}.pt": "" for number in range(3)}
+    changes = changes_by_edit(start, f"{RULE}os.listdir('many'), reader('pre.pt')", "pre.pt", others)
+    assert (changes.changed, changes.unknown) == ({"pre.pt"}, {"many/ names more than 1 files"})
+
+
+def test_nothing_of_a_credential_is_recorded(start, monkeypatch):
+    source = f"COPY = os.environ['HF_TOKEN']\n{RULE}COPY, os.environ['HF_TOKEN']"
+    records = []
+    for token in ("first-value", "second-value"):
+        monkeypatch.setenv("HF_TOKEN", token)
+        records.append(json.dumps(identity(start(source)).record()))
+    assert records[0] == records[1]
+    assert "HF_TOKEN" not in records[0]
+    now = identity(start(source))
+    earlier = replace(stored(now), inputs=None, variables={**now.variables, "COPY": "1", "os.environ['HF_TOKEN']": "1"})
+    assert not earlier.changes_to(now).changed
+
+
+def test_a_large_file_is_hashed_again_only_if_its_size_or_time_changes(tmp_path):
+    file = tmp_path / "large.pt"
+    file.write_bytes(bytes(own_sources.LARGE_BYTES + 1))
+    with patch.object(own_sources, "file_digest", wraps=own_sources.file_digest) as digest:
+        assert own_sources.hash_file(file) == own_sources.hash_file(file)
+        assert digest.call_count == 1
+        os.utime(file, (1, 1))
+        own_sources.hash_file(file)
+        assert digest.call_count == 2
+
+
+@pytest.mark.parametrize(("modified", "unknown"), [(1, set()), (3, {"an earlier version did not record pre.pt"})])
+def test_an_earlier_record_gets_a_note_only_for_newer_files(start, modified, unknown):
+    experiment = start(f"{RULE}reader('pre.pt')", {"pre.pt": ""})
+    os.utime("pre.pt", (modified, modified))
+    changes = replace(stored(identity(experiment)), inputs=None, began=2).changes_to(identity(experiment))
+    assert (changes.changed, changes.unknown) == (set(), unknown)
+
+
+@pytest.mark.parametrize(
+    ("last_round", "is_refused", "is_noted"), [(0, False, False), (1, True, False), (3, False, True)]
+)
+def test_a_killed_run_may_have_written_a_file_without_recording_that(start, last_round, is_refused, is_noted):
+    source = f"{RULE}open('progress.txt', 'a')"
+    killed = replace(stored(identity(start(source, {"progress.txt": "1"}))), interrupted=last_round)
+    experiment = start(source, {"progress.txt": "2"})
+    os.utime("progress.txt", (2, 2))
+    changes = killed.changes_to(identity(experiment))
+    assert (bool(changes.changed), bool(changes.unknown)) == (is_refused, is_noted)
+
+
+WRITING = """
+def rule(updates):
+    with open("progress.txt", "a") as log:
+        print(updates.norm(), file=log)
+    if not Path("cache.bin").exists():
+        Path("cache.bin").write_text(str(updates.norm()))
+    Path("saved", f"step_{len(os.listdir('saved'))}.pt").touch()
+    return updates.mean(0) * float(Path("saved/scale.pt").read_text())
+"""
+
+
+@pytest.mark.extra
+def test_a_run_resumes_after_its_own_writes_but_not_with_another_checkpoint(start):
+    run(start(WRITING, {"saved/scale.pt": "1"}), "runs/a")
+    for rounds in (2, 3):
+        result = run(start(WRITING, {"saved/scale.pt": "1"}, rounds), "runs/a", resume=True)
+    assert not [warning for warning in result.warnings if "cannot be checked" in warning]
+    with pytest.raises(SettingError, match=r"saved/scale\.pt"):
+        run(start(WRITING, {"saved/scale.pt": "2"}, rounds=4), "runs/a", resume=True)
+
+
+@pytest.mark.extra
+def test_a_resume_notes_another_command_line_but_no_function_that_was_imported_meanwhile(start, monkeypatch):
+    source = "def f(updates):\n    from helpers import mean\n    return mean(updates)\nrule = functools.partial(f)"
+    helpers = "import sys\ndef mean(updates):\n    return updates.mean(0) * bool(sys.argv)"
+    experiment = start(source, {"helpers.py": helpers})
+    run(experiment, "runs/a")
+    monkeypatch.setattr(sys, "argv", ["main.py", "--hidden", "64"])
+    result = resume("runs/a", experiment=experiment, rounds=2)
+    [note] = [warning for warning in result.warnings if "cannot be checked" in warning]
+    assert "command line" in note
+    assert "helpers" not in note
+
+
+@pytest.mark.extra
+def test_a_study_warns_once_of_other_versions_and_command_lines(start, monkeypatch):
+    def study(arguments, version):
+        monkeypatch.setattr(sys, "argv", ["main.py", *arguments])
+        monkeypatch.setattr("importlib.metadata.version", lambda name: version)
+        source = f"import scipy\n{RULE}updates.mean(0) * bool(scipy and sys.argv)"
+        done = sweep(start(source), out="study", seeds=2)
+        return {json.loads((each.folder / "environment.json").read_text())["run_id"] for each in done.runs}, done
+
+    play_here(monkeypatch)
+    monkeypatch.setattr("fedgen.Study.write", lambda self: None)
+    ids, _ = study(["--hidden", "8"], "1")
+    assert not study(["--hidden", "8"], "1")[1].index.warnings
+    later_ids, later = study(["--hidden", "64"], "2")
+    assert later_ids == ids
+    of_versions, of_command = later.index.warnings
+    assert "scipy 1 instead of 2 and torch 1 instead of 2" in of_versions
+    assert "command line" in of_command
+    assert all(each.folder.name in of_versions for each in later.runs)
