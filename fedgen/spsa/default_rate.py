@@ -15,8 +15,8 @@ constants of both are empirical; docs/benchmarks/spsa.md compares them.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from math import inf, sqrt
 from typing import Any
 
@@ -29,7 +29,7 @@ RATE_PER_DIRECTION = 0.025
 """The formula's rate is this multiple of K / sqrt(d)."""
 
 TRANSFORMER_RATE = 2.5e-5
-"""The largest rate per direction for a Hugging Face model, whose loss is sharp however few of its weights train."""
+"""The largest rate per direction for a Hugging Face model. The measured rate of a classifier's head has no limit."""
 
 AVERAGED_DERIVATIVES = 32
 """The approximate number of recent derivatives that make up G."""
@@ -47,6 +47,8 @@ class MeasuredRate:
         max_step: r / sqrt(T), the limit on the root mean square by which recent steps move a weight.
         radius, loss: r and L.
         directions: K.
+        is_corrected: Tells the rate from a faulty one of version 0.6 (`rate_revision.py`). It is set only in the runs
+            that were affected, so that all others keep their hashes.
     """
 
     lr: float
@@ -54,16 +56,35 @@ class MeasuredRate:
     radius: float = 0.0
     loss: float = 0.0
     directions: float = 0.0
+    is_corrected: bool = field(default=False, repr=False)
 
     @classmethod
-    def from_radius(cls, radius: float, loss: float, directions: int, rounds: int, module: nn.Module) -> MeasuredRate:
-        """Apply the rule, and round all values to two digits.
+    def from_radius(cls, radius: float, loss: float, directions: int, rounds: int, limit: float = inf) -> MeasuredRate:
+        """Apply the rule with a limit on the rate, and round all values to two digits.
 
-        >>> MeasuredRate.from_radius(radius=0.5, loss=2.0, directions=8, rounds=100, module=nn.Linear(64, 10))
+        >>> MeasuredRate.from_radius(radius=0.5, loss=2.0, directions=8, rounds=100)
         MeasuredRate(lr=0.25, max_step=0.05, radius=0.5, loss=2.0, directions=8)
         """
-        lr = min(directions * radius * radius / (4 * loss), _find_rate_limit(module, directions))
+        lr = min(directions * radius * radius / (4 * loss), limit)
         return cls(_round(lr), _round(radius / sqrt(rounds)), _round(radius), _round(loss), directions)
+
+    @classmethod
+    def from_numbers(cls, numbers: Sequence[float]) -> MeasuredRate:
+        """Read the values of `to_dict`."""
+        lr, max_step, radius, loss, directions, *is_corrected = numbers
+        return cls(lr, max_step, radius, loss, directions, any(is_corrected))
+
+    def to_dict(self) -> dict[str, float]:
+        """Return the fields as runs store them, with `is_corrected` only if it is set."""
+        return {name: value for name, value in asdict(self).items() if value is not False}
+
+
+@dataclass(frozen=True)
+class RateRevision:
+    """The rate that replaces a run's first one from a step on."""
+
+    step: int
+    rate: MeasuredRate
 
 
 def choose_rate(parameters: Mapping[str, Any], module: nn.Module, clients: int) -> float:
@@ -75,7 +96,7 @@ def choose_rate(parameters: Mapping[str, Any], module: nn.Module, clients: int) 
     directions = count_directions(parameters, clients)
     weights = sum(weight.numel() for weight in module.parameters() if weight.requires_grad)
     rate = RATE_PER_DIRECTION * directions / sqrt(max(1, weights))
-    return _round(min(rate, LARGEST_RATE, _find_rate_limit(module, directions)))
+    return _round(min(rate, LARGEST_RATE, find_rate_limit(module, directions)))
 
 
 def count_directions(parameters: Mapping[str, Any], clients: int) -> int:
@@ -84,7 +105,8 @@ def count_directions(parameters: Mapping[str, Any], clients: int) -> int:
     return int(groups * parameters["samples"])
 
 
-def _find_rate_limit(module: nn.Module, directions: int) -> float:
+def find_rate_limit(module: nn.Module, directions: int) -> float:
+    """Return the largest rate for a module with layers of transformers, and infinity for any other."""
     is_transformer = any(type(layer).__module__.startswith("transformers.") for layer in module.modules())
     return TRANSFORMER_RATE * directions if is_transformer else inf
 

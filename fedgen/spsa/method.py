@@ -55,7 +55,7 @@ from fedgen.spsa.shared_directions import (
     encode_aggregate,
     read_derivatives,
 )
-from fedgen.spsa.state import REPLICATED_KEYS, StateFormat, read_rate, read_trust
+from fedgen.spsa.state import REPLICATED_KEYS, StateFormat, read_rate, read_revision, read_trust
 from fedgen.spsa.update_log import LogRecord
 from fedgen.spsa.weight_grid import Grid
 from fedgen.training.batches import Batches, draw_batches
@@ -305,7 +305,8 @@ class Spsa(SpsaParameters):
         encoded_record = self._state_format.read_encoded_record(state)
         warning = self.describe_near_limit(weights, grid)
         warnings = [Text("near-limit", "Weights near the limit", warning, section=SECTION)] if warning else []
-        rate = read_rate(state)
+        revision = read_revision(state)
+        rate = revision.rate if revision else read_rate(state)
         setup_bytes = 0 if rate is None else REPORT_BYTES
         return [
             *warnings,

@@ -7,22 +7,25 @@ Without a server, the reports are flooded, and every peer takes the same medians
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import replace
 from itertools import count
-from math import ceil
+from math import ceil, inf
+from typing import cast
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedgen.aggregation.admission import as_sent
 from fedgen.basics.notes import Note, Topic
 from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context
 from fedgen.federation import Federation
+from fedgen.models.model import Model
+from fedgen.models.trained_subsets import reinitialised_parameters, vocabulary_parameters
 from fedgen.parameters import Array, Layout
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.session import Session
-from fedgen.spsa.default_rate import MeasuredRate, count_directions
+from fedgen.spsa.default_rate import MeasuredRate, count_directions, find_rate_limit
 from fedgen.spsa.method import Spsa, unwrap_spsa
 from fedgen.spsa.rate_measurement import RadiusRequest, report_radius
 
@@ -43,8 +46,12 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
     federation = session.federation
     method = unwrap_spsa(federation.method)
     assert method is not None
-    reporters = _choose_reporters(federation)
-    request = RadiusRequest(start, batch_count=ceil(BATCHES / max(1, len(reporters))))
+    round = session.run_state.round
+    reporters = _choose_reporters(federation, round)
+    broadcast = None
+    if federation.method is not method:
+        broadcast = federation.method.broadcast({**session.run_state.state, "model": start}, round)
+    request = RadiusRequest(start, ceil(BATCHES / max(1, len(reporters))), broadcast)
     results = session.pool.map(report_radius, reporters, request)
     reports = {client: result for client, result in zip(reporters, results, strict=True) if isinstance(result, tuple)}
     senders = torch.tensor(list(reports), dtype=torch.int64)
@@ -68,8 +75,20 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
             f"positive loss that rises when the weights are perturbed; it keeps the formula's {rate.lr:g}, which "
             "ignores the data: try other values of training.optimizer.lr"
         )
-    session.journal.event("note", 0, reason=reason, rate=asdict(rate), clients=reporters)
+    rate = replace(rate, is_corrected=is_rate_of_signs(method, rate) or normalises_samples(federation))
+    session.journal.event("note", round, reason=reason, rate={**rate.to_dict()}, clients=reporters)
     return rate, senders.numpy()
+
+
+def is_rate_of_signs(method: Spsa, rate: MeasuredRate) -> bool:
+    """Return whether a rate was measured for signs that their senders do not scale."""
+    return method.code == "sign" and not method.commutes and rate.radius > 0
+
+
+def normalises_samples(federation: Federation) -> bool:
+    """Return whether GGEUR normalises the embeddings on which the method trains."""
+    wrappers = federation.experiment.training.wrappers
+    return any(wrapper.name == "ggeur" and wrapper.params.get("normalise") for wrapper in wrappers)
 
 
 def count_transmissions(federation: Federation, senders: Array) -> int:
@@ -83,10 +102,10 @@ def count_transmissions(federation: Federation, senders: Array) -> int:
     return transmissions
 
 
-def _choose_reporters(federation: Federation) -> list[int]:
+def _choose_reporters(federation: Federation, round: int) -> list[int]:
     """Draw some present clients, in ascending order. With only 2 f + 1, attackers could pick any honest report."""
     f = max(federation.experiment.aggregation.f, int(federation.byzantine.sum()))
-    present = torch.from_numpy(np.flatnonzero(~federation.participants.find_away(0)))
+    present = torch.from_numpy(np.flatnonzero(~federation.participants.find_away(round)))
     order = federation.streams.words("spsa.reporters", 0, present, 1)[:, 0].argsort(kind="stable")
     return sorted(present[order[: max(BATCHES, 3 * f + 1)]].tolist())
 
@@ -109,5 +128,22 @@ def _transmit(federation: Federation, senders: Tensor, reports: Tensor) -> Array
 
 def _apply_rule(federation: Federation, method: Spsa, radius: float, loss: float) -> MeasuredRate:
     directions = count_directions(vars(method), federation.experiment.cohort_size)
-    module = federation.learner.model.skeleton
-    return MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, module)
+    model = federation.learner.model
+    is_head_alone = model.parameters.shapes.keys() <= _find_classifier_head(model, federation.run_info.targets.kind)
+    limit = inf if is_head_alone else find_rate_limit(model.skeleton, directions)
+    return MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, limit)
+
+
+def _find_classifier_head(model: Model, target_kind: str) -> set[str]:
+    """Return the parameter names of the last layer, of new layers, and of those on top of a transformer's base model.
+
+    The head of a language model is none, unless it only scores the label words of a prompt.
+    """
+    module = model.skeleton
+    on_top: set[int] = set()
+    for part in module.modules():
+        if type(part).__module__.startswith("transformers.") and hasattr(part, "base_model"):
+            on_top |= {*map(id, part.parameters())} - {*map(id, cast(nn.Module, part.base_model).parameters())}
+    head = {name for name, parameter in module.named_parameters() if id(parameter) in on_top}
+    head |= model.last_layer | reinitialised_parameters(module)
+    return head if target_kind == "classes" or not vocabulary_parameters(module) else set()

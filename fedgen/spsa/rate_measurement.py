@@ -13,7 +13,7 @@ from math import inf, sqrt
 import torch
 from torch import Tensor
 
-from fedgen.contracts import Block
+from fedgen.contracts import Block, Broadcast
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.federation import Federation
@@ -29,10 +29,14 @@ LARGEST_SIZE = 1e3
 
 @dataclass(frozen=True)
 class RadiusRequest:
-    """Asks a client to measure at the weights start[d], on so many batches with one direction each."""
+    """Asks a client to measure at the weights start[d], on so many batches with one direction each.
+
+    `broadcast` is the message from which wrappers prepare the samples, if there are any.
+    """
 
     start: Tensor
     batch_count: int
+    broadcast: Broadcast | None = None
 
 
 def report_radius(federation: Federation, request: RadiusRequest, client: int) -> tuple[float, float] | None:
@@ -42,6 +46,8 @@ def report_radius(federation: Federation, request: RadiusRequest, client: int) -
     try:
         with gpu_errors(), federation.guard_frozen():
             block = federation.poisoned(federation.block(torch.tensor([client]), request.start, {}, round=0))
+            if request.broadcast is not None:
+                block = federation.method.prepare_samples(request.broadcast, block)
             return find_radius(partial(_measure_loss, method, block, request.batch_count))
     except FedgenError:
         raise

@@ -12,8 +12,8 @@ import numpy as np
 import torch
 
 from fedgen.parameters import Array
-from fedgen.spsa.byte_codes import Code
-from fedgen.spsa.default_rate import MeasuredRate
+from fedgen.spsa.byte_codes import Code, SignCode
+from fedgen.spsa.default_rate import MeasuredRate, RateRevision
 from fedgen.streams import Streams
 
 Distribution = Literal["signs", "normal"]
@@ -81,12 +81,19 @@ class Recipe:
         lr = self.find_base_lr(rate)
         return replace(self, lr=lambda step: lr * self.schedule(step), rate=rate if rate.radius else None)
 
+    def with_revision(self, revision: RateRevision) -> Recipe:
+        """Return the recipe with a revised rate. Gossip peers still apply earlier steps at the earlier rate."""
+        revised = self.with_rate(revision.rate)
+        return replace(revised, lr=lambda step: revised.lr(step) if step >= revision.step else self.lr(step))
+
     def find_base_lr(self, rate: MeasuredRate) -> float:
         """Return the rate at which receivers apply the numbers, before the schedule and any limit on the step."""
-        if not (self.commutative and rate.radius):
+        scales_signs = isinstance(self.code, SignCode) and rate.is_corrected
+        if not ((self.commutative or scales_signs) and rate.radius):
             return rate.lr
         # Senders scale their derivatives (`commutative_step.normalise`), so any rate gives the same steps. With this
         # one, what they send is about as large as the code expects, as derivatives are of the order of loss / radius.
+        # A sign stands for `typical` whatever the derivative's size, so it needs the same rate.
         return min(rate.lr * rate.loss / rate.radius, rate.max_step * sqrt(rate.directions)) / self.typical
 
     def find_stream_step(self, step: int) -> int:

@@ -20,6 +20,7 @@ from fedgen.server.rounds.star.loop import StarLoop
 from fedgen.spsa.default_rate import REPORT_BYTES
 from fedgen.spsa.method import Spsa
 from fedgen.spsa.rate_exchange import count_transmissions, is_measurement_due, measure_rate
+from fedgen.spsa.rate_revision import revise_rate
 from fedgen.spsa.replica_pool import ReplicaPool, ReplicatedModel, build_lazy_state
 from fedgen.spsa.rounding_noise import describe_rounding_noise, needs_noise_trial
 from fedgen.spsa.state import build_rate_tensors
@@ -64,14 +65,11 @@ class ReplicatedStarLoop(StarLoop):
         if _uses_replicas(session) and not isinstance(run_state.state["model"], ReplicatedModel):
             run_state.state = _move_to_replicas(session, session.pool)
         if not is_measurement_due(session):
+            if changes := revise_rate(session):
+                run_state.state = _with_changes(run_state.state, changes)
             return super().run_round(session, evaluate)
-        model = run_state.state["model"]
-        rate, senders = measure_rate(session, model)
-        changes = build_rate_tensors(rate)
-        if isinstance(model, ReplicatedModel):
-            run_state.state = model.with_changes(changes)
-        else:
-            run_state.state = run_state.state | changes
+        rate, senders = measure_rate(session, run_state.state["model"])
+        run_state.state = _with_changes(run_state.state, build_rate_tensors(rate))
         record = super().run_round(session, evaluate)
         up = record.bytes.up + REPORT_BYTES * count_transmissions(session.federation, senders)
         down = record.bytes.down + REPORT_BYTES * session.federation.run_info.clients
@@ -97,6 +95,12 @@ def note_rounding_noise(session: Session, control: Control) -> None:
         )  # one task without arguments
         if note:
             control.note(note)
+
+
+def _with_changes(state: Tensors, changes: Tensors) -> Tensors:
+    """Return the state with other tensors besides the model, which its replicas get too."""
+    model = state["model"]
+    return model.with_changes(changes) if isinstance(model, ReplicatedModel) else state | changes
 
 
 def _move_to_replicas(session: Session, pool: Pool) -> Tensors:

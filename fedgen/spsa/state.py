@@ -9,12 +9,13 @@ Besides the flat model [d] under "model", the state has:
 - "record": the last step's record in the update log, encoded as bytes and padded with zeros to a fixed size.
 - "rate" and "mean_square": only once a learning rate is measured, the fields of `MeasuredRate`, and the moving average
   by which steps are normalised.
+- "revised_rate": only if that rate was replaced (`rate_revision.py`), the first step and the fields of the new one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -24,7 +25,7 @@ from fedgen.errors import FedgenError
 from fedgen.machine.device import on_host
 from fedgen.parameters import Layout, Tensors
 from fedgen.spsa.audits import Trust
-from fedgen.spsa.default_rate import MeasuredRate
+from fedgen.spsa.default_rate import MeasuredRate, RateRevision
 from fedgen.spsa.recipe import Recipe
 from fedgen.spsa.replica import Replica, SpsaMessages
 from fedgen.spsa.update_log import LogFormat, LogRecord, read_records
@@ -34,8 +35,19 @@ RECORD_KEY = "record"
 SUMS_KEY = "sums"
 RATE_KEY = "rate"
 MEAN_SQUARE_KEY = "mean_square"
+REVISION_KEY = "revised_rate"
 
-REPLICATED_KEYS = ("unit", "level", "agreement", "audits", RECORD_KEY, SUMS_KEY, RATE_KEY, MEAN_SQUARE_KEY)
+REPLICATED_KEYS = (
+    "unit",
+    "level",
+    "agreement",
+    "audits",
+    RECORD_KEY,
+    SUMS_KEY,
+    RATE_KEY,
+    MEAN_SQUARE_KEY,
+    REVISION_KEY,
+)
 """The state that clients have besides the weights. All of it follows from the log."""
 
 
@@ -65,7 +77,9 @@ class StateFormat:
     def read_recipe(self, state: Tensors) -> Recipe:
         """Return the recipe, with the state's measured rate if it has one."""
         rate = read_rate(state)
-        return self.recipe if rate is None else self.recipe.with_rate(rate)
+        recipe = self.recipe if rate is None else self.recipe.with_rate(rate)
+        revision = read_revision(state)
+        return recipe if revision is None else recipe.with_revision(revision)
 
     def to_replica(self, state: Tensors, model: Tensor) -> Replica:
         """Build the replica of a state. Its weights are a view of model[d], so its steps change that in place."""
@@ -157,6 +171,11 @@ class StateFormat:
                 continue
             if final_step is not None and record.step > final_step:
                 return
+            if isinstance(record, RateRevision):
+                state = state | build_revision_tensors(record)
+                replica.recipe = self.read_recipe(state)
+                yield applied_step, self.from_replica(state, replica, encoded_record)
+                continue
             replica.apply(record.step, record.received)
             if record.digest and record.digest != replica.digest():
                 raise FedgenError(
@@ -166,7 +185,8 @@ class StateFormat:
             if initial_weights is not None and replica.is_near_limit():
                 initial_weights = None  # weights may have been clamped, which the sums do not record
             encoded_record = self.log_format.encode(record, encoded_record)
-            yield record.step, self.from_replica(state, replica, encoded_record)
+            applied_step = record.step
+            yield applied_step, self.from_replica(state, replica, encoded_record)
 
         if initial_weights is not None:
             _check_pool_sums(replica, initial_weights)
@@ -175,14 +195,26 @@ class StateFormat:
 def build_rate_tensors(rate: MeasuredRate) -> Tensors:
     """Return what a measured rate changes in the state before the first step. The grid has to be chosen again."""
     return {
-        RATE_KEY: torch.tensor(astuple(rate), dtype=torch.float64),
+        RATE_KEY: torch.tensor([*rate.to_dict().values()], dtype=torch.float64),
         MEAN_SQUARE_KEY: torch.zeros((), dtype=torch.float64),
         "unit": torch.zeros((), dtype=torch.float64),
     }
 
 
+def build_revision_tensors(revision: RateRevision) -> Tensors:
+    return {REVISION_KEY: torch.tensor([revision.step, *revision.rate.to_dict().values()], dtype=torch.float64)}
+
+
 def read_rate(state: Tensors) -> MeasuredRate | None:
-    return MeasuredRate(*state[RATE_KEY].tolist()) if RATE_KEY in state else None
+    """Return the rate that was measured before the first step."""
+    return MeasuredRate.from_numbers(state[RATE_KEY].tolist()) if RATE_KEY in state else None
+
+
+def read_revision(state: Tensors) -> RateRevision | None:
+    if REVISION_KEY not in state:
+        return None
+    step, *numbers = state[REVISION_KEY].tolist()
+    return RateRevision(int(step), MeasuredRate.from_numbers(numbers))
 
 
 def read_trust(state: Tensors) -> Trust:

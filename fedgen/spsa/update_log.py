@@ -5,13 +5,16 @@ numbers, and at some steps the SHA-256 of the resulting weights.
 
 The header is JSON, with any measured learning rate. The checksum is a CRC-32, and the step has four bytes,
 little-endian. With shared directions, the log has a single client, whose numbers are the aggregate.
+
+A record without senders is a revision of the rate. It has the rate's fields in float64, and is no part of the chain.
 """
 
 from __future__ import annotations
 
 import json
+import struct
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, astuple, dataclass, field
 from math import ceil
 from zlib import crc32
 
@@ -20,7 +23,7 @@ import numpy as np
 from fedgen.errors import FedgenError
 from fedgen.parameters import Array
 from fedgen.spsa.byte_codes import CODES, Code
-from fedgen.spsa.default_rate import MeasuredRate
+from fedgen.spsa.default_rate import MeasuredRate, RateRevision
 from fedgen.spsa.replica import SpsaMessages
 
 LOG_KIND = "numbers of clients"
@@ -29,6 +32,9 @@ CHECKSUM_BYTES = 4
 STEP_BYTES = 4
 HASH_BYTES = 32
 """The sizes of a record's fields in bytes."""
+
+REVISED_RATE = struct.Struct("<5d?")
+"""The fields of `MeasuredRate` in the record of a revision."""
 
 
 class DamagedLog(FedgenError):
@@ -64,7 +70,9 @@ class LogFormat:
 
     @property
     def header(self) -> bytes:
-        values = {name: value for name, value in asdict(self).items() if value is not None}
+        values = {name: value for name, value in asdict(self).items() if name != "rate"}
+        if self.rate is not None:
+            values["rate"] = self.rate.to_dict()
         return json.dumps({"log": LOG_KIND, "version": VERSION, **values}).encode() + b"\n"
 
     @classmethod
@@ -77,7 +85,7 @@ class LogFormat:
             if (values.pop("log"), values.pop("version")) != (LOG_KIND, VERSION):
                 raise ValueError(f"it is of another kind or version, and this fedgen reads version {VERSION}")
             if "rate" in values:
-                values["rate"] = MeasuredRate(**{name: float(value) for name, value in values["rate"].items()})
+                values["rate"] = MeasuredRate.from_numbers([*map(float, values["rate"].values())])
             return cls(**values)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise DamagedLog(f"the first line of the log cannot be read ({error})") from error
@@ -110,6 +118,20 @@ class LogFormat:
         body = record.step.to_bytes(STEP_BYTES, "little") + np.packbits(has_sent).tobytes() + numbers + record.digest
         return _compute_checksum(body, previous_record) + body
 
+    def encode_revision(self, revision: RateRevision) -> bytes:
+        no_senders = bytes(ceil(self.clients / 8))
+        body = revision.step.to_bytes(STEP_BYTES, "little") + no_senders + REVISED_RATE.pack(*astuple(revision.rate))
+        return _compute_checksum(body, previous_record=b"") + body
+
+    def read_revision(self, log: bytes, offset: int) -> RateRevision | None:
+        """Return the revision at an offset of the log, or None if no complete and intact one is there."""
+        data = log[offset : offset + self._numbers_offset + REVISED_RATE.size]
+        if len(data) < self._numbers_offset + REVISED_RATE.size or len(self._read_senders(data)):
+            return None
+        rate = MeasuredRate.from_numbers(REVISED_RATE.unpack_from(data, self._numbers_offset))
+        revision = RateRevision(_read_step(data), rate)
+        return revision if self.encode_revision(revision) == data else None
+
     def cut_first_record(self, data: bytes) -> bytes:
         """Return the first record in the data. Raises EOFError if it is incomplete."""
         if len(data) < self._numbers_offset:
@@ -135,7 +157,7 @@ class LogFormat:
 
 def read_records(
     log: bytes, expected_format: LogFormat | None = None, preceding_record: bytes = b""
-) -> Iterator[LogRecord]:
+) -> Iterator[LogRecord | RateRevision]:
     """Yield the complete records of a log, which starts with the first step or after `preceding_record`.
 
     Raises DamagedLog if the log is corrupt, or if its format is not `expected_format`.
@@ -147,6 +169,10 @@ def read_records(
     last_step = -1
     previous_record = b""
     while offset < len(log):
+        if revision := log_format.read_revision(log, offset):
+            yield revision
+            offset += len(log_format.encode_revision(revision))
+            continue
         rest = log[offset : offset + log_format.longest_record_bytes]
         try:
             data = log_format.cut_first_record(rest)

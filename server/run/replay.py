@@ -89,8 +89,8 @@ def replay(
     state, rounds = start, 0
     log = federation.method.log()
     for round, after in log.replayed(start, path.read_bytes(), step) if log else ():
+        rounds += round > last  # an entry of the log may change the state between two rounds
         last, state = round, after
-        rounds += 1
     beyond = set(range(last + 1, step + 1)) if step is not None else set()
     if beyond and not beyond <= {record.round for record in read_rounds(folder) if record.skipped}:
         ends = f"with round {last}" if last >= 0 else "before round 0"

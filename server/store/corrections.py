@@ -197,6 +197,21 @@ DEFAULT_TEST_TEXTS = Correction(
     is_kept=True,
 )
 
+
+def _measured_spsa_rate(run: StoredRun) -> bool:
+    return any(events_with(run.folder, b"SPSA's learning rate is at most"))
+
+
+def _measured_rate_for_signs(run: StoredRun) -> bool:
+    commutes = is_gossip(run.config) or _has_any(run, "training", "method.commutative")
+    return get(run.config, "training.method.code") == "sign" and not commutes and _measured_spsa_rate(run)
+
+
+def _measured_rate_before_normalising(run: StoredRun) -> bool:
+    wrappers = get(run.config, "training.wrappers", ())
+    return any(name_of(each) == "ggeur" and get(each, "normalise") for each in wrappers) and _measured_spsa_rate(run)
+
+
 FIXED_TRANSFORMS = Correction(
     "fixed_transforms",
     "random transforms were drawn only once, as arrays of labels were taken for tokens",
@@ -371,6 +386,16 @@ CORRECTIONS: tuple[Correction, ...] = (
         "frozen_dropout", "model.frozen_dropout = false was ignored in a module with BatchNorm", _keeps_frozen_dropout
     ),
     DEFAULT_TEST_TEXTS,
+    Correction(
+        "spsa_sign_rate",
+        'with code = "sign", SPSA\'s measured rate ignored the size of the derivatives',
+        _measured_rate_for_signs,
+    ),
+    Correction(
+        "spsa_normalised_rate",
+        "SPSA measured its rate on embeddings that GGEUR had not yet normalised",
+        _measured_rate_before_normalising,
+    ),
 )
 """All corrections, oldest first."""
 

@@ -80,11 +80,12 @@ class Journal:
 
     def update(self, header: bytes, entry: bytes) -> None:
         """Keep what clients sent in the round; a new log begins with the header."""
-        self._update = header, entry
+        self._update = header, self._update[1] + entry
 
     def updates(self) -> bytes:
-        """Return the update log of all finished rounds."""
-        return self._paths[UPDATES].read_bytes() if UPDATES in self._paths else b""
+        """Return the update log with the entries of the current round so far."""
+        header, entry = self._update
+        return (self._paths[UPDATES].read_bytes() if UPDATES in self._paths else header) + entry
 
     def table(self, name: str, text: str) -> None:
         """Keep a file of the run folder that the round rewrites."""

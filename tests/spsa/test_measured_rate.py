@@ -10,8 +10,10 @@ from torch.utils.data import TensorDataset
 
 import fedgen
 from fedgen.federation import Federation
+from fedgen.server.store import corrections
 from fedgen.server.store.logs import read_events, read_rounds
-from fedgen.spsa.default_rate import MeasuredRate
+from fedgen.spsa import rate_exchange, rate_revision
+from fedgen.spsa.default_rate import TRANSFORMER_RATE, MeasuredRate
 from fedgen.spsa.gossip.commutative_step import normalise
 from fedgen.spsa.rate_measurement import RadiusRequest, find_radius, report_radius
 from fedgen.spsa.replica import Replica, SpsaMessages
@@ -177,3 +179,94 @@ def test_an_infinite_derivative_does_not_silence_its_sender(build):
     recipe = Federation(build({"commutative": True})).method.recipe.with_rate(RATE)
     scaled, moments = normalise(recipe, np.array([[np.inf], [np.nan]]), np.array([[1, 4.0], [1, 4.0]]))
     assert (scaled.tolist(), moments.tolist()) == ([[0], [0]], [[2, 2], [2, 2]])
+
+
+def build_classification(scale, method=None, wrappers=(), rounds=30, **tables):
+    """A linear classifier that starts from the same function at every scale of the inputs."""
+    x = torch.randn(300, 4, generator=torch.Generator().manual_seed(0))
+    y = (x.sum(1) > 0).long()
+    model = nn.Linear(4, 2, bias=False)
+    model.weight.data = torch.tensor([[0.2, 0, 0, 0], [0, 0, 0, -0.2]]) / (1 if wrappers else scale)
+    clients = [TensorDataset(scale * x[k:200:4], y[k:200:4]) for k in range(4)]
+    return fedgen.Experiment(
+        data={"train": clients, "test": TensorDataset(scale * x[200:], y[200:])},
+        model=model,
+        training={"method": {"name": "spsa", "hash_every": 2, **(method or {})}, "wrappers": [*wrappers]},
+        federation={"rounds": rounds, "evaluate_every": rounds, **tables.pop("federation", {})},
+        runtime={"backend": "serial", "checkpoint_every": 2},
+        tracking={"report": False},
+        **tables,
+    )
+
+
+NORMALISING = [{"name": "ggeur", "normalise": True, "start": "none"}]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("scale", [0.01, 100.0])
+@pytest.mark.parametrize("options", [{"method": {"code": "sign"}}, {"wrappers": NORMALISING}], ids=["sign", "ggeur"])
+def test_signs_and_normalised_embeddings_learn_at_any_scale(options, scale, tmp_path):
+    assert fedgen.run(build_classification(scale, **options), tmp_path / "run").metrics["accuracy"] > 0.85
+
+
+def run_with_faulty_rate(experiment, folder, monkeypatch):
+    """Run as version 0.6 did."""
+    with monkeypatch.context() as patch:
+        for module in (rate_exchange, rate_revision):
+            patch.setattr(module, "is_rate_of_signs", lambda method, rate: False)
+            patch.setattr(module, "normalises_samples", lambda federation: False)
+        patch.setattr(rate_exchange, "RadiusRequest", lambda start, count, broadcast: RadiusRequest(start, count))
+        patch.setattr(corrections, "CORRECTIONS", ())
+        return fedgen.run(experiment, folder)
+
+
+@pytest.mark.extra
+def test_a_stored_run_of_signs_resumes_with_the_correction_and_replays_exactly(tmp_path, monkeypatch):
+    experiment = build_classification(100.0, {"code": "sign"}, faults={"newcomers": [30]})
+    stored = run_with_faulty_rate(experiment, tmp_path / "run", monkeypatch)
+    assert stored.metrics["accuracy"] < 0.7
+    resumed = fedgen.resume(stored.folder, rounds=60)
+    assert resumed.metrics["accuracy"] > 0.85
+    assert any('code = "sign"' in warning for warning in resumed.warnings)
+    assert fedgen.replay(stored.folder, step=29).sha256 == stored.sha256
+    fedgen.resume(stored.folder, rounds=62)
+    replayed = fedgen.replay(stored.folder)
+    assert (replayed.confirmed, replayed.rounds) == (True, 62)
+
+
+@pytest.mark.extra
+def test_a_stored_run_of_normalised_embeddings_measures_its_rate_again(tmp_path, monkeypatch):
+    stored = run_with_faulty_rate(build_classification(100.0, wrappers=NORMALISING), tmp_path / "run", monkeypatch)
+    assert stored.metrics["accuracy"] < 0.7
+    resumed = fedgen.resume(stored.folder, rounds=60)
+    assert resumed.metrics["accuracy"] > 0.85
+    assert any("GGEUR" in warning for warning in resumed.warnings)
+    assert [event["round"] for event in read_events(stored.folder) if "rate" in event] == [0, 30]
+
+
+def build_transformer():
+    from transformers import DistilBertConfig, DistilBertForSequenceClassification
+
+    config = DistilBertConfig(vocab_size=8, dim=8, n_layers=1, n_heads=1, hidden_dim=8, max_position_embeddings=4)
+    return DistilBertForSequenceClassification(config)
+
+
+@pytest.mark.transformers
+@pytest.mark.parametrize(
+    ("trained", "is_limited"),
+    [("head", False), ({"name": "names", "patterns": ["*classifier*"]}, False), ("biases", True)],
+    ids=["head", "two-layers", "biases"],
+)
+def test_only_the_head_of_a_transformer_has_no_limit(trained, is_limited, tmp_path):
+    x = torch.randint(1, 8, (40, 4), generator=torch.Generator().manual_seed(0))
+    samples = TensorDataset(x, x[:, 0] % 2)
+    experiment = fedgen.Experiment(
+        data={"train": [samples, samples], "test": samples},
+        model={"name": build_transformer(), "trained": trained},
+        training={"method": "spsa"},
+        federation={"rounds": 1},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+    rate = read_measurement(fedgen.run(experiment, tmp_path / "run"))["rate"]
+    assert (rate["lr"] <= 2 * TRANSFORMER_RATE) == is_limited

@@ -51,6 +51,7 @@ from fedgen.spsa.gossip.report import report_traffic, warn_near_limit
 from fedgen.spsa.gossip.shared_directions import build_round_message, check_quorum, decide_round, find_moves_with_rule
 from fedgen.spsa.method import Spsa, unwrap_spsa
 from fedgen.spsa.rate_exchange import is_measurement_due, measure_rate
+from fedgen.spsa.rate_revision import revise_rate
 from fedgen.spsa.replica import SpsaMessages
 from fedgen.spsa.shared_directions import decode
 from fedgen.spsa.star_loop import note_rounding_noise
@@ -91,6 +92,7 @@ class Flooding(Gossip):
         if round < 0:  # a wrapper's exchange before round 0 is the same as in any gossip
             return super().run_round(session, evaluate)
         reporters = _prepare_first_round(session) if round == 0 else None
+        session.run_state.state = session.run_state.state | revise_rate(session)
         stopwatch = Stopwatch()
         clock = PeerClock(session)
         network = FloodingNetwork(federation, round, clock, method.log_format.count_payload_bytes(clients=1))

@@ -72,17 +72,23 @@ class RankJournal:
         self.calls.append(("update", (header, entry), {}))
 
     def updates(self) -> bytes:
-        """Return the whole update log."""
-        return bytes(self.log)
+        """Return the update log, with the entries of the current round so far."""
+        log = bytearray(self.log)
+        self._append_entries(log)
+        return bytes(log)
 
     def commit(self) -> None:
-        """Append the round's entries to the update log. The first entry is preceded by the header."""
+        """Append the round's entries to the update log."""
+        self._append_entries(self.log)
+
+    def _append_entries(self, log: bytearray) -> None:
+        """The first entry of a log is preceded by the header."""
         for name, arguments, _ in self.calls:
             if name == "update":
                 header, entry = arguments
-                if not self.log:
-                    self.log += header
-                self.log += entry
+                if not log:
+                    log += header
+                log += entry
 
 
 class RankClients(ClientStore):
