@@ -44,6 +44,7 @@ CORRECTED = {
     ("attack", "uniform", "high"),
     ("method", "spsa", "eps"),
     ("wrapper", "ggeur", "penalty"),
+    *(("dataset", name, "test") for name in ("chat", "corpus", "text", "tokenised")),
 }
 """Parameters with whose defaults results were wrong."""
 

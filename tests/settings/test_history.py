@@ -65,6 +65,8 @@ def store_earlier_study(tables, folder, absent="", **sweep):
     (run,), index, _ = plan(tables, folder, **sweep)
     settings = with_equivalent_defaults(run.experiment.model_dump())
     del settings["training"]["evaluate"], settings["model"]["head"]  # which those versions lacked
+    del settings["training"]["auto_optimizer"], settings["model"]["legacy_object"]
+    settings["data"]["partition"].pop("by", None)
     identity = frozen_hash.digest(frozen_hash.hashed_settings(settings))
     name = run.name.replace(run.id, short_id(identity, run.experiment.federation.rounds))
     index.write()
@@ -72,7 +74,8 @@ def store_earlier_study(tables, folder, absent="", **sweep):
     study["base"] = {key: value for key, value in study["base"].items() if not key.endswith(f".{absent}")}
     (folder / "study.json").write_text(json.dumps(study))
     (folder / "runs" / name).mkdir(parents=True)
-    text = dump(run.experiment).replace('head = "auto"\n', "")
+    text = dump(run.experiment).replace('head = "auto"\n', "").replace(', by = ""', "")
+    text = re.sub(r"(auto_optimizer|legacy_object) = \w+\n", "", text)
     (folder / "runs" / name / "experiment.toml").write_text(re.sub(rf", {absent} = \w+", "", text))
     return name
 
