@@ -81,8 +81,8 @@ NOTICE = (
     "not publish this folder where the data may not be published."
 )
 NOTICE_OF_NOISE = (
-    "`privacy` gives the differential privacy guarantee of the weights, for a participant or a sample. Categories, "
-    "mean and standard deviation are those of the training data."
+    "`privacy` gives the differential privacy guarantee of the weights, for a participant or a sample. The form "
+    "of the data, such as its classes or its declared schema, counts as public."
 )
 
 NOTICE_OF_OWN = (

@@ -137,6 +137,11 @@ def _guarantee(privacy: Mapping[str, Any] | str) -> str:
     search = privacy.get("search")
     chosen = f": that of all {search['runs']} runs of the study that it was taken from" if search else ""
     chosen += f", for the data of {privacy['site']} by its own ledger" if "site" in privacy else ""
+    if privacy.get("noise") == "repeatable":
+        return (
+            "The model has no differential privacy guarantee, as anyone who knows the seed can remove the noise. With "
+            f"secret noise, epsilon would be {bounds}, at delta {privacy['delta']}{chosen}."
+        )
     further = "Whatever else is released of the same data adds to it."
     return f"Differential privacy: epsilon is {bounds}, at delta {privacy['delta']}{chosen}. {further}"
 

@@ -31,12 +31,20 @@ SETTINGS = {
 }
 """Table -> its keys. The parameters of the model are published too."""
 
+NOTICE_OF_SEED = (
+    'The noise came from the seed (privacy.noise = "repeatable") and protects nobody, so `privacy` describes only a '
+    "simulation; do not publish this folder where the training data may not be published."
+)
+
 
 def public_origin(card: Mapping[str, Any], splits: tuple[str, ...] = ()) -> Table:
-    """Return the publishable "data" and "training" of a card. The samples of these `splits` belong to no client."""
+    """Return the publishable "data" and "training" of a card, and another "notice" if its noise protects nobody.
+
+    The samples of these `splits` belong to no client.
+    """
     data = _only(card["data"], ["dataset", *splits]) | {"sha256": None}
     public: Table = _without_hashes({"data": data, "training": _public_training(card["training"])})
-    return public
+    return public | {"notice": NOTICE_OF_SEED} if card["privacy"].get("noise") == "repeatable" else public
 
 
 def _public_training(training: Mapping[str, Any]) -> Table:

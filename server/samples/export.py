@@ -155,8 +155,8 @@ NOTICE = (
 )
 NOTICE_OF_NOISE = (
     "Samples may reveal training data: `privacy` gives the differential privacy guarantee of the networks for a "
-    "participant or a sample, or null if there is none. Label distribution, scaling and schema are those of the "
-    "training data."
+    "participant or a sample, or null if there is none. The form of the data, such as its classes or its declared "
+    "schema, counts as public."
 )
 
 

@@ -46,6 +46,9 @@ MOST_AGAIN = 200
 
 AT_ONCE = 1 << 16
 
+SAMPLES_FOR_RANGE = 256
+"""The number of generated images whose extremes are black and white, if those of the data are private."""
+
 Draw = Callable[[Tensor, int], Tensor]
 """(labels[n], seed) -> x[n, ...]"""
 
@@ -251,14 +254,19 @@ class RunGenerators:
         model = self.federation.learner.model
         dataset = self.federation.dataset
         sampler = self.generators.sampler(model)
+        privacy = model_guarantee(StoredRun(self.recorded.folder).privacy)
         shown = None
-        if is_image(dataset.input_shape):
+        if is_image(dataset.input_shape) and privacy:  # the extremes of the data have no noise
+            with one_thread():
+                x = sampler.draw_values(draw_labels(self.generators.label_distribution, SAMPLES_FOR_RANGE, 0), 0)
+            shown = range_of(sampler.output if dataset.scaling is None else "linear", x)
+        elif is_image(dataset.input_shape):
             shown = range_of(sampler.output, dataset.x, dataset.scaling)
         names = dataset.targets.names
         schema = dataset.schema and self.generators.output_schema(dataset.schema)
         notice = REVEALING
         if self.generators.describe_counts():
-            notice = notice_of_rows(model_guarantee(StoredRun(self.recorded.folder).privacy))
+            notice = notice_of_rows(privacy)
         label_distribution = self.generators.label_distribution
         return TrainedGenerator(
             sampler, label_distribution, names, self.origin, shown=shown, schema=schema, notice=notice
