@@ -29,7 +29,7 @@ ON_DEVICE: dict[type, tuple[str, ...]] = {
     StateToEvaluate: ("state",),
     EvaluationTarget: ("state",),
     PeersToEvaluate: ("state",),
-    MergeInputs: ("own", "other_state", "messages"),
+    MergeInputs: ("own", "other_state", "messages", "start"),
     Messages: ("models",),
     BlockInboxes: ("batched_memory", "memories"),
 }

@@ -41,6 +41,7 @@ class MergeInputs:
         own_observations: {name: [N, ...]}, the results of `observe` for `own`; None if each block computes them.
         public: [N, d], with compression the copies of the models that the neighbours hold.
         mixing: The mixing of this round, as a matrix may replace it; None for that of `gossip.mixing`.
+        start: [N, d], the models with which the peers began the round, if a server optimiser steps from these.
     """
 
     round: int
@@ -51,6 +52,7 @@ class MergeInputs:
     own_observations: Tensors | None = None
     public: Tensor | None = None
     mixing: Mixing | None = None
+    start: Tensor | None = None
 
     def select(self, receivers: Tensor) -> MergeInputs:
         """Restrict the tables of all peers to the rows of receivers[k]."""
@@ -60,7 +62,10 @@ class MergeInputs:
             own_observations = {name: values[receivers] for name, values in self.own_observations.items()}
         public = None if self.public is None else select_rows(self.public, receivers)
         own = select_rows(self.own, receivers)
-        return replace(self, own=own, other_state=other_state, own_observations=own_observations, public=public)
+        start = None if self.start is None else select_rows(self.start, receivers)
+        return replace(
+            self, own=own, other_state=other_state, own_observations=own_observations, public=public, start=start
+        )
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,9 @@ With compression (CHOCO-SGD), a peer's *private* model differs from its *public*
 The peer then merges into the public model, and moves the private one by a part of that change:
 
     new private = private + consensus_step * (merged - public)
+
+A server optimiser steps from the model with which the peer began its round, along the change by both its training and
+its merge. On a complete graph of equal peers, that is the aggregate of a server.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ from fedgen.federation.components import Components
 from fedgen.machine.device import to_device_of
 from fedgen.network.topology.graph import Matrix, normalise_rows, with_data
 from fedgen.parameters import Tensors, canonical
+from fedgen.training.server_optimizers import only_adds_update
 
 
 @dataclass(frozen=True)
@@ -62,6 +66,16 @@ class MergedModels:
     rule_memories: dict[int, Tensors] = field(default_factory=dict)
     alone: list[int] = field(default_factory=list)
     lowered: dict[int, int] = field(default_factory=dict)
+
+
+def choose_start_models(components: Components, start_models: Tensor) -> Tensor | None:
+    """Return `MergeInputs.start`, given the models [N, d] before the round's training.
+
+    The default optimiser gives the same step from the trained model. An asynchronous peer has no round, as it trains
+    any number of times between two merges.
+    """
+    is_synchronous = components.experiment.gossip.clock == "rounds"
+    return start_models if is_synchronous and not only_adds_update(components.learner.server_optimizer) else None
 
 
 def merge_peers(components: Components, inputs: MergeInputs, delivery: BlockInboxes) -> MergeReport:
@@ -93,8 +107,11 @@ def merge_block(components: Components, inputs: MergeInputs, delivery: BlockInbo
     diagnostics = merged.diagnostics | _measure_honest_distance(components, inputs, peers, admitted, merged)
 
     # 2. The method applies the change of the model, as a server applies an aggregate.
-    changes = _present_changes_as_aggregate(components, inputs, delivery.receivers, base_models, merged.models)
-    state = {**inputs.other_state, "model": private_models[:, : components.method.layout.size]}
+    trained_models = private_models[:, : components.method.layout.size]
+    start_models = trained_models if inputs.start is None else canonical(inputs.start)
+    local_updates = None if inputs.start is None else trained_models - start_models
+    changes = _present_changes_as_aggregate(components, inputs, peers, merged.models, local_updates)
+    state = {**inputs.other_state, "model": start_models}
     return MergeReport(
         receivers=delivery.receivers,
         state=_update_peers(components, state, changes, inputs.round),
@@ -124,13 +141,14 @@ def _choose_base_models(
 
 
 def _present_changes_as_aggregate(
-    components: Components, inputs: MergeInputs, receivers: Tensor, base_models: Tensor, merged_models: Tensor
+    components: Components, inputs: MergeInputs, peers: Receivers, merged_models: Tensor, local_updates: Tensor | None
 ) -> Inbox:
     """Build the argument that `Method.server_update` expects, for all k receivers at once.
 
-    That is an `Inbox` object, whose aggregate [k, d] is here the change of each receiver's model by its merge. To save
-    memory, the changes overwrite `merged_models`.
+    That is an `Inbox` object, whose aggregate [k, d] is here the change of each receiver's model by its merge, plus any
+    `local_updates` [k, d]. To save memory, the changes overwrite `merged_models`.
     """
+    receivers = peers.clients
     equal_weights = torch.ones(len(receivers), dtype=torch.float64)
     mechanism_context = components.mechanism_context(receivers, equal_weights, inputs.layout, inputs.round)
 
@@ -138,10 +156,11 @@ def _present_changes_as_aggregate(
         mark_used(
             *RULE_KEYS, *CENTRAL_NOISE_KEYS
         )  # records that the settings of the rule and of noise have taken effect
-        changes = merged_models.sub_(base_models)[:, : components.method.layout.size]
+        changes = merged_models.sub_(peers.base_models)[:, : components.method.layout.size]
         if inputs.public is not None:
             changes = changes * float(components.experiment.gossip.consensus_step)
-        return Aggregation(components.privacy_mechanism.combined(changes, mechanism_context))
+        changes = components.privacy_mechanism.combined(changes, mechanism_context)
+        return Aggregation(changes if local_updates is None else changes + local_updates)
 
     return Inbox(clients=receivers, weights=equal_weights, updates=None, combine=compute_changes)
 

@@ -212,6 +212,13 @@ def _measured_rate_before_normalising(run: StoredRun) -> bool:
     return any(name_of(each) == "ggeur" and get(each, "normalise") for each in wrappers) and _measured_spsa_rate(run)
 
 
+def _has_server_optimizer_in_gossip(run: StoredRun) -> bool:
+    optimizer = get(run.config, "federation.server_optimizer", {})
+    is_plain_sgd = get(optimizer, "name", "sgd") == "sgd" and get(optimizer, "lr", 1) == 1
+    has_options = any(get(optimizer, key) for key in ("momentum", "weight_decay", "schedule"))
+    return is_gossip(run.config) and not _is_asynchronous(run) and (has_options or not is_plain_sgd)
+
+
 FIXED_TRANSFORMS = Correction(
     "fixed_transforms",
     "random transforms were drawn only once, as arrays of labels were taken for tokens",
@@ -395,6 +402,11 @@ CORRECTIONS: tuple[Correction, ...] = (
         "spsa_normalised_rate",
         "SPSA measured its rate on embeddings that GGEUR had not yet normalised",
         _measured_rate_before_normalising,
+    ),
+    Correction(
+        "gossip_server_optimizer",
+        "the server optimiser acted only on the peers' disagreement, without the progress of their training",
+        _has_server_optimizer_in_gossip,
     ),
 )
 """All corrections, oldest first."""

@@ -24,6 +24,7 @@ from fedgen.clients.gossip.merge_records import (
     RejectedSenders,
     count_rejection,
 )
+from fedgen.clients.gossip.merging import choose_start_models
 from fedgen.clients.gossip.training import Messages
 from fedgen.clients.remote_tensors import Remote
 from fedgen.clients.sharded_tables import drop_unused_pages, select_columns, write_rows
@@ -98,6 +99,7 @@ def merge_inboxes(
         own_observations=own_observations if public_copies is None else None,
         public=public_copies,
         mixing=federation.network.mixing_in(run_state.round),
+        start=choose_start_models(federation, broadcast.start),
     )
 
     # The new tables start as copies, unless every row will be overwritten.

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedgen.clients.cohort import BlockClients, BlockReport, ExchangeInputs
 from fedgen.clients.gossip.merge_records import BlockInboxes, Memories, MergeInputs, MergeReport
-from fedgen.clients.gossip.merging import merge_peers
+from fedgen.clients.gossip.merging import choose_start_models, merge_peers
 from fedgen.clients.gossip.training import Messages, observe, train_peers
 from fedgen.federation import Federation
 from fedgen.machine.lazy_imports import sparse
@@ -128,7 +128,9 @@ class Peer:
         others = self.expand_to_all_peers({name: value for name, value in before.state.items() if name not in excluded})
         own_rows = row.expand(federation.experiment.data.clients, -1)
         round_mixing = federation.network.mixing_in(round)
-        merge = MergeInputs(round, self.layout(before, round), own_rows, others, messages, mixing=round_mixing)
+        start = choose_start_models(federation, self.expand_to_all_peers(before.state)["model"])
+        layout = self.layout(before, round)
+        merge = MergeInputs(round, layout, own_rows, others, messages, mixing=round_mixing, start=start)
         memories = Memories({self.client: before.memory} if before.memory else {})
         report = merge_peers(
             federation, merge, BlockInboxes(torch.tensor([self.client]), inbox, before.stacked, memories)
