@@ -57,8 +57,8 @@ def closure_and_defaults(function: FunctionType) -> dict[str, object]:
 
 def bound_arguments(bound: partial[object]) -> tuple[CodeType, dict[str, object]] | None:
     """Return the code that a partial calls, with its arguments by name; None unless each has its own parameter."""
-    is_class = type(bound.func) is type and bound.func.__new__ is object.__new__
-    function = bound.func.__init__ if is_class else bound.func  # type: ignore[misc]
+    is_class = type(bound.func) is type and bound.func.__new__ is object.__new__  # type: ignore[comparison-overlap]
+    function = bound.func.__init__ if is_class else bound.func
     if not isinstance(function, FunctionType):
         return None
     code = function.__code__
