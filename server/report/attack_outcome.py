@@ -55,21 +55,49 @@ def _why_durability_is_unknown(run: RunFolder, stop: float) -> str:
 
 
 def exclusion_series(run: RunFolder) -> dict[str, tuple[list[int], list[float]]]:
-    """Return the precision and recall of the rule's exclusions by round; nothing if it never excluded a client."""
-    series = run.measured("aggregation", ("exclusion_precision", "exclusion_recall"))
-    return {name.removeprefix("exclusion_"): each for name, each in series.items()} if len(series) == 2 else {}
+    """Return the precision and recall of the rule's exclusions in the rounds with an attack, if it has both."""
+    attacked = _find_attacked_rounds(run)
+    series = {name: _select(run, f"exclusion_{name}", attacked) for name in ("precision", "recall")}
+    return {name: ([*points], [*points.values()]) for name, points in series.items()} if all(series.values()) else {}
 
 
 def exclusion_sentence(run: RunFolder) -> str:
     """Say how well the rule's exclusions match the true attackers. Return "" if it never excluded a client."""
-    rates = run.measured("aggregation", ("false_exclusion_rate",)).get("false_exclusion_rate", ([], []))[1]
-    of_honest = f"The rule left out {100 * fmean(rates):.1f} % of the honest updates." if any(rates) else ""
+    rates = _read_series(run, "false_exclusion_rate")
     if not (series := exclusion_series(run)):
-        return of_honest
+        return (
+            f"The rule left out {100 * fmean(rates.values()):.1f} % of the honest updates."
+            if any(rates.values())
+            else ""
+        )
+    attacked = _find_attacked_rounds(run)
     precision, recall = (100 * fmean(values) for _, values in series.values())
-    excluded = fmean(run.measured("aggregation", ("excluded",)).get("excluded", ([], [0.0]))[1])
-    return (
-        f"The rule excluded {excluded:.3g} admitted updates per aggregation. Against the true attackers, its precision "
-        f"is {precision:.1f} % and its recall {recall:.1f} %, as means over the rounds in which they are defined. "
-        f"{of_honest}"
-    ).rstrip()
+    excluded = fmean(_select(run, "excluded", attacked).values())
+    sentences = [
+        f"In the {format_count(len(attacked), 'round')} with an attack, the rule excluded {excluded:.3g} admitted "
+        f"updates per aggregation. Against the true attackers, its precision is {precision:.1f} % and its recall "
+        f"{recall:.1f} %, as means over those rounds in which they are defined."
+    ]
+    during = [rate for round, rate in rates.items() if round in attacked]
+    if any(during):
+        sentences.append(f"It left out {100 * fmean(during):.1f} % of the honest updates in these rounds.")
+    if others := [rate for round, rate in rates.items() if round not in attacked]:
+        sentences.append(
+            f"In the {format_count(len(others), 'round')} without an attack, false alarms left out "
+            f"{100 * fmean(others):.1f} % of the honest updates."
+        )
+    return " ".join(sentences)
+
+
+def _find_attacked_rounds(run: RunFolder) -> set[int]:
+    """Return the rounds in which the rule got an attacker's update, as only these have a recall."""
+    return set(_read_series(run, "exclusion_recall"))
+
+
+def _read_series(run: RunFolder, name: str) -> dict[int, float]:
+    """Return {round: value} of a metric of the rule."""
+    return dict(zip(*run.measured("aggregation", (name,)).get(name, ([], [])), strict=True))
+
+
+def _select(run: RunFolder, name: str, rounds: set[int]) -> dict[int, float]:
+    return {round: value for round, value in _read_series(run, name).items() if round in rounds}

@@ -121,7 +121,7 @@ def _metric_figures(run: RunFolder) -> list[Chart]:
         elif name.statistic == "mean":
             by_measure[name.measure][name.split] = history
         elif name.split == "test":
-            by_measure[name.measure][OF_PEERS[name.statistic]] = history
+            by_measure[name.measure][OF_PEERS.get(name.statistic, in_words(name.statistic))] = history
     for measure in [*by_measure]:
         for words, baseline in baselines_of(measure).items():
             if baseline in by_measure:

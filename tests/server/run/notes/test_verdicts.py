@@ -271,6 +271,19 @@ def test_a_rule_that_excluded_nobody_gets_no_precision():
     assert not exclusion_sentence(SimpleNamespace(measured=lambda *names: {}))
 
 
+def test_the_precision_counts_only_rounds_with_an_attack():
+    series = {
+        "excluded": ([0, 1, 2], [1, 1, 4]),
+        "exclusion_precision": ([0, 1, 2], [0, 0, 0.75]),
+        "exclusion_recall": ([2], [1]),
+        "false_exclusion_rate": ([0, 1, 2], [0.1, 0.1, 0.2]),
+    }
+    sentence = exclusion_sentence(SimpleNamespace(measured=lambda group, names: {name: series[name] for name in names}))
+    assert "precision is 75.0 %" in sentence
+    assert "20.0 % of the honest updates in these rounds" in sentence
+    assert "2 rounds without an attack, false alarms left out 10.0 %" in sentence
+
+
 def test_a_round_with_several_events_counts_once():
     logged = [{"event": "not_finite", "round": round, "reason": "why"} for round in (3, 3, 4, 4, 4)]
     logged += [{"event": "skipped", "round": 4, "reason": "why"}]
