@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from hashlib import sha256
 from math import prod
 from operator import index
 from pathlib import Path
@@ -82,7 +83,7 @@ def rejection_sample(
                 f"{fitting} of {drawn:,} rows that were drawn satisfy the rules and conditions, and {len(y)} are "
                 "wanted; ask for fewer, or for a condition that more rows meet"
             )
-        seed += 1
+        seed = _derive_seed(seed)
         places = missing.repeat(max(1, min(AT_ONCE // len(missing), 2 * drawn // max(fitting, 1))))
         new_y = labels[places] if relabelled is None else relabelled(len(places), seed)
         new_x = draw(new_y, seed)
@@ -101,6 +102,11 @@ def rejection_sample(
         y[into] = new_y[good]
         missing = missing[~torch.isin(missing, into)]
     return AcceptedSamples(x, y, again)
+
+
+def _derive_seed(seed: int) -> int:
+    """Return the seed of the next redraw. With seed + 1, it would repeat the rows that this other seed draws."""
+    return int.from_bytes(sha256(f"redraw {seed}".encode()).digest()[:7], "little")
 
 
 REVEALING = "Samples may reveal training data."
