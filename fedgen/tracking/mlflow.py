@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Annotated, ClassVar
@@ -22,6 +23,8 @@ TAG = "fedgen_run"
 """The tag by which a resumed run finds its run in MLflow."""
 MOST = 100
 """The maximum number of parameters per request."""
+LONGEST_NAME = 240
+"""The length to which names are cut. MLflow takes 250 characters, and the rest can tell equal names apart."""
 STATUS: Mapping[State, str] = {
     "completed": "FINISHED",
     "degraded": "FINISHED",
@@ -61,12 +64,29 @@ class Mlflow(Tracker):
         return MlflowLog(client, identifier, max(steps, default=-inf))
 
 
+def convert_names(names: Collection[str]) -> dict[str, str]:
+    """Return a distinct key that MLflow accepts for each name, as it refuses a whole request for one bad key.
+
+    >>> [*convert_names(["acc@1", "acc_1", "bytes/up", "/a/../b"]).values()]
+    ['acc_1_', 'acc_1', 'bytes/up', '_/a/_./b']
+    """
+    keys: dict[str, str] = {}
+    for name in names:
+        parts = re.sub(r"[^\w .:/-]", "_", name[:LONGEST_NAME]).split("/")
+        key = "/".join(re.sub(r"^\.|^$", "_", part) for part in parts)  # a key must be a plain relative path
+        while key != name and (key in names or key in keys.values()):
+            key += "_"
+        keys[name] = key
+    return keys
+
+
 def _create_run(client: MlflowClient, home: str, plan: Plan) -> str:
     """Create a run with its parameters, which are immutable in MLflow, and return its identifier."""
     from mlflow.entities import Param
 
     identifier: str = client.create_run(home, run_name=plan.folder.name, tags={TAG: plan.run_id}).info.run_id
-    params = [Param(key, str(value)) for key, value in settings(plan.experiment).items()]
+    values = settings(plan.experiment)
+    params = [Param(key, str(values[name])) for name, key in convert_names(values).items()]
     for start in range(0, len(params), MOST):
         client.log_batch(identifier, params=params[start : start + MOST])
     return identifier
@@ -86,7 +106,8 @@ class MlflowLog(TrackerLog):
 
         if round > self.last:
             now = get_current_time_millis()
-            self.client.log_batch(self.identifier, [Metric(name, x, now, round) for name, x in numbers.items()])
+            metrics = [Metric(key, numbers[name], now, round) for name, key in convert_names(numbers).items()]
+            self.client.log_batch(self.identifier, metrics)
 
     def close(self, result: Result) -> None:
         for name, words in outcome(result).items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from io import BytesIO
@@ -40,7 +41,7 @@ class Wandb(Tracker):
         if plan.run_id in _OPEN:
             _OPEN.pop(plan.run_id).finish()
         run = _OPEN[plan.run_id] = wandb.init(
-            project=self.project or plan.title,
+            project=self.project or _convert_to_project(plan.title),
             name=plan.folder.name,
             id=plan.run_id,
             dir=str(plan.folder),
@@ -55,6 +56,15 @@ class Wandb(Tracker):
         marker = plan.folder / "wandb" / "last-round.txt"
         noted = marker.read_text() if marker.exists() else ""
         return WandbLog(run, int(run.summary.get("round", noted or plan.first_round - 1)), marker)
+
+
+def _convert_to_project(title: str) -> str:
+    """Return a name that W&B accepts for a project.
+
+    >>> _convert_to_project("digits: 10/100 clients")
+    'digits_ 10_100 clients'
+    """
+    return re.sub(r"[/\\#?%:,]", "_", title)[:128]
 
 
 @dataclass(frozen=True)

@@ -61,6 +61,7 @@ from fedgen.server.store.file_names import (
     FORMAT,
     KIND,
     MLFLOW,
+    MLFLOW_LOADER,
     NO_METRICS,
     PARTITION,
     PREPARATION,
@@ -220,6 +221,7 @@ def write_model(
     files[CODE] = Path(__file__).with_name("standalone.py").read_bytes()
     files |= {f"{READING}/{name}": source for name, source in _reading_code(trained.preparation.intake).items()}
     files[MLFLOW] = model_of_mlflow(preparation).encode()
+    files[MLFLOW_LOADER] = Path(__file__).with_name("mlflow_loader.py").read_bytes()
     remark = remark_of(trained.preparation)
     if isinstance(trained.module, Pretrained):
         files |= files_of(trained.module, trained.preparation)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import PurePosixPath
 from platform import python_version
 from typing import Any
 
@@ -13,7 +14,7 @@ from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.evaluation.metric_names import MetricName, in_words
 from fedgen.server.exports.example import ExampleProgram
 from fedgen.server.formatting import human_metric, markdown, printable
-from fedgen.server.store.file_names import CODE
+from fedgen.server.store.file_names import MLFLOW_LOADER
 from fedgen.settings.display_names import method_in_words, part_in_words
 from fedgen.settings.sections import ModelSection
 
@@ -195,12 +196,13 @@ def remark_of(preparation: Preparation) -> str:
 
 def model_of_mlflow(preparation: Mapping[str, Any]) -> str:
     """Write MLmodel from preparation.json, with a signature if the samples are rows of a table."""
+    loader = PurePosixPath(MLFLOW_LOADER)
     return f"""\
 # For mlflow.pyfunc.load_model, which gets a model with `predict`.
 flavors:
   python_function:
-    loader_module: {CODE.removesuffix(".py")}
-    code: .
+    loader_module: {loader.stem}
+    code: {loader.parent}
     data: .
     python_version: {python_version()}
 {"".join(_signature(preparation)) if preparation["intake"]["kind"] == "table" else ""}"""

@@ -54,10 +54,11 @@ KIND = "model"
 
 WEIGHTS, PROGRAM, CODE = "model.safetensors", "model.pt2", "model.py"
 MLFLOW = "MLmodel"
+MLFLOW_LOADER = "loader/fedgen_mlflow_loader.py"
 CARD, README = "card.json", "README.md"
 READING = "reading"
 
-EXPORT_FILES = (CARD, README, WEIGHTS, PROGRAM, CODE, PREPARATION, MLFLOW)
+EXPORT_FILES = (CARD, README, WEIGHTS, PROGRAM, CODE, PREPARATION, MLFLOW, MLFLOW_LOADER)
 
 CLIENT_TESTS = "held back by clients"
 """The key in environment.json for the total size of the clients' local test sets."""

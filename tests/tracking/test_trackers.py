@@ -11,12 +11,14 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import nan
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
 
 from fedgen import Experiment, Observer, Result, RoundRecord, resume, run
 from fedgen.errors import SettingError
+from fedgen.tracking.mlflow import MlflowLog
 from fedgen.tracking.observer import Plan
 from fedgen.tracking.record import Outcomes, Traffic
 from fedgen.tracking.tracker import Tracker, TrackerLog, numbers, settings
@@ -189,6 +191,24 @@ def test_wandb_offline_has_one_run_with_every_round(tracked, monkeypatch):
     ((_, name, project),) = runs
     assert (name, project) == ("run", "tiny")
     assert accuracy == dict(enumerate(result.history["accuracy"].tolist()))
+
+
+@pytest.mark.track
+@pytest.mark.filterwarnings("ignore")
+def test_mlflow_takes_any_name_of_a_metric():
+    validation = pytest.importorskip("mlflow.utils.validation")
+    metrics = {}
+
+    def log_batch(identifier, batch):
+        for metric in batch:
+            validation._validate_metric_name(metric.key)
+            metrics[metric.key] = metric.value
+
+    names = ["acc@1", "acc#1", "acc_1", "top 5 (%)", "../up", "a//b/", ".", "größe", "x" * 300, "x" * 301]
+    MlflowLog(SimpleNamespace(log_batch=log_batch), "run").add(
+        0, {name: float(index) for index, name in enumerate(names)}
+    )
+    assert (sorted(metrics.values()), metrics["acc_1"]) == ([*range(len(names))], 2)
 
 
 def wandb_records(file: Path) -> Iterator[Any]:

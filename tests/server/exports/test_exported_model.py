@@ -114,6 +114,7 @@ def test_mlflow_finds_the_model(table: tuple[Result, Path]) -> None:
     flavor = yaml.safe_load((exported / "MLmodel").read_text())["flavors"]["python_function"]
     code = (
         f"import sys; sys.path.insert(0, {str(exported / flavor['code'])!r})\n"
+        "sys.modules['model'] = type(sys)('model')\n"  # the program's own model.py
         f"from {flavor['loader_module']} import _load_pyfunc\n"
         "class Frame:\n"
         "    index = ['Ada']\n"
