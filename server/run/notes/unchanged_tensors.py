@@ -1,11 +1,14 @@
 """Names the trained tensors that still have their initial values after the last round.
 
-Tensors are named if the loss does not reach them, or if none has changed. Others may only take steps too small for
-float32, and are named only under a coordinate-wise rule or with `training.fit`, unless the method is personalised. The
-bias of a layer that has changed is exempt. Nothing is said without a common model.
+Tensors are named if the loss does not reach them, if their gradient is exactly zero, or if none has changed. Others may
+only take steps too small for float32, and are named only under a coordinate-wise rule or with `training.fit`, unless
+the method is personalised. The bias of a layer that has changed is exempt. Nothing is said without a common model.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partial
 
 import torch
 from torch import Tensor
@@ -18,6 +21,7 @@ from fedgen.machine.device import HOST, on_host
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.parameters import Tensors
 from fedgen.server.rounds.loop import Loop
+from fedgen.server.run.notes.zero_gradients import find_zero_gradients
 from fedgen.server.store.checkpoint import RunState
 
 MAX_WEIGHTS = 1 << 27
@@ -36,11 +40,21 @@ def describe_unchanged(federation: Federation, loop: Loop, run_state: RunState) 
     """Return a warning that names these tensors, or "" if there is none."""
     if run_state.round <= 0 or loop.end_to_end_encrypted or not _is_comparable(federation):
         return ""
-    names = _find_unchanged(federation, loop.final_model(federation, run_state))
+    row = loop.final_model(federation, run_state)
+    if row.shape != (federation.method.layout.size,):  # a custom method may keep something else
+        return ""
+    final = federation.method.layout.view(on_host(row))
+    find_stuck = cache(partial(find_zero_gradients, federation, final))
+    names = _find_unchanged(federation, final, find_stuck)
     is_whole_model = len(names) == len(federation.learner.model.parameters.shapes)
-    unused = [name for name in names if name in federation.learner.model.reach.unused]
+    unused = [name for name in names if name in federation.learner.model.reach.unused or name in find_stuck()]
     rule = federation.experiment.aggregation.rule.name
     remedy = "if the loss does not depend on them, freeze them with requires_grad_(False)"
+    if not set(unused) <= set(federation.learner.model.reach.unused):
+        remedy = (
+            "their gradient is exactly zero, as behind torch.sign, zero weights or dead ReLUs; correct that, or freeze "
+            "them with requires_grad_(False)"
+        )
     if federation.method.personal and not is_whole_model:  # the others may be layers that clients keep
         names = unused
     elif rule in COORDINATE_WISE and names != unused:
@@ -69,20 +83,18 @@ def _is_comparable(federation: Federation) -> bool:
     return has_all_tensors and sum(each.numel() for each in built) <= MAX_WEIGHTS
 
 
-def _find_unchanged(federation: Federation, row: Tensor) -> list[str]:
-    """Return the names of the parameters that have their initial values in row[d]."""
-    model, layout = federation.learner.model, federation.method.layout
-    if row.shape != (layout.size,):  # a custom method may keep something else
-        return []
+def _find_unchanged(federation: Federation, final: Tensors, find_stuck: Callable[[], set[str]]) -> list[str]:
+    """Return the names of the parameters whose final values are the initial ones."""
+    model = federation.learner.model
     with cuda_as_host(federation.only_workers_have_gpus):
         initial = model.layout.view(_initial_row(federation, 0))
-    final = layout.view(on_host(row))
     tolerance = ROUNDING if federation.run_info.gossip or federation.method_traits.replicated else 0.0
     local = model.policy.local_parameters(model.skeleton)
     trained = [name for name in model.parameters.shapes if initial[name].numel() and name not in local]
     changed = {name for name in trained if not _is_close(initial[name], final[name], tolerance)}
     if federation.experiment.merges_models and not federation.experiment.gossip.seed_agreement:
-        changed -= _find_only_averaged(federation, final, changed.intersection(model.reach.unused))
+        suspects = {*model.reach.unused, *(find_stuck() if model.copies_inputs else ())}
+        changed -= _find_only_averaged(federation, final, changed & suspects)
     # A bias before a normalisation or a softmax has no gradient, although its layer learns.
     biases = {f"{name.removesuffix('weight')}bias" for name in changed}
     return [name for name in trained if name not in changed and name not in biases]

@@ -1,0 +1,50 @@
+"""Finds the trained tensors whose gradient is exactly zero at the end of a run, by one backward pass."""
+
+from __future__ import annotations
+
+import torch
+
+from fedgen.basics.debugging import skipped_when_debugging
+from fedgen.custom.bugs import suppress_unless_bug
+from fedgen.custom.cuda_redirection import cuda_as_host
+from fedgen.federation import Federation
+from fedgen.federation.trials.model_checks import first_samples
+from fedgen.machine.random_generator import isolated_rng
+from fedgen.parameters import Tensors
+
+MAX_WEIGHTS = 1 << 27
+"""The most weights, frozen ones included, of a model for which the coordinator computes a gradient."""
+
+MAX_SAMPLES = 16
+
+
+@skipped_when_debugging(set())
+def find_zero_gradients(federation: Federation, final: Tensors) -> set[str]:
+    """Return the names of the parameters without a gradient at the final weights; none if that cannot be tried."""
+    model = federation.learner.model
+    is_large = sum(each.numel() for each in model.skeleton.parameters()) > MAX_WEIGHTS
+    if is_large or model.alternates or not model.has_gradients or federation.run_info.cross_silo:
+        return set()
+    has_gradient: dict[str, bool] = {}
+    with suppress_unless_bug(), cuda_as_host(federation.only_workers_have_gpus):  # the pass runs the user's code
+        has_gradient = _try_gradients(federation, final)
+    # Weights that are still zero, like LoRA's second matrix, hold back the gradients of others only until they move.
+    if any(is_moving and not final[name].any() for name, is_moving in has_gradient.items()):
+        return set()
+    names = {name for name, is_moving in has_gradient.items() if not is_moving}
+    # A bias before a normalisation has no gradient, which is no fault unless the same holds for its layer's weight.
+    other_weights = dict(model.skeleton.named_parameters()).keys() - names
+    return names - {f"{name.removesuffix('weight')}bias" for name in other_weights if name.endswith("weight")}
+
+
+def _try_gradients(federation: Federation, final: Tensors) -> dict[str, bool]:
+    """Return for each trained parameter that the loss of some training samples reaches whether it has a gradient."""
+    model = federation.learner.model
+    count = min(MAX_SAMPLES, federation.learner.trainer.batch_size, int(federation.counts.sum()))
+    x, y = first_samples(federation.dataset, model, max(count, model.smallest_batch))
+    with model.trial_module() as module, isolated_rng(), torch.enable_grad():
+        parameters = {name: module.get_parameter(name) for name in model.parameters.shapes}
+        for name, parameter in parameters.items():
+            parameter.data = final[name].to(parameter, copy=True)
+        gradients = torch.autograd.grad(model.batch_loss(module, x, y), [*parameters.values()], allow_unused=True)
+    return {name: bool(each.any()) for name, each in zip(parameters, gradients, strict=True) if each is not None}
