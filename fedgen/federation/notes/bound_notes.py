@@ -93,15 +93,37 @@ def _excess_in_cohorts(components: Components, attackers: int) -> str:
     _, f = components.f_setting_and_value
     if expected <= f:
         return ""
+    finding = f"{attackers} of {clients} clients are Byzantine"
     if per_cohort is not None:
-        return _describe_excess(components, f"byzantine.per_cohort = {per_cohort}", per_cohort, cohort)
+        finding = f"byzantine.per_cohort = {per_cohort}"
+    elif cohort < clients:
+        finding += f", about {expected:.3g} in a cohort of {cohort}"
+    likely_maximum = _find_likely_maximum(components, attackers, cohort)
+    return _describe_excess(components, finding, likely_maximum, cohort, _advise_larger_cohort(components, attackers))
+
+
+def _find_likely_maximum(components: Components, attackers: int, cohort: int) -> int:
+    """Return a number of attackers that few cohorts of this size exceed."""
+    clients = components.experiment.data.clients
+    per_cohort = components.experiment.byzantine.per_cohort
+    if per_cohort is not None:
+        return per_cohort
     if cohort == clients:
-        return _describe_excess(components, f"{attackers} of {clients} clients are Byzantine", attackers, cohort)
-    # Few cohorts have more than two standard deviations of the hypergeometric distribution above its mean.
+        return attackers
+    # That is two standard deviations of the hypergeometric distribution above its mean.
+    expected = attackers * cohort / clients
     deviation = sqrt(expected * (1 - attackers / clients) * (clients - cohort) / (clients - 1))
-    likely_maximum = min(attackers, cohort, ceil(expected + 2 * deviation))
-    finding = f"{attackers} of {clients} clients are Byzantine, about {expected:.3g} in a cohort of {cohort}"
-    return _describe_excess(components, finding, likely_maximum, cohort)
+    return min(attackers, cohort, ceil(expected + 2 * deviation))
+
+
+def _advise_larger_cohort(components: Components, attackers: int) -> str:
+    """Return the settings of the next larger cohort in which the rule withstands the attackers, or "" if none does."""
+    setting, _ = components.f_setting_and_value
+    for cohort in range(components.experiment.cohort_size + 1, components.experiment.data.clients + 1):
+        f = _find_likely_maximum(components, attackers, cohort)
+        if components.rule.minimum(f) <= cohort:
+            return f"use a larger cohort, such as federation.cohort = {cohort} with {setting} = {f}"
+    return ""
 
 
 def _excess_in_inboxes(components: Components) -> str:
@@ -124,8 +146,10 @@ def _excess_in_inboxes(components: Components) -> str:
     return _describe_excess(components, finding, max_attackers, int(inbox_size))
 
 
-def _describe_excess(components: Components, finding: str, max_attackers: int, update_count: int) -> str:
-    """Word the warning for up to `max_attackers` Byzantine rows among `update_count`."""
+def _describe_excess(
+    components: Components, finding: str, max_attackers: int, update_count: int, advice: str = ""
+) -> str:
+    """Word the warning for up to `max_attackers` Byzantine rows among `update_count`, with any `advice` on too few."""
     aggregation = components.experiment.aggregation
     rule = name_with_wrappers(aggregation.rule, aggregation.wrappers)
     largest_f = max_attackers
@@ -134,10 +158,8 @@ def _describe_excess(components: Components, finding: str, max_attackers: int, u
     setting, f = components.f_setting_and_value
     remedy = f"set {setting} = {max_attackers}"
     if largest_f < max_attackers:
-        remedy = (
-            f"of {update_count} updates it withstands {largest_f or 'none'}; "
-            "lower byzantine.clients or choose another rule"
-        )
+        advice = advice or "lower byzantine.clients or choose another rule"
+        remedy = f"of {update_count} updates it withstands {largest_f or 'none'}; {advice}"
     return Topic.UNDEFENDED.warning(
         f"{setting} = {f} is all that {rule} is configured to tolerate, but {finding}; {remedy}"
     )

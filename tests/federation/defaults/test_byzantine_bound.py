@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -36,6 +37,10 @@ RING = {"federation": {"mode": "gossip"}, "gossip": {"topology": "ring"}}
         ({"federation": ALL}, ""),  # the mean withstands none, whatever f is
         ({"federation": ALL, "aggregation": {"rule": "foolsgold"}}, ""),
         ({"aggregation": {"rule": "median"}}, "about 1.33 in a cohort of 4; of 4 updates it withstands 1"),
+        (
+            {"aggregation": {"rule": "median"}},
+            "use a larger cohort, such as federation.cohort = 9 with aggregation.f = 4",
+        ),
         ({"federation": {"cohort": 9}, "aggregation": {"rule": "median", "f": 2}}, "of 9; set aggregation.f = 4"),
         ({"federation": {"cohort": 6}, "aggregation": {"rule": "median", "f": 2}}, ""),  # two of six, as expected
         (RING | {"aggregation": {"rule": "median", "f": 2}}, ""),  # a peer of a ring has two neighbours
@@ -167,3 +172,13 @@ def test_the_advised_f_fits_the_smallest_inbox_of_a_fixed_graph(tiny: Callable[.
     note = low_f_note(Federation(experiment))
     assert "set aggregation.f" not in note
     assert "of 2 updates" in note
+
+
+def test_the_advised_cohort_removes_the_warning(tiny):
+    def warn(cohort, **aggregation):
+        attacked = {"data": {"clients": 20}, "byzantine": {"attack": "sign_flip", "clients": 4}}
+        experiment = tiny(**attacked, federation={"cohort": cohort}, aggregation={"rule": "auto", **aggregation})
+        return low_f_note(Federation(experiment))
+
+    cohort, f = map(int, re.search(r"federation.cohort = (\d+) with aggregation.f = (\d+)", warn(2)).groups())
+    assert not warn(cohort, f=f)
