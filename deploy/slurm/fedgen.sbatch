@@ -80,6 +80,7 @@ size_node() { # SUFFIX of Slurm's variables
     local mebibytes=$((${!per_gpu:-0} * ${gpus##*:}))
     ((mebibytes > 0)) || mebibytes=${!per_node:-$((${!per_cpu:-0} * cpus))}
     resources=(--num-cpus="$cpus")
+    task=(--cpus-per-task="$cpus") # which srun of Slurm 22.05 to 23.11 does not inherit
     if ((mebibytes > 0)); then
         resources+=(--memory=$((mebibytes * 1048576 * 3 / 5)) --object-store-memory=$((mebibytes * 1048576 * 2 / 5)))
     fi
@@ -148,6 +149,7 @@ start_ray() { # on every node
     local ray=(python3 -m fedgen.server.ray_start --block --min-worker-port=0 --max-worker-port=0 --dashboard-agent-listen-port=0)
     size_node ""
     head_resources=("${resources[@]}")
+    head_task=("${task[@]}")
     workers=$((SLURM_JOB_NUM_NODES - 1))
     place=(--exclude="$head")
     if ((${SLURM_HET_SIZE:-1} > 1)); then # the first component only coordinates, the second one trains
@@ -156,7 +158,7 @@ start_ray() { # on every node
         workers=$SLURM_JOB_NUM_NODES_HET_GROUP_1
         place=(--het-group=1)
     fi
-    srun --overlap --nodes=1 --ntasks=1 -w "$head" "${node[@]}" 1 "${ray[@]}" "${head_resources[@]}" \
+    srun --overlap --nodes=1 --ntasks=1 "${head_task[@]}" -w "$head" "${node[@]}" 1 "${ray[@]}" "${head_resources[@]}" \
         --head --node-ip-address="$address" --port="$port" --include-dashboard=false --ray-client-server-port=$((port + 1)) &
     steps+=($!)
     until timeout 30 ray health-check --address="$address:$port" > /dev/null 2>&1; do
@@ -164,7 +166,7 @@ start_ray() { # on every node
         sleep 1
     done
     # A worker's Ray ends if the head has to repeat its start, and then starts again.
-    srun --overlap "${place[@]}" --nodes="$workers" --ntasks="$workers" \
+    srun --overlap "${place[@]}" --nodes="$workers" --ntasks="$workers" "${task[@]}" \
         "${node[@]}" 3 "${ray[@]}" "${resources[@]}" --address="$address:$port" &
     steps+=($!)
     await_nodes $((workers + 1))

@@ -315,7 +315,8 @@ def test_a_heterogeneous_slurm_job_has_a_head_that_only_coordinates(memory: dict
     job.communicate(timeout=60)
     workers, head = sorted(steps.read_text().splitlines())
     assert "--memory=629145600 --object-store-memory=419430400 --num-cpus=0 --num-gpus=0 --head" in head
-    assert workers.startswith("--overlap --het-group=1 --nodes=3 --ntasks=3")
+    assert workers.startswith("--overlap --het-group=1 --nodes=3 --ntasks=3 --cpus-per-task=16")
+    assert "--cpus-per-task=" in head
     assert "--num-cpus=16 --memory=1258291200 --object-store-memory=838860800 --address=127.0.0.1:22014" in workers
     assert (tmp_path / "command").read_text().endswith("--set training.device=cuda --address 127.0.0.1:22014\n")
 
