@@ -12,7 +12,7 @@ from torch import Tensor
 from fedgen.contracts import PrivacyCost, RunInfo
 from fedgen.machine.exact_noise import add_noise
 from fedgen.privacy.noise import normal_of
-from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_rows
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_if_aggregated
 from fedgen.registry import register
 
 
@@ -34,7 +34,7 @@ class Central(PrivacyMechanism):
     linear: ClassVar[bool] = True
 
     def sent(self, updates: Tensor, context: MechanismContext) -> Tensor:
-        return updates if context.round < 0 else clip_rows(updates, self.clip)
+        return clip_if_aggregated(updates, self.clip, context)
 
     def combined(self, aggregate: Tensor, context: MechanismContext) -> Tensor:
         if context.round < 0:

@@ -15,7 +15,7 @@ from fedgen.geometry.uploads import SumsUpload
 from fedgen.machine.exact_noise import add_noise
 from fedgen.machine.random_generator import Words64, system_words
 from fedgen.privacy.accountant import multiplier_for
-from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_rows
+from fedgen.privacy.release import MechanismContext, PrivacyMechanism, clip_if_aggregated, clip_rows
 
 
 def normal_of(run_info: RunInfo, purpose: str, round: int, clients: Tensor, size: int) -> Tensor | None:
@@ -120,9 +120,7 @@ class PerParticipant(PrivacyMechanism):
         return self.divisor
 
     def sent(self, updates: Tensor, context: MechanismContext) -> Tensor:
-        """Clip the rows that are aggregated. Rows from which the server derives others stay unclipped."""
-        seen = context.derived or not context.derives
-        return clip_rows(updates, self.clip) if seen and context.round >= 0 else updates
+        return clip_if_aggregated(updates, self.clip, context)
 
     def combined(self, aggregate: Tensor, context: MechanismContext) -> Tensor:
         if context.round < 0:

@@ -233,6 +233,13 @@ ENCODED_LABEL_ORDER = Correction(
     is_kept=True,
 )
 
+HEAD_BEFORE_NORM = Correction(
+    "head_before_norm",
+    "a normalisation layer after the classifier was taken for the head",
+    lambda run: False,  # only the module shows this, so the warning comes when it is built (`stored_head.py`)
+    is_kept=True,
+)
+
 CORRECTIONS: tuple[Correction, ...] = (
     Correction(
         "release_epsilon",
@@ -408,6 +415,15 @@ CORRECTIONS: tuple[Correction, ...] = (
         "the server optimiser acted only on the peers' disagreement, without the progress of their training",
         _has_server_optimizer_in_gossip,
     ),
+    Correction(
+        "central_clipping",
+        "privacy.release clipped whole discriminators instead of only the generator's gradients",
+        lambda run: (
+            get(run.config, "training.method.name") == "servergen"
+            and get(run.config, "privacy.release.name") == "central"
+        ),
+    ),
+    HEAD_BEFORE_NORM,
 )
 """All corrections, oldest first."""
 

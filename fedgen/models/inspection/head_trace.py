@@ -2,6 +2,7 @@
 
 A layer is *used* where its weights first meet the data. What happens to the weights before that, such as the
 normalisation in a cosine classifier, is therefore irrelevant, and so is the order in which layers were created.
+A normalisation layer counts as a part of the layer before it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from fedgen.models.inspection.tracing import passes_gradients
+from fedgen.models.tensor_kinds import norms_of
 
 Names = frozenset[str]
 
@@ -29,7 +31,7 @@ class Origin:
         has_data: Whether it depends on the batch.
         last: The parameters that were used last or, without data, from which it was computed.
         earlier: The parameters that were used before these.
-        is_layer: Without data, whether it has the weights of a layer, and not only a temperature or a bias.
+        is_layer: Without data, whether it has the weights of a layer, and not only a temperature, a bias or a norm.
     """
 
     has_data: bool = False
@@ -81,9 +83,10 @@ class _HeadTracer(TorchDispatchMode):
         self._origins: Any = WeakIdKeyDictionary()
         for buffer in module.buffers():
             self._origins[buffer] = Origin()
+        norms = norms_of(module)
         for name, parameter in module.named_parameters():
             layer = _find_layer(module, name)
-            is_layer = parameter.numel() > 1 and (bool(layer) or parameter.squeeze().dim() > 1)
+            is_layer = name not in norms and parameter.numel() > 1 and (bool(layer) or parameter.squeeze().dim() > 1)
             self._origins[parameter] = Origin(last=layer or Names({name}), is_layer=is_layer)
 
     @classmethod

@@ -55,6 +55,7 @@ from fedgen.server.run.resuming.code_changes import (
     without_unstable,
 )
 from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, given_modules, modules_record
+from fedgen.server.run.resuming.stored_head import with_head_as_begun
 from fedgen.server.store import file_names, old_formats
 from fedgen.server.store.code_identity import ACCEPTED, CHANGED, VARIABLES, CodeChanges, CodeIdentity, is_accepted
 from fedgen.server.store.corrections import CORRECTED, correction_names, dataset_as_begun
@@ -156,7 +157,8 @@ class Recorded:
                 f"--rounds {experiment.federation.rounds}: this run is planned for {planned.federation.rounds} rounds; "
                 "give a larger number, or start a new run"
             )
-        return with_reading_day(self._as_begun(experiment), old_formats.reading_day_of(self.environment))
+        experiment = with_head_as_begun(StoredRun(self.folder), self._as_begun(experiment))
+        return with_reading_day(experiment, old_formats.reading_day_of(self.environment))
 
     def _check_changes(self, planned: Experiment, experiment: Experiment, changes: Mapping[str, object]) -> None:
         """Raise SettingError if the changes affect the result, other than by the settings that may be adjusted."""
