@@ -58,8 +58,8 @@ def test_a_reference_ignores_the_text_of_a_docstring():
 
 
 def new_tokenizer(kind, words=("tap", "road")):
+    transformers = pytest.importorskip("transformers", reason='pip install "fedgen[hub]" runs this test')
     import tokenizers
-    import transformers
 
     vocabulary = {word: number for number, word in enumerate(["<pad>", "<unk>", *words])}
     special = {"pad_token": "<pad>", "unk_token": "<unk>", "model_max_length": 3}
