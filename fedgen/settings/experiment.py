@@ -685,6 +685,8 @@ def set_in(tables: Table, path: str, value: object) -> None:
     """Set a dotted key in place. Setting a parameter turns a component's name into a table."""
     changed, path = place_in(tables, path)
     tables.update(changed)
+    if path.startswith("training.optimizer"):
+        tables.update(drop(tables, "training.auto_optimizer"))  # which the file of a run may have
     *parents, last = path.split(".")
     for name in parents:
         inner = tables.setdefault(name, {})
