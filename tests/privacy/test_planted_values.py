@@ -130,10 +130,13 @@ def read_numbers(file):
     return torch.cat([numbers, words.double()])
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [pytest.param(kind, marks=pytest.mark.transformers if kind == "adapter" else pytest.mark.extra) for kind in KINDS],
-)
+def choose_marks(kind):
+    if kind in ("regression", "client's model", "unbounded generator", "servergen", "GAN of a table", "marginals"):
+        return [pytest.mark.slow, pytest.mark.exhaustive]
+    return pytest.mark.transformers if kind == "adapter" else pytest.mark.extra
+
+
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=choose_marks(kind)) for kind in KINDS])
 def test_no_exported_file_has_the_value_or_its_scaled_form(kind, tmp_path):
     experiment, export = export_kind(kind, tmp_path, "system")
     assert any(json.loads((export / "card.json").read_text())["privacy"]["epsilon"].values())

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
+from torch import Tensor
 
 from fedgen.basics.debugging import skipped_when_debugging
 from fedgen.custom.bugs import suppress_unless_bug
@@ -46,5 +49,6 @@ def _try_gradients(federation: Federation, final: Tensors) -> dict[str, bool]:
         parameters = {name: module.get_parameter(name) for name in model.parameters.shapes}
         for name, parameter in parameters.items():
             parameter.data = final[name].to(parameter, copy=True)
-        gradients = torch.autograd.grad(model.batch_loss(module, x, y), [*parameters.values()], allow_unused=True)
+        loss = model.batch_loss(module, x, y)
+        gradients: Sequence[Tensor | None] = torch.autograd.grad(loss, [*parameters.values()], allow_unused=True)
     return {name: bool(each.any()) for name, each in zip(parameters, gradients, strict=True) if each is not None}
