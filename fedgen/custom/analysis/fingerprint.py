@@ -29,10 +29,10 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 from fedgen.custom.analysis.bytecode import global_names_in, walk_code
 from fedgen.custom.analysis.data_generators import RandomStates
 from fedgen.custom.analysis.option_fields import bound_arguments, closure_and_defaults, narrow_options
-from fedgen.custom.analysis.tokenizer_state import is_from_transformers, is_tokenizer, tokenizer_settings
+from fedgen.custom.analysis.tokenizer_state import is_tokenizer, tokenizer_settings
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.custom.objects import is_collection, is_graph
-from fedgen.custom.origin import closure_values, is_function, is_importable, is_user_code
+from fedgen.custom.origin import closure_values, is_from_transformers, is_function, is_importable, is_user_code
 from fedgen.moved_modules import stable_path
 
 MAX_DATA_BYTES = 256 << 20

@@ -6,6 +6,8 @@ import re
 from functools import cached_property
 from typing import Any
 
+from fedgen.custom.origin import is_from_transformers
+
 LEFT_BY_CALLS = r"deprecation_warnings|_in_target_context_manager|(\w*_)?cache(_\w*)?"
 LEFT_BY_LOADING = r"init_inputs|init_kwargs|name_or_path|files_loaded|\w+_file|verbose|tokens_trie"
 """Where a tokenizer came from, and copies of what its other attributes hold."""
@@ -13,12 +15,6 @@ LEFT_BY_LOADING = r"init_inputs|init_kwargs|name_or_path|files_loaded|\w+_file|v
 
 def is_tokenizer(value: object) -> bool:
     return is_from_transformers(value, "PreTrainedTokenizerBase")
-
-
-def is_from_transformers(value: object, class_name: str) -> bool:
-    """Return whether a value is an instance of a class of transformers, without importing that."""
-    bases = type(value).__mro__
-    return any(base.__name__ == class_name and base.__module__.startswith("transformers.") for base in bases)
 
 
 def tokenizer_settings(tokenizer: object) -> dict[str, object]:

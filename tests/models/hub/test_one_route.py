@@ -307,6 +307,18 @@ def test_a_subclass_with_its_own_forward_is_called_unchanged(folder):
     assert isinstance(Federation(experiment).learner.model.module, Logits)
 
 
+@pytest.mark.parametrize("holds_encoder", [False, True])
+def test_peft_around_a_custom_module_is_called_unchanged_and_exports(folder, tmp_path, holds_encoder):
+    path = str(folder / "bert_with_dropout")
+    base = WithEncoder(path, is_frozen=True) if holds_encoder else plain_module(path)
+    model = peft.get_peft_model(base, peft.LoraConfig(target_modules=["head" if holds_encoder else "3"]))
+    result = fedgen.run(experiment_of(folder, "peft", "tokens", name=model), tmp_path / "run")
+    assert resolved(result)["training"]["optimizer"]["name"] == ("adam" if holds_encoder else "sgd")
+    fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
+    loaded = peft.PeftModel.from_pretrained(model.unload(), tmp_path / "adapter")
+    torch.testing.assert_close(loaded(TOKENS), result.model()(TOKENS))
+
+
 def test_an_encoder_gets_a_head_for_the_labels_of_custom_samples(folder):
     experiment = experiment_of(folder, "name", "tokens", "compute_loss", name=str(folder / "masked"))
     module = Federation(experiment.replace(data={"label": lambda sample: sample[1]})).learner.model.module
