@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import PurePosixPath
 from typing import Protocol
 
 
@@ -43,12 +44,21 @@ class NamedInputs:
         """Return the input files that differ, and the doubtful ones."""
         written, patterns = {**self.written, **other.written}, {**self.patterns, **other.patterns}
         differing = _differing(self.files, other.files) - written.keys()
-        written_patterns = set(written.values())
-        doubtful = {name for name in differing if patterns.get(name) in written_patterns}
+        doubtful = {name for name in differing & patterns.keys() if _names_an_output(patterns[name], name, written)}
         return differing - doubtful, doubtful & self.files.keys() & other.files.keys()
 
     def changed_environment(self, other: NamedInputs) -> set[str]:
         return _differing(self.environment, other.environment)
+
+
+def _names_an_output(pattern: str, file: str, written: Mapping[str, str]) -> bool:
+    """Return whether the pattern or folder that names a file also covers one that a run has written."""
+    if pattern in written.values():
+        return True
+    if pattern.endswith("/"):
+        return any(name.startswith(pattern) for name in written)
+    folder = PurePosixPath(file).parent
+    return any(path.parent == folder and path.match(pattern) for path in map(PurePosixPath, written))
 
 
 def _differing(first: Mapping[str, str], second: Mapping[str, str]) -> set[str]:

@@ -7,6 +7,7 @@ import pickletools
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
+from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
 
@@ -83,6 +84,30 @@ def values_in_environment(send: Sequence[str]) -> Iterator[bytes]:
         is_secret = len(value) >= SHORTEST_SECRET and is_credential(name, value) and not os.path.exists(value)
         if is_secret and not is_requested(name, send):
             yield os.fsencode(value)
+
+
+def in_command_line(arguments: Iterable[str]) -> dict[str, str]:
+    """Return {option: value} of the options that can only be credentials.
+
+    >>> in_command_line(["--hf-token=abcd1234", "--secret", "a canary in the data", "--seeds", "3"])
+    {'--hf-token': 'abcd1234'}
+    """
+    words = [word for each in arguments for word in (each.split("=", 1) if each.startswith("--") else [each])]
+    return {
+        option: value
+        for option, value in pairwise(words)
+        if option.startswith("--") and not value.startswith("-") and len(value) >= SHORTEST_SECRET
+        if UNAMBIGUOUS.search(_in_snake_case(option)) or KNOWN_KEY.match(value)
+    }
+
+
+def mask_command_line(arguments: Sequence[str]) -> list[str]:
+    """Return the arguments with asterisks in place of credentials."""
+    masked = list(arguments)
+    for option, value in in_command_line(arguments).items():
+        masks = {value: "***", f"{option}={value}": f"{option}=***"}
+        masked = [masks.get(argument, argument) for argument in masked]
+    return masked
 
 
 def is_credential_file(path: Path) -> bool:

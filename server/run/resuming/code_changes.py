@@ -173,7 +173,7 @@ class CurrentCode:
         return replace(
             identity,
             inputs=record,
-            arguments=tuple(sys.argv[1:]),
+            arguments=tuple(credentials.mask_command_line(sys.argv[1:])),
             unknown=unknown,
             parses_command_line=self._read_mentions(code).parses_command_line,
             found_files=inputs.found,
@@ -277,10 +277,10 @@ def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: fro
 
 
 def _without_credentials(variables: Variables) -> Variables:
-    """Remove the credentials in the environment, and the variables that are copies of them."""
+    """Remove the credentials in the environment and the command line, and the variables that are copies of them."""
     secrets = {name: value for name, value in os.environ.items() if credentials.is_credential(name, value)}
     long_secrets = {name: value for name, value in secrets.items() if len(value) >= credentials.SHORTEST_SECRET}
-    hashes = variables_read_by(long_secrets).hashes.values()
+    hashes = variables_read_by(long_secrets | credentials.in_command_line(sys.argv)).hashes.values()
     removed = {f"os.environ[{name!r}]" for name in secrets}
     removed |= {name for name, value in variables.hashes.items() if value in hashes}
     return replace(

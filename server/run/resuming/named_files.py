@@ -30,6 +30,9 @@ OUTPUT_FOLDER = re.compile(r"(fig(ure)?|log|out(put)?|plot|result|run)s?([\W_].*
 
 EDITED_BY_HAND = (".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml")
 
+TENSOR_FILES = (".ckpt", ".npy", ".npz", ".pt", ".pth", ".safetensors")
+"""These are no credentials, even with names such as "prompt_keys.pt" or "token_weights.npy"."""
+
 SYSTEM_FOLDERS = ("/dev/", "/proc/", "/sys/")
 
 
@@ -147,7 +150,7 @@ def _is_log(path: Path) -> bool:
 
 
 def _is_credential(path: Path) -> bool:
-    return path.name.startswith(".env") or credentials.is_credential_file(path)
+    return path.name.startswith(".env") or (path.suffix not in TENSOR_FILES and credentials.is_credential_file(path))
 
 
 @dataclass(frozen=True)

@@ -45,6 +45,7 @@ from fedgen.privacy.ledger import Ledger
 from fedgen.privacy.release import PrivacyMechanism
 from fedgen.server import experiment_file
 from fedgen.server.metric_directions import directions
+from fedgen.server.pools.project.credentials import mask_command_line
 from fedgen.server.run.loop_choice import deployment_of
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE, differs, why_fixed, with_fitting_engine
 from fedgen.server.run.resuming.code_changes import (
@@ -425,7 +426,7 @@ def describe_environment(
             for name in ("torch", "numpy", "ray", "flwr", "pydantic", "scikit-learn", "safetensors", "grpcio")
         },
         "git": checkout(HOME.parent),
-        "command": _command(sys.argv),
+        "command": _command(mask_command_line(sys.argv)),
         "run_id": uuid4().hex,
         "started": datetime.now(UTC).isoformat(timespec="seconds"),
         "reading_day": reading_day_for(federation.experiment) or reading_day().isoformat(),

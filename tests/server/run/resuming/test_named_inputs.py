@@ -77,6 +77,7 @@ READ = {
     ),
     "partial": ("rule = functools.partial(lambda updates, name: reader(name), name='pre.pt')", "pre.pt"),
     "pattern": (f"{RULE}reader(f'prior_{{len(updates)}}.npy')", "prior_6.npy"),
+    "tensors named like a credential": (f"{RULE}reader('prompt_keys.pt')", "prompt_keys.pt"),
     "stem": (f"KIND = 'small'\n{RULE}reader(KIND + '.yaml')", "small.yaml"),
     "glob": (f"{RULE}Path('priors').glob('*.pt')", "priors/a.pt"),
     "folder": (f"{RULE}from_pretrained('my_model')", "my_model/model.safetensors"),
@@ -183,6 +184,18 @@ def test_nothing_of_a_credential_is_recorded(start, monkeypatch):
     assert not earlier.changes_to(now).changed
 
 
+@pytest.mark.extra
+@pytest.mark.parametrize("option", ["--hf-token {}", "--hf-token={}"])
+def test_nothing_of_a_credential_on_the_command_line_is_recorded(start, monkeypatch, option):
+    parser = "parser = argparse.ArgumentParser()\nparser.add_argument('--hf-token')\nargs = parser.parse_args()\n"
+    source = f"{parser}{RULE}updates.mean(0) * bool(args.hf_token and sys.argv)"
+    for rounds, token in enumerate(("first-value", "second-value"), start=1):
+        monkeypatch.setattr(sys, "argv", ["main.py", *option.format(token).split()])
+        result = run(start(source, rounds=rounds), "runs/a", resume=True)
+        assert token not in Path("runs/a/environment.json").read_text()
+    assert not [warning for warning in result.warnings if "cannot be checked" in warning]
+
+
 def test_a_large_file_is_hashed_again_only_if_its_size_or_time_changes(tmp_path):
     file = tmp_path / "large.pt"
     file.write_bytes(bytes(own_sources.LARGE_BYTES + 1))
@@ -212,6 +225,19 @@ def test_a_killed_run_may_have_written_a_file_without_recording_that(start, last
     os.utime("progress.txt", (2, 2))
     changes = killed.changes_to(identity(experiment))
     assert (bool(changes.changed), bool(changes.unknown)) == (is_refused, is_noted)
+
+
+@pytest.mark.parametrize(
+    ("path", "is_input"),
+    [("f'saved/{name}.pt'", False), ("Path('saved', f'{name}.pt')", False), ("f'saved/final{name}.pt'", True)],
+)
+def test_the_script_may_save_further_checkpoints_beside_those_of_a_run(start, path, is_input):
+    source = f"def save(name):\n    return {path}\n{RULE}save('last'), 'saved/last.pt'"
+    code = identity(start(source))
+    start(source, {"saved/last.pt": "1"})
+    before = replace(stored(code), inputs=replace(code.inputs, written=code.found_files.written_since()))
+    changes = before.changes_to(identity(start(source, {"saved/final.pt": "1", "saved/final2.pt": "1"})))
+    assert (bool(changes.changed), changes.unknown) == (is_input, set())
 
 
 WRITING = """
