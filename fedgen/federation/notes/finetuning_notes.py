@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from torch import nn
 
 from fedgen.basics.notes import Topic
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import read_weights, without_prefix
@@ -20,7 +22,7 @@ from fedgen.federation.notes.peft_export import (
     why_not_exportable,
 )
 from fedgen.models.hub.peft_adapters import head_order
-from fedgen.models.hub.pretrained import head_of
+from fedgen.models.hub.pretrained import class_order, head_of
 from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 from fedgen.models.lora import ALL_LINEAR, is_named
 from fedgen.models.model import Model
@@ -37,14 +39,25 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
         yield Topic.UNTRAINED.warning(
             "the quantised matrices of the model stay frozen; to fine-tune them, add adapters with peft"
         )
-    module = model.skeleton
+    module: Any = model.skeleton
     if _has_balancing_loss(module):
         yield Topic.UNTRAINED.warning(
             "the model's config asks for the balancing loss of its experts (output_router_logits), and fedgen trains "
             "on the cross-entropy alone; to include it, return the model's own loss from training.compute_loss"
         )
+    if dataset.kind == "classes" and is_pretrained_model(module):  # which has no wrapper to order its outputs
+        yield from _class_order_notes(module.config.id2label, dataset.classes)
     if section.trained.name == "lora":
         yield from _lora_notes(section, model, dataset)
+
+
+def _class_order_notes(labels: Mapping[int, str], classes: Sequence[str]) -> Iterator[str]:
+    order = class_order(labels, classes)
+    if order is not None and order != sorted(order):
+        yield Topic.HEAD.warning(
+            f"the data number their classes as {', '.join(classes):.200}, and the model's head has another order, "
+            f"which your code gets unchanged; unless it does so already, let it select logits[:, {order}]"
+        )
 
 
 def _lora_notes(section: ModelSection, model: Model, dataset: Dataset) -> Iterator[str]:

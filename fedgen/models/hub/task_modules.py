@@ -62,8 +62,18 @@ class Pretrained(nn.Module):
         self.register_load_state_dict_pre_hook(_with_prefix)  # type: ignore[no-untyped-call]
 
     def __call__(self, *inputs: Any, **keywords: Any) -> Any:
-        is_call_of_model = not keywords.keys() <= OWN_ARGUMENTS
-        return self.model(*inputs, **keywords) if is_call_of_model else super().__call__(*inputs, **keywords)
+        if keywords.keys() <= OWN_ARGUMENTS:
+            return super().__call__(*inputs, **keywords)
+        if self.order is None:
+            return self.model(*inputs, **keywords)
+        # Labels and logits are in the order of the data's classes, as in the short call.
+        if (labels := keywords.get("labels")) is not None and labels.is_floating_point():
+            keywords["labels"] = labels.index_select(-1, self.order.argsort())
+        elif labels is not None:
+            keywords["labels"] = self.order[labels.clamp_min(0)].where(labels >= 0, labels)
+        outputs = self.model(*inputs, **keywords | {"return_dict": True})
+        outputs.logits = self.ordered(outputs.logits)
+        return outputs if keywords.get("return_dict") is not False else outputs.to_tuple()
 
     def __getattr__(self, name: str) -> Any:
         try:
