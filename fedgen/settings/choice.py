@@ -38,6 +38,9 @@ from fedgen.settings.error_messages import WrongParameters, also_wrong
 Share = Annotated[float, Field(gt=0, le=1)]
 Count = Annotated[int, Field(ge=1)]
 
+LANGUAGE_METRICS = ("perplexity", "token_accuracy")
+"""The default metrics of the data sets `chat` and `corpus`."""
+
 
 class Section(BaseModel):
     """One table of the experiment file."""
@@ -338,7 +341,7 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
     if not has_own_loss and model.get("loss", "cross_entropy") == "cross_entropy":
         model["loss"] = "token_cross_entropy"
     if model.get("metrics", ["accuracy"]) in (["accuracy"], ("accuracy",)):
-        model["metrics"] = () if has_own_loss else ("perplexity", "token_accuracy")
+        model["metrics"] = () if has_own_loss else LANGUAGE_METRICS
     if isinstance(data, Mapping):
         keys = dataset.params if isinstance(dataset, Choice) else dataset if isinstance(dataset, Mapping) else {}
         data = {"partition": "natural" if keys.get("client") else "iid", **data}

@@ -355,8 +355,8 @@ PRETRAINED = feature(
     "model.name",
 )
 UNKNOWN_INPUTS = feature(
-    "a custom module or your own samples",
-    lambda s: _has_custom_samples(s) or not PRETRAINED.find(s),
+    "your own samples, or a custom module outside `chat` and `corpus`",
+    lambda s: _has_custom_samples(s) or not (PRETRAINED.find(s) or s["data.dataset"].name in ("chat", "corpus")),
 )
 PREDICTING = feature("`fedgen predict` or `export`", lambda s: s.built("predicts"))
 OTHER_LOSS = feature("a loss other than `cross_entropy`", _has_other_loss, "model.loss")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -89,6 +90,7 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     preparation = preparation_of(recorded, experiment)
     exact = experiment if is_custom else with_values(experiment, model={"frozen_dtype": "float32"})
     stored = StoredModels.of(run, exact, preparation.example_data)
+    _check_tensors_outside_adapter(run, stored.components.learner.model, client)
     describe = _of_custom_model if is_custom else _of_pretrained_model
     adapter = describe(experiment, preparation, stored.components.learner.model, stored.row(client, best))
     files = {name: data for name, data in adapter.files.items() if name != "config.json"}
@@ -112,6 +114,22 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
             seed_rng(LOADING_SEED)
             adapter.compare(folder, load_adapter(folder, adapter.load_base()))
     return folder
+
+
+def _check_tensors_outside_adapter(run: Path, model: Model, client: str | int | None) -> None:
+    """Refuse a run that has changed the base model, and warn if the global adapter lacks the clients' own weights."""
+    changed = [name for name, _ in model.skeleton.named_parameters() if name in model.changed]
+    if changed:
+        raise SettingError(
+            f"{run} has changed the frozen weight {changed[0]!r} through model.aggregated_tensors, which an adapter "
+            "cannot hold; export the whole model, without --adapter"
+        )
+    if client is None and (local := model.policy.local_parameters(model.skeleton)):
+        warnings.warn(
+            f"the adapter has the initial values of model.local_tensors, such as {local[0]!r}; for a client's trained "
+            "ones, name it with --client (client=...)",
+            stacklevel=2,
+        )
 
 
 def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Model, row: Tensor) -> _Adapter:

@@ -20,6 +20,7 @@ from fedgen.federation.notes.state_notes import list_names
 from fedgen.federation.trials.head_trial import depends_on_head, has_local_head, head_trial, leaves_no_body, trace_head
 from fedgen.machine.random_generator import isolated_rng
 from fedgen.models.custom_task import TaskModel
+from fedgen.settings.choice import LANGUAGE_METRICS
 from fedgen.settings.sections import ModelSection, TrainingSection
 from fedgen.training.engines.reached_tensors import parameters_named_by
 from fedgen.training.torch_optimizers import TorchOptimizer
@@ -180,7 +181,7 @@ def _metrics_note(federation: Federation) -> str:
     """Name the requested metrics of a run that trains no predictor, such as a GAN."""
     section = federation.experiment.model
     names = [name for name in section.named_metrics if name not in federation.measures]
-    if not names or section.metrics == ModelSection.model_fields["metrics"].default:
+    if not names or section.metrics in (ModelSection.model_fields["metrics"].default, LANGUAGE_METRICS):
         return ""
     if federation.custom_evaluation:
         return Topic.METRICS.warning(f"training.evaluate replaces model.metrics; compute {list_names(names)} there")

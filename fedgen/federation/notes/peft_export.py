@@ -39,8 +39,6 @@ def why_no_adapter(section: ModelSection) -> str:
         return f'has trained no adapter, as model.trained is {section.trained.name!r} and not "lora"'
     if not is_pretrained(section) or section.params.get("prompt"):
         return "has no model that peft can load, which takes a Hugging Face model without model.prompt"
-    if section.aggregated_tensors:
-        return "has changed model.aggregated_tensors of the base model, which an adapter cannot hold"
     if section.init == "xavier" or (section.weights is not None and read_adapter(section.weights) is None):
         return "did not start from the weights of model.name, to which peft would apply the adapter"
     return ""

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from fedgen.basics.amounts import human_bytes, human_count
 from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block, Samples
+from fedgen.errors import FedgenError
 from fedgen.federation import Federation
 from fedgen.federation.notes.allocations import AllocationCounter, longest_sample, repeat_sample
 from fedgen.machine.device import HOST, computing_in
@@ -25,7 +26,7 @@ from fedgen.models.frozen_cache import FrozenLayers
 from fedgen.models.model import Model
 from fedgen.models.quantised import base_weight, quantised_layers
 from fedgen.models.weightless_copies import stored_dtype
-from fedgen.models.weights_on_demand import SavedModel
+from fedgen.models.weights_on_demand import SavedModel, SavedTaskModel
 from fedgen.training.engines.sequential import Sequential
 
 
@@ -124,9 +125,15 @@ class _FakeModel(SavedModel):
         """Fake tensors have no address."""
 
 
+class _FakeTaskModel(_FakeModel, SavedTaskModel):
+    """The `_FakeModel` of `training.compute_loss`."""
+
+
 def _copy_with_fake_tensors(model: SavedModel) -> _FakeModel:
     no_cached_layers = FrozenLayers()
     fake_model = model.as_a(_FakeModel, device=HOST, frozen=no_cached_layers)
+    if isinstance(model, SavedTaskModel):
+        fake_model = fake_model.as_a(_FakeTaskModel, task=model.task, findings=model.findings)
     vars(fake_model)["skeleton"] = model.skeleton  # fills the lazy property, so that it is not built again
     return fake_model
 
@@ -176,6 +183,6 @@ def _peak_of(model: SavedModel, work: Callable[[], None]) -> int | None:
     try:
         with AllocationCounter([model.working_row, *model.module.parameters()]) as allocations:
             work()
-    except RuntimeError:  # of which torch's errors about values of fake tensors are subclasses
+    except (RuntimeError, TypeError, FedgenError):  # torch, NumPy or custom code has needed the values of a tensor
         return None
     return int(allocations.peak)

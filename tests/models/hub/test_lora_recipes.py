@@ -106,6 +106,8 @@ def test_fedsa_averages_a_and_keeps_b(experiment_of):
             model.load_state_dict(shared, strict=False)
     result = fedgen.run(experiment)
     assert_close([tensors_of(result.model(client=client)) for client in range(3)], [*map(tensors_of, models)])
+    with pytest.warns(UserWarning, match="--client"):
+        fedgen.export(result.folder, "adapter", adapter=True)
 
 
 def test_fedex_gives_the_mean_of_the_merged_models(experiment_of):
@@ -121,7 +123,10 @@ def test_fedex_gives_the_mean_of_the_merged_models(experiment_of):
         for name, inexact in merged(model).items():
             layer = model.get_base_model().get_submodule(name.removesuffix(".weight"))
             layer.weight.data += exact[name] - inexact
-    found = fedgen.run(experiment).model()
+    result = fedgen.run(experiment)
+    with pytest.raises(fedgen.SettingError, match="aggregated_tensors"):
+        fedgen.export(result.folder, "adapter", adapter=True)
+    found = result.model()
     assert_close(merged(found), exact)
     assert not torch.allclose(
         *(each.get_base_model().model.layers[0].self_attn.v_proj.weight for each in (found, initial_model(experiment))),

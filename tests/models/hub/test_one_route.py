@@ -6,7 +6,7 @@ from functools import cache, partial
 
 import pytest
 import torch
-from language_models import CHAT, CORPUS, TEXTS, save_language_models, word_tokenizer
+from language_models import CHAT, CORPUS, TEXTS, WORDS, save_language_models, word_tokenizer
 from messages import missing
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -16,6 +16,8 @@ import fedgen
 from fedgen import Experiment
 from fedgen.errors import SettingError
 from fedgen.federation import Federation
+from fedgen.federation.notes.collect import notes
+from fedgen.federation.notes.step_memory import memory_plan
 
 peft = pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
 
@@ -59,6 +61,9 @@ def folder(tmp_path_factory):
             transformers.GPT2Config(n_embd=8, n_layer=1, n_head=2, **words)
         ),
         "bert_with_dropout": transformers.BertForSequenceClassification(transformers.BertConfig(**sizes, **words)),
+        "swapped": transformers.BertForSequenceClassification(
+            transformers.BertConfig(**sizes, **words, id2label={0: "y", 1: "x"})
+        ),
         "tagger": transformers.BertForTokenClassification(transformers.BertConfig(**sizes, **words)),
         "vit": transformers.ViTForImageClassification(transformers.ViTConfig(**sizes, image_size=8, patch_size=4)),
     }
@@ -285,16 +290,47 @@ def test_a_classifier_predicts_and_loads_in_transformers(folder, tmp_path, form,
     assert result.predict(["w1 w2"]).probabilities == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.parametrize(("form", "code"), [("name", "compute_loss"), ("object", "built_in")])
+def with_swapped_classes(folder, form, code):
+    """The head has the classes of the data in the opposite order."""
+    return experiment_of(folder, form, "tokenised", code, **model_section(form, str(folder / "swapped")))
+
+
+@pytest.mark.parametrize(("form", "code"), [("name", "compute_loss"), ("object", "built_in"), ("name", "evaluate")])
 def test_the_outputs_of_a_trained_head_are_matched_to_the_classes_by_name(folder, tmp_path, form, code):
-    model = load(str(folder / "sentiment"))
-    model.config.id2label, model.config.label2id = {0: "y", 1: "x"}, {"y": 0, "x": 1}
-    model.save_pretrained(tmp_path / "model")
-    word_tokenizer(pairs=True).save_pretrained(tmp_path / "model")
-    experiment = experiment_of(folder, form, "tokenised", code, **model_section(form, str(tmp_path / "model")))
-    data = Federation(experiment).dataset
-    expected = loss_of(model, data.test_x, 1 - data.test_y).item()
-    assert fedgen.run(experiment, tmp_path / "run").initial_metrics["loss"] == pytest.approx(expected, abs=1e-5)
+    experiment = with_swapped_classes(folder, form, code)
+    data = fedgen.load_data(experiment)
+    expected = loss_of(load(str(folder / "swapped")), data.test_x, 1 - data.test_y).item()
+    assert fedgen.run(experiment, tmp_path).initial_metrics["loss"] == pytest.approx(expected, abs=1e-5)
+
+
+def test_labels_that_a_loop_passes_to_the_model_are_matched_too(folder):
+    module = Federation(with_swapped_classes(folder, "name", "fit")).learner.model.module.eval()
+    outputs = module(input_ids=TOKENS, labels=LABELS)
+    torch.testing.assert_close(outputs.loss, cross_entropy(module(TOKENS), LABELS))
+    torch.testing.assert_close(outputs[1], module(TOKENS))
+
+
+@pytest.mark.parametrize(("name", "warns"), [("swapped", True), ("sentiment", False)])
+def test_a_custom_loss_is_warned_if_an_object_has_its_classes_in_another_order(folder, name, warns):
+    model = model_section("object", str(folder / name))
+    federation = Federation(experiment_of(folder, "object", "tokenised", "compute_loss", **model))
+    assert any("logits[:, [1, 0]]" in note for note in notes(federation)) == warns
+
+
+def test_the_memory_of_a_step_with_a_custom_loss_is_planned(folder):
+    plan = memory_plan(Federation(experiment_of(folder, "name", code="compute_loss")))
+    assert plan.step_bytes > plan.evaluation_bytes > 0
+
+
+def test_an_object_with_a_custom_loss_generates_like_its_name(folder):
+    by_name, as_object = (result_of(folder, form, "chat", "compute_loss") for form in ("name", "object"))
+    texts = by_name.predict(WORDS).texts
+    assert any(texts)
+    assert as_object.predict(WORDS).texts == texts
+
+
+def test_a_test_loop_gets_no_warning_about_default_metrics(folder):
+    assert not any("model.metrics" in each for each in result_of(folder, "name", "chat", "evaluate").warnings)
 
 
 class Logits(transformers.BertForSequenceClassification):
