@@ -56,6 +56,9 @@ PATCHED = "the patch of "
 
 OTHER_COMMAND_LINE = "it parses the command line, which has changed"
 
+FIELD = re.compile(r"\.\w+$|\[.*")
+"""The end of a name such as "args.lr" or "config['lr']"."""
+
 ENVIRONMENT_VARIABLE = re.compile(r"os\.environ\['(.*)'\]")
 
 
@@ -271,7 +274,9 @@ class CodeIdentity:
         }
         if (self.inputs is None) != (other.inputs is None):  # versions up to 0.6 had credentials and unread options
             still_set = {f"os.environ[{name!r}]" for name in os.environ} & in_only_one
-            obsolete = (of_modules | still_set).intersection(before if self.inputs is None else after)
+            earlier = before if self.inputs is None else after
+            obsolete = (of_modules | still_set).intersection(earlier)
+            obsolete |= {name for name in of_modules if FIELD.sub("", name) in earlier}  # it was hashed as a whole
             in_only_one, of_modules = in_only_one - obsolete, of_modules - obsolete
         if of_modules and (self.imports_late or other.imports_late):  # one process has imported more than the other
             compared = {f"{module}.{name}" for module, names in (other.definitions or {}).items() for name in names}

@@ -104,9 +104,11 @@ class Hasher:
         self.has_irrelevant_state |= is_irrelevant
         return is_irrelevant and self._is_stable
 
-    def _narrowed(self, code: CodeType, variables: dict[str, object], is_global: bool = False) -> dict[str, object]:
+    def _narrowed(
+        self, function: FunctionType, variables: dict[str, object], is_global: bool = False
+    ) -> dict[str, object]:
         """Return some variables of a function. For a stable hash, options have only the fields that it reads."""
-        narrowed = narrow_options(code, variables, is_global)
+        narrowed = narrow_options(function, variables, is_global)
         has_options = any(narrowed[name] is not value for name, value in variables.items())
         return narrowed if self._leaves_out(has_options) else variables
 
@@ -184,8 +186,8 @@ class Hasher:
         if self._leaves_out(is_from_transformers(value, "GenerationConfig")):  # which holds a `hash()` of this process
             return type(value), {name: item for name, item in vars(value).items() if name != "_original_object_hash"}
         if type(value) is partial and (call := bound_arguments(value)):
-            code, arguments = call
-            if (narrowed := self._narrowed(code, arguments)) is not arguments:
+            function, arguments = call
+            if (narrowed := self._narrowed(function, arguments)) is not arguments:
                 return partial, value.func, len(value.args), narrowed, vars(value)
         is_from_hub = type(value).__module__ == "datasets.arrow_dataset"
         if isinstance(value, Dataset) or is_from_hub or (self._in_data and _is_sequence_of_samples(value)):
@@ -235,14 +237,14 @@ class Hasher:
         if isinstance(value, type):
             return value.__name__, value.__bases__, _written_members(value)
         held = closure_and_defaults(value)
-        if (narrowed := self._narrowed(value.__code__, held)) is not held:
+        if (narrowed := self._narrowed(value, held)) is not held:
             return value.__code__, narrowed, self._visit_function(value)
         closure = closure_values(value)
         return value.__code__, value.__defaults__, value.__kwdefaults__, closure, self._visit_function(value)
 
     def _visit_function(self, function: FunctionType) -> object:
         """Return what a function depends on besides its code, defaults and closure. Here, these are its globals."""
-        return self._narrowed(function.__code__, globals_read_by(function), is_global=True)
+        return self._narrowed(function, globals_read_by(function), is_global=True)
 
     def _array_parts(self, value: Tensor | np.ndarray[Any, Any]) -> Iterator[object]:
         """Yield the dtype, the shape and the values of an array."""

@@ -36,7 +36,7 @@ class ObjectGraph(VariableReader):
         return self._is_hashed_by_name(function)
 
     def globals_of(self, function: FunctionType) -> dict[str, object]:
-        return self._narrowed(function.__code__, globals_read_by(function), is_global=True)
+        return self._narrowed(function, globals_read_by(function), is_global=True)
 
     # The remaining methods override steps of `_parts`.
 

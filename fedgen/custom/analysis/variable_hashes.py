@@ -173,7 +173,7 @@ class VariableReader(Hasher):
         """Add a function's globals to the work list. Of options such as `args`, add only the fields that it reads."""
         for name, value in globals_read_by(function).items():
             variable = qualified_name(module, name)
-            fields = {} if variable in self._hashed_whole else fields_read(function.__code__, name, value)
+            fields = {} if variable in self._hashed_whole else fields_read(function, name, value)
             if fields:
                 for suffix, field_value in fields.items():
                     self._work_list[variable + suffix] = field_value  # such as "args" + ".lr"

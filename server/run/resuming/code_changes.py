@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -38,6 +37,7 @@ from fedgen.server.run.resuming.package_versions import package_versions
 from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import (
     ENVIRONMENT_VARIABLE,
+    FIELD,
     MAIN_MODULE,
     PLACE,
     PYTHON,
@@ -197,8 +197,9 @@ class CurrentCode:
         before = like.variables if like is not None and like.variables.get(PYTHON) == VERSION else {}
         place = before.get(PLACE) or str(folder.resolve())
         # Earlier versions hashed every variable as a whole, rather than the fields that are read of it.
-        with_fields = {re.sub(r"\.\w+$|\[.*", "", name) for name in before if "." in name or "[" in name}
-        hashed_whole = frozenset(before) - with_fields
+        with_fields = {FIELD.sub("", name) for name in before if "." in name or "[" in name}
+        # Up to version 0.6, a function that passed a variable on added its whole hash to those of the fields.
+        hashed_whole = frozenset(before) - (with_fields if like and like.inputs else set())
         variables = self._read_variables(names, move_of(place, folder), hashed_whole)
         if not variables.hashes:
             return {}

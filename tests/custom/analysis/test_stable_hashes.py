@@ -21,8 +21,16 @@ READ_ONLY_SCALE = {
     "partial": "def rule(x, options):\n    return options.scale * x\nheld = partial(rule, options=args)",
     "positional": "def rule(options, x):\n    return x * options.scale\nheld = partial(rule, args)",
     "class": "class Net:\n    def __init__(self, given):\n        self.a = given.scale\nheld = partial(Net, args)",
+    "helper": "def rule(x, options):\n    return options.scale * x\nheld = lambda x: rule(abs(x), args)",
+    "keyword": "def rule(x, own):\n    return own.scale\nheld = (lambda a: lambda x: rule(own=a, x=x))(args)",
+    "constructor": "class Net:\n    def __init__(self, given):\n        self.a = given.scale\nheld = lambda: Net(args)",
+    "recursion": "def rule(own, n):\n    return rule(own, n) if n else own.scale\nheld = partial(rule, args)",
 }
 READ_ALL = {
+    "returned": "def same(own):\n    return own.scale, own\nheld = lambda: same(args)[1].seeds",
+    "passed twice": "def rule(a, b):\n    return a.scale, b\nheld = lambda: rule(args, args)",
+    "either": "def rule(a):\n    return a.scale\nheld = lambda x: (print if x else rule)(args)",
+    "within a list": "def rule(a):\n    return a.scale\nheld = lambda: rule([args])",
     "passed on": "def main(args):\n    return lambda: print(args.scale, args)\nheld = main(args)",
     "stored": "class Net:\n    def __init__(self, own):\n        self.a = own.scale, own\nheld = partial(Net, args)",
     "keywords": "def rule(**given):\n    return given['options'].scale\nheld = partial(rule, options=args)",

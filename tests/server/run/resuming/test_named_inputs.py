@@ -196,6 +196,20 @@ def test_nothing_of_a_credential_on_the_command_line_is_recorded(start, monkeypa
     assert not [warning for warning in result.warnings if "cannot be checked" in warning]
 
 
+def test_options_that_an_earlier_version_hashed_as_a_whole_are_compared_in_that_way(start):
+    def define(shift):
+        options = f"args = argparse.Namespace(scale=1, shift={shift})\n"
+        return start(f"{options}read = lambda own: own.shift\nscale = lambda: args.scale\n{RULE}read(args) * scale()")
+
+    with patch("fedgen.custom.analysis.option_fields.simple_calls", return_value=()):
+        earlier = replace(stored(identity(define(1))), inputs=None)
+    assert {"args", "args.scale"} <= earlier.variables.keys()
+    assert not earlier.changes_to(identity(define(1))).changed
+    for shift, changed in ((1, set()), (2, {"args"})):
+        now = CurrentCode().identity(define(shift), Path("runs", "a"), like=earlier)
+        assert earlier.changed_variables(now).changed == changed
+
+
 def test_a_large_file_is_hashed_again_only_if_its_size_or_time_changes(tmp_path):
     file = tmp_path / "large.pt"
     file.write_bytes(bytes(own_sources.LARGE_BYTES + 1))

@@ -1,0 +1,56 @@
+"""Finds in the bytecode of a function the variables that it passes to other functions."""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from types import CodeType, ModuleType
+from typing import Any, NamedTuple
+
+LOADS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW")
+LOADS_OF_TWO = ("LOAD_FAST_LOAD_FAST", "LOAD_FAST_BORROW_LOAD_FAST_BORROW")
+WITHOUT_VALUES = ("PUSH_NULL", "PRECALL", "EXTENDED_ARG")
+
+
+class Load(NamedTuple):
+    """A value on the stack: the offset of the instruction that has loaded it unchanged, or -1, and its name there."""
+
+    offset: int = -1
+    name: object = None
+    value: Any = None
+
+
+def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[partial[object]]:
+    """Yield the calls of globals whose arguments are variables, attributes, constants or calls, each as a `Load`."""
+    stack: list[Load] = []  # the known top of the real stack
+    keywords: tuple[str, ...] = ()
+    for instruction in dis.get_instructions(code):
+        operation, argument, offset = instruction.opname, instruction.argval, instruction.offset
+        if instruction.is_jump_target:
+            stack.clear()
+        if operation == "LOAD_GLOBAL":
+            stack.append(Load(offset, argument, namespace.get(argument)))
+        elif operation in LOADS:
+            stack.append(Load(offset, argument))
+        elif operation in LOADS_OF_TWO:
+            stack += [Load(offset, name) for name in argument]
+        elif operation in ("LOAD_ATTR", "LOAD_METHOD") and stack:
+            owner = stack.pop().value
+            stack.append(Load(value=vars(owner).get(argument) if isinstance(owner, ModuleType) else None))
+        elif operation == "KW_NAMES":
+            keywords = code.co_consts[instruction.arg or 0]
+        elif operation in ("CALL", "CALL_KW"):
+            if operation == "CALL_KW" and stack:  # from Python 3.13 on
+                keywords = stack.pop().name  # type: ignore[assignment]
+            called, stack = stack[-argument - 1 :], [*stack[: -argument - 1], Load()]
+            if len(called) > argument and callable(called[0].value):
+                yield _call_of(called[0].value, called[1:], keywords)
+            keywords = ()
+        elif operation not in WITHOUT_VALUES:
+            stack.clear()
+
+
+def _call_of(function: Callable[..., object], arguments: list[Load], keywords: tuple[str, ...]) -> partial[object]:
+    count = len(arguments) - len(keywords)
+    return partial(function, *arguments[:count], **dict(zip(keywords, arguments[count:], strict=True)))
