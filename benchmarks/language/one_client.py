@@ -72,7 +72,7 @@ def _prepare(folder: Path, tiny: bool) -> None:
     (folder / "experiment.json").write_text(json.dumps(tables))
 
 
-def _peak_gb() -> float:
+def peak_gb() -> float:
     """Linux counts this from `exec` on, whereas `ru_maxrss` starts at the parent's size."""
     lines = Path("/proc/self/status").read_text().splitlines() if sys.platform == "linux" else []
     peaks = [int(line.split()[1]) for line in lines if line.startswith("VmHWM")]
@@ -148,7 +148,7 @@ def _with_peft(folder: Path) -> dict[str, Any]:
 
 def _result(losses: Any, loading_s: float, first_s: float, last_s: float) -> dict[str, Any]:
     times = {"steps_s": last_s - first_s, "loaded_s": first_s - loading_s, "started_s": first_s}
-    return {"losses": [*losses], "peak_gb": _peak_gb(), **times}
+    return {"losses": [*losses], "peak_gb": peak_gb(), **times}
 
 
 if __name__ == "__main__":

@@ -117,7 +117,17 @@ def test_tiny_preset_of_language_models_prints_its_tables() -> None:
     pytest.importorskip("peft", reason="make extratest runs this test")
     prints(
         "language",
-        ("peak memory, GB", "before training", "FedAvg", "one-byte SPSA", "adapters with `freeze_a`", "SPSA, 750"),
+        (
+            "peak memory, GB",
+            "before training",
+            "FedAvg",
+            "one-byte SPSA",
+            "adapters with `freeze_a`",
+            "SPSA, 750",
+            "fedgen, peft object",
+            "weighted Flag",
+            "Ray with two workers",
+        ),
     )
 
 
