@@ -63,11 +63,10 @@ def table(folder):
 
 
 def lora():
-    from transformers import ViTConfig, ViTForImageClassification
-
+    transformers = pytest.importorskip("transformers", reason="make extratest runs this test")
     sizes = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1}
-    config = ViTConfig(image_size=4, patch_size=2, num_channels=1, **sizes)
-    return {"name": ViTForImageClassification(config), "trained": "lora"}
+    config = transformers.ViTConfig(image_size=4, patch_size=2, num_channels=1, **sizes)
+    return {"name": transformers.ViTForImageClassification(config), "trained": "lora"}
 
 
 def custom_gan():

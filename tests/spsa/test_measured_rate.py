@@ -245,10 +245,10 @@ def test_a_stored_run_of_normalised_embeddings_measures_its_rate_again(tmp_path,
 
 
 def build_transformer():
-    from transformers import DistilBertConfig, DistilBertForSequenceClassification
-
-    config = DistilBertConfig(vocab_size=8, dim=8, n_layers=1, n_heads=1, hidden_dim=8, max_position_embeddings=4)
-    return DistilBertForSequenceClassification(config)
+    transformers = pytest.importorskip("transformers", reason="make extratest runs this test")
+    sizes = {"dim": 8, "n_layers": 1, "n_heads": 1, "hidden_dim": 8, "max_position_embeddings": 4}
+    config = transformers.DistilBertConfig(vocab_size=8, **sizes)
+    return transformers.DistilBertForSequenceClassification(config)
 
 
 @pytest.mark.transformers
