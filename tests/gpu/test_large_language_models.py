@@ -121,3 +121,21 @@ def test_the_example_for_a_7b_model_runs_with_a_tiny_one(tmp_path, dtype):
     tolerance = 32 * torch.finfo(getattr(torch, dtype)).eps
     torch.testing.assert_close(predictor.outputs(TOKENS), result.model()(TOKENS), rtol=0, atol=tolerance)
     assert len(fedgen.predict(result, ["w1"], max_new_tokens=2).texts) == 1
+
+
+def generate_one_token(model, loader, context):
+    ids = next(iter(loader))["ids"]
+    assert ids.device.type == context.device.type == model.device.type
+    return {"token": model.generate(input_ids=ids[:1], max_new_tokens=1, do_sample=False)[0, -1]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", [{}, {"frozen_dtype": "bfloat16", "aggregated_tensors": ["model.norm.weight"]}])
+def test_a_model_by_name_trains_with_a_custom_loss_and_test_loop_as_on_the_cpu(tmp_path, keys):
+    model = {"name": str(save_language_models(tmp_path) / "llama"), "trained": "lora", **keys}
+    on_cpu, on_gpu = (
+        fedgen.run(with_own_loss(model, training={"device": device, "evaluate": generate_one_token}), tmp_path / device)
+        for device in ("cpu", "cuda")
+    )
+    assert on_gpu.metrics["train_loss"] == pytest.approx(on_cpu.metrics["train_loss"], rel=0.02)
+    assert on_gpu.metrics["token"] == on_cpu.metrics["token"]

@@ -231,8 +231,8 @@ def auto_class_of(config_class: type, model_class: str) -> str:
     same_task = f"AutoModelFor{model_class.rpartition('For')[2]}"
     loaders = [name for name in dir(transformers) if name.startswith("AutoModelFor")]
     for loader in sorted(loaders, key=lambda name: name != same_task):
-        models = getattr(transformers, loader)._model_mapping
-        if config_class in models and getattr(models[config_class], "__name__", "") == model_class:
+        models = getattr(transformers, loader)._model_mapping.get(config_class, ())  # one class, or several
+        if model_class in [each.__name__ for each in (models if isinstance(models, tuple) else [models])]:
             return loader
     return "AutoModel"
 

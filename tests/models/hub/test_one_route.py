@@ -18,6 +18,7 @@ from fedgen.errors import SettingError
 from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 from fedgen.federation.notes.step_memory import memory_plan
+from fedgen.models.hub.pretrained import auto_class_of
 
 peft = pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
 
@@ -353,6 +354,19 @@ def test_peft_around_a_custom_module_is_called_unchanged_and_exports(folder, tmp
     fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
     loaded = peft.PeftModel.from_pretrained(model.unload(), tmp_path / "adapter")
     torch.testing.assert_close(loaded(TOKENS), result.model()(TOKENS))
+
+
+@pytest.mark.parametrize(
+    ("config", "model", "loader"),
+    [
+        ("DeiTConfig", "DeiTForImageClassificationWithTeacher", "AutoModelForImageClassification"),
+        ("BertConfig", "BertForMaskedLM", "AutoModelForMaskedLM"),
+        ("GPT2Config", "GPT2Model", "AutoModel"),
+        ("GPT2Config", "GPT2LMHeadModel", "AutoModelForCausalLM"),
+    ],
+)
+def test_a_saved_class_is_loaded_by_its_auto_class(config, model, loader):
+    assert auto_class_of(getattr(transformers, config), model) == loader
 
 
 def test_an_encoder_gets_a_head_for_the_labels_of_custom_samples(folder):
