@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import torch
 from pydantic import Field
 from torch import Tensor, nn
-from torch.nn.functional import embedding, linear
+from torch.nn.functional import conv2d, embedding, linear
 from torch.nn.utils.parametrize import is_parametrized, register_parametrization, remove_parametrizations
 
 from fedgen.errors import SettingError, suggest
@@ -62,6 +62,13 @@ def _conv1d_forward(layer: Any, x: Tensor) -> Tensor:
 def _embedding(layer: Any, x: Tensor) -> Tensor:
     weight, a, b = _parts(layer)
     return embedding(x, weight, layer.padding_idx) + embedding(x, b) @ a
+
+
+def _conv2d(layer: Any, x: Tensor) -> Tensor:
+    """Convolve with a and then b, so that the backward pass needs no gradient of the whole weight."""
+    weight, a, b = _parts(layer)
+    frozen: Tensor = layer._conv_forward(x, weight, layer.bias)
+    return frozen + conv2d(layer._conv_forward(x, a.view(-1, *weight.shape[1:]), None), b[..., None, None])
 
 
 BESIDE: Mapping[str, Callable[[Any, Tensor], Tensor]] = {
@@ -124,6 +131,12 @@ class Lora(Subset):
         Since("0.2", before=True, where=conditions.has_pretrained_model),
         Historical(),
     ] = False
+    merged_convolutions: Annotated[
+        bool,
+        Field(description="add the adapters of a Hugging Face model to its kernels in every pass, which is slower"),
+        Since("0.7", before=True, where=conditions.may_have_pretrained_convolutions),
+        Historical(),
+    ] = False
     legacy: Legacy = False
 
     find_last_layer: FindLastLayer = made_last
@@ -157,6 +170,10 @@ class Lora(Subset):
         train_only(module, head)
         weights = [(weight, layers[name]) for name, weight in parameters.items() if name in chosen]
         _adapt(module, {id(weight): self._adapter(weight, layer, as_peft) for weight, layer in weights})
+        if as_peft and not self.merged_convolutions:
+            for _, layer in weights:
+                if type(layer).__base__ is nn.Conv2d and layer.groups == 1 and is_parametrized(layer, "weight"):
+                    type(layer).forward = _conv2d
 
     def _choose_weights(self, module: nn.Module, matrices: set[str], usual: set[str]) -> set[str]:
         """Return the names of the weights to adapt. A pattern takes unusual ones only if it matches no others."""

@@ -444,7 +444,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_parts("augmentation", "", affine="rotation scale shear shift", cutout="share probability", translate="share"),
     **_parts("augmentation", "", crop="padding", flip="probability"),
     **_parts("subset", "all head", biases="legacy", names="patterns", subspace="size seed"),
-    **_parts("subset", "", lora="rank alpha patterns target_modules freeze_a grouped legacy"),
+    **_parts("subset", "", lora="rank alpha patterns target_modules freeze_a grouped merged_convolutions legacy"),
     **_part("encoder", "hub", "size", revision=PINNED),
     **_part("text_encoder", "hub", "batch", revision=PINNED),
     **_part("tokenizer", "hub", revision=PINNED),

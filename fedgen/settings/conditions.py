@@ -18,6 +18,9 @@ Tables = Mapping[str, Any]
 WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10", "table", "text")
 """Data sets whose samples are vectors."""
 
+TOKENISED = ("chat", "corpus", "tokenised")
+"""Data sets whose samples are the tokens of texts."""
+
 SORTED_ON_LOADING = ("adult", "cifar10", "fashion_mnist", "mnist", "usps")
 """Data sets whose reader sorts the samples."""
 
@@ -55,6 +58,10 @@ def has_pretrained_model(tables: Tables) -> bool:
     return name == "transformers" or is_pretrained(name)
 
 
+def may_have_pretrained_convolutions(tables: Tables) -> bool:
+    return has_pretrained_model(tables) and get(tables, "data.dataset.name") not in TOKENISED
+
+
 def has_builtin_gan(tables: Tables) -> bool:
     return bool(get(tables, "model.name") == "gan")
 
@@ -65,7 +72,7 @@ def has_custom_model(tables: Tables) -> bool:
 
 def may_have_object_defaults(tables: Tables) -> bool:
     """Return whether the result would depend on `model.legacy_object` if the model were one of transformers."""
-    reads_texts = get(tables, "data.dataset.name") in ("chat", "corpus", "tokenised")
+    reads_texts = get(tables, "data.dataset.name") in TOKENISED
     scores_tokens = get(tables, "model.loss") == "token_cross_entropy"
     has_lora_for_own_loss = bool(get(tables, "training.compute_loss")) and get(tables, "model.trained.name") == "lora"
     return has_custom_model(tables) and (reads_texts or scores_tokens or has_lora_for_own_loss)

@@ -11,6 +11,7 @@ from messages import missing
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
+from torch.utils.flop_counter import FlopCounterMode
 
 import fedgen
 from fedgen import Experiment
@@ -19,6 +20,7 @@ from fedgen.federation import Federation
 from fedgen.federation.notes.collect import notes
 from fedgen.federation.notes.step_memory import memory_plan
 from fedgen.models.hub.pretrained import auto_class_of
+from fedgen.models.lora import Lora
 
 peft = pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
 
@@ -367,6 +369,23 @@ def test_peft_around_a_custom_module_is_called_unchanged_and_exports(folder, tmp
 )
 def test_a_saved_class_is_loaded_by_its_auto_class(config, model, loader):
     assert auto_class_of(getattr(transformers, config), model) == loader
+
+
+@pytest.mark.parametrize("settings", [{"stride": 2, "padding": 1, "padding_mode": "reflect"}, {"groups": 2}])
+def test_an_adapter_beside_a_convolution_equals_the_merged_one(settings):
+    def outputs_and_gradients(merged_convolutions):
+        torch.manual_seed(0)
+        module = nn.Sequential(nn.Conv2d(3, 4, 1), nn.Conv2d(4, 6, 3, **settings), nn.Flatten(), nn.LazyLinear(2))
+        module(IMAGES)
+        Lora(grouped=True, merged_convolutions=merged_convolutions).attach(module, is_hugging_face=True)
+        trained = [nn.init.normal_(weight) for weight in module.parameters() if weight.requires_grad]
+        with FlopCounterMode(display=False) as counter:
+            outputs = module(IMAGES)
+        return counter.get_flop_counts()["Global"], (outputs, torch.autograd.grad(outputs.sum(), trained))
+
+    (operations, beside), (merged_operations, merged) = map(outputs_and_gradients, (False, True))
+    torch.testing.assert_close(beside, merged, rtol=1e-4, atol=1e-2)
+    assert operations[torch.ops.aten.convolution] > merged_operations[torch.ops.aten.convolution]
 
 
 def test_an_encoder_gets_a_head_for_the_labels_of_custom_samples(folder):
