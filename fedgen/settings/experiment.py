@@ -530,14 +530,19 @@ def _as_tables(arguments: Table) -> Table:
     return tables
 
 
+def given_tables(experiment: Experiment) -> Table:
+    """Return the arguments of an experiment, which may be sections; none if it was unpickled or resolved."""
+    written: _Written | None = vars(experiment).get("_written")
+    return written.tables if written else {}
+
+
 def written_by_user(experiment: Experiment) -> Table:
     """Return the tables from which an experiment was created, without defaults; none if it was unpickled or resolved.
 
     A section that was given as an object gets no derived defaults, so its table also has the values that they would
     change.
     """
-    written: _Written | None = vars(experiment).get("_written")
-    given = written.tables if written else {}
+    given = given_tables(experiment)
     tables = {name: as_plain_table(table) for name, table in given.items()}
     sections = [name for name, table in given.items() if isinstance(table, Section)]
     if not sections:

@@ -278,6 +278,7 @@ class Index:
         final_runs: {candidate: the run of `select.rounds` that stands beside it}, if it could not be continued.
         label: The experiment's label, for the runs to which the sweep gives none; None in earlier versions.
         resets_parameters: Whether the study keeps the runs of a version in which swept components lost parameters.
+        keeps_derived_values: Whether it keeps those of version 0.6, in which some defaults ignored swept settings.
         division: With `--part`, {key of a run: the number of its part} for the runs of all parts.
         references: {reference of a Python object: the one under which an earlier version has stored it}.
         warnings: What the last command warned of about the study itself, rather than about one of its runs.
@@ -306,6 +307,7 @@ class Index:
     warnings: tuple[str, ...] = ()
     final_runs: Mapping[str, str] = field(default_factory=dict)
     resets_parameters: bool = False
+    keeps_derived_values: bool = False
     label: str | None = None
     references: Mapping[str, str] = field(default_factory=dict)
 
@@ -346,6 +348,7 @@ class Index:
                 warnings=tuple(map(str, contents.get("warnings", ()))),
                 final_runs={str(name): str(final) for name, final in contents.get("final_runs", {}).items()},
                 resets_parameters=bool(contents.get("resets_parameters", True)),
+                keeps_derived_values=bool(contents.get("keeps_derived_values", True)),
                 label=contents.get("label"),
                 references=dict(contents.get("references", {})),
             )

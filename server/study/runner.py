@@ -55,6 +55,7 @@ class StudyOptions:
         part: (k, n) executes only the k-th of n shares of the runs.
         keeps_parameters: The name of the experiment's own component keeps its parameters (`planning/swept_names.py`).
         earlier_tables: The tables into which versions up to 0.5 converted an `Experiment`.
+        derived_tables: Those of version 0.6, in which some derived values count as written.
         names_runs_by_label: Name runs by label and seed alone.
         hides_test_metrics: Show no test metric, and write no comparison.
         is_expected: Selects the warnings that are not shown.
@@ -67,6 +68,7 @@ class StudyOptions:
     rerun_changed: bool = False
     keeps_parameters: bool = True
     earlier_tables: Table | None = None
+    derived_tables: Table | None = None
     names_runs_by_label: bool = False
     hides_test_metrics: bool = False
     is_expected: IsExpected = lambda config, warning: False

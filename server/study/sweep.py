@@ -32,6 +32,7 @@ from fedgen.server.study.planning.inputs import (
     as_plain_list,
     read_tables,
     replace_objects_in_value_lists,
+    tables_with_derived_values,
     written_tables,
 )
 from fedgen.server.study.planning.sweep_settings import parse_sweep
@@ -134,7 +135,8 @@ def sweep(
         sweep_keys, _held = _convert_arguments(arguments, experiment)
         options = StudyOptions(runs_at_once, search_path, accept_code, rerun_changed=rerun_changed)
         if isinstance(experiment, Experiment):
-            options = replace(options, earlier_tables=tables)
+            derived_tables = tables_with_derived_values(experiment, fallback=tables)
+            options = replace(options, earlier_tables=tables, derived_tables=derived_tables)
             tables = written_tables(experiment, fallback=tables)
         if sweep_keys:
             tables["sweep"] = {**tables.get("sweep", {}), **sweep_keys}

@@ -13,11 +13,15 @@ from torch import Tensor
 from fedgen.basics.json_types import Table
 from fedgen.custom.object_names import replace_objects_by_names
 from fedgen.custom.objects import HeldObject
+from fedgen.custom.short_forms import is_json
 from fedgen.errors import SettingError
+from fedgen.files.keys import drop, get
 from fedgen.server.experiment_file import module_folder_of, read_text
 from fedgen.server.run.resuming.given_objects import register_objects
 from fedgen.settings.choice import with_default_optimizer
-from fedgen.settings.experiment import QUIET_IF_WRITTEN, Experiment, tables_of, written_by_user
+from fedgen.settings.data_defaults import count_index_lists
+from fedgen.settings.experiment import QUIET_IF_WRITTEN, Experiment, given_tables, tables_of, written_by_user
+from fedgen.settings.presets import preset_of
 from fedgen.settings.sections import TrainingSection
 
 CHECKPOINTS = 4
@@ -62,7 +66,25 @@ def written_tables(experiment: Experiment, fallback: Table) -> Table:
 
     Return the `fallback` if these are unknown, as for an unpickled experiment, or do not give the experiment.
     """
-    written = written_by_user(experiment)
+    return _if_equivalent(written_by_user(experiment), experiment, fallback)
+
+
+def tables_with_derived_values(experiment: Experiment, fallback: Table) -> Table:
+    """Return the tables of version 0.6, which took the default optimiser and the number of index lists as written.
+
+    `fallback` provides the tables that hold objects.
+    """
+    tables = dict(given_tables(experiment))
+    if list_count := count_index_lists(get(tables, "data.partition")):
+        tables["data"] = {"clients": list_count, **tables["data"]}
+    training = tables.get("training", {})
+    if isinstance(training, Mapping) and not (preset_of(tables) or experiment.old.keys):
+        tables["training"] = drop(with_default_optimizer(training, tables.get("model")), "auto_optimizer")
+    plain = {name: table if is_json(table) else fallback[name] for name, table in tables.items()}
+    return _if_equivalent(plain, experiment, fallback)
+
+
+def _if_equivalent(written: Table, experiment: Experiment, fallback: Table) -> Table:
     with suppress(SettingError):
         if Experiment(**deepcopy(written)).model_dump() == experiment.model_dump():
             return deepcopy(written)

@@ -24,7 +24,7 @@ from fedgen.server.study.planning.plan import PlannedRun, plan_runs
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
 from fedgen.server.study.reuse.index import build_index, read_index_bytes
 from fedgen.server.study.reuse.job_array_parts import select_part
-from fedgen.server.study.reuse.kept_defaults import kept_default_warnings, reset_parameter_warnings
+from fedgen.server.study.reuse.kept_defaults import earlier_plan_warnings, kept_default_warnings
 from fedgen.server.study.reuse.matching import StoredRuns
 from fedgen.server.study.reuse.more_rounds import (
     find_overlong_runs,
@@ -83,11 +83,15 @@ def plan_command(
     if references := stored_references(folder, tables):
         tables = rename_references(tables, references)
         sweep = parse_sweep(tables.get("sweep", {}), source)
-        options = replace(options, earlier_tables=rename_references(options.earlier_tables, references))
+        options = replace(
+            options,
+            earlier_tables=rename_references(options.earlier_tables, references),
+            derived_tables=rename_references(options.derived_tables, references),
+        )
         planned = _expand(tables, sweep, source, options)
     stored_runs = StoredRuns(folder)
-    earlier_plan = _plan_of_earlier_version(stored_runs, planned, tables, sweep, source, options)
-    warnings: list[str] = [*reset_parameter_warnings(planned, earlier_plan)]
+    earlier_plan, resets_parameters = _plan_of_earlier_version(stored_runs, planned, tables, sweep, source, options)
+    warnings: list[str] = [*earlier_plan_warnings(planned, earlier_plan, resets_parameters)]
     planned = earlier_plan or planned
     matched = stored_runs.match(planned)
     warnings += kept_default_warnings(stored_runs, planned, matched)
@@ -111,7 +115,8 @@ def plan_command(
         earlier=tuple(sorted(index.runs.keys() - current_names)),
         division=part_by_run,
         final_runs={candidate: run.name for candidate, run in final_runs.items() if run.name in index.runs},
-        resets_parameters=bool(earlier_plan),
+        resets_parameters=resets_parameters,
+        keeps_derived_values=bool(earlier_plan) and not resets_parameters,
         references=references,
     )
     other_settings |= find_overlong_runs(folder, runs, final_rounds, options.rerun_changed)
@@ -134,16 +139,24 @@ def _plan_of_earlier_version(
     sweep: Sweep,
     source: str,
     options: StudyOptions,
-) -> list[PlannedRun]:
-    """Return the runs that versions up to 0.5 planned, if one of them began the study with other runs; else none."""
+) -> tuple[list[PlannedRun], bool]:
+    """Return the runs that an earlier version planned, if it began the study with other runs; else none.
+
+    The second value says whether swept components lose their parameters in this plan, as they did up to version 0.5.
+    """
+    candidates = []
     if stored.index.resets_parameters and options.keeps_parameters:
+        candidates.append((options.earlier_tables or tables, True))
+    if stored.index.keeps_derived_values and options.derived_tables:
+        candidates.append((options.derived_tables, False))
+    planned_ids = {run.id for run in planned}
+    for earlier_tables, resets_parameters in candidates:
         with suppress(SettingError):  # then that version has not run this sweep
-            runs = _expand(options.earlier_tables or tables, sweep, source, replace(options, keeps_parameters=False))
-            planned_ids = {run.id for run in planned}
+            runs = _expand(earlier_tables, sweep, source, replace(options, keeps_parameters=not resets_parameters))
             others = stored.match([run for run in runs if run.id not in planned_ids])
             if any(run.name in stored.index.runs or stored.index.division for run in others):
-                return runs
-    return []
+                return runs, resets_parameters
+    return [], False
 
 
 def _old_key_warnings(tables: Mapping[str, Any], experiment: Experiment) -> Iterator[str]:

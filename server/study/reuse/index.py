@@ -151,11 +151,12 @@ def _describe_changed_settings(
 def _displaced_runs(
     stored: Index, new: Index, runs: Sequence[PlannedRun], current_names: Collection[str]
 ) -> Iterator[tuple[Table, Experiment]]:
-    """Yield the settings of each stored run whose point now has another run, and the experiment of that one.
+    """Yield the settings of each begun run whose point now has another run, and the experiment of that one.
 
     The first run does not show every change, as a default may follow a swept setting.
     """
-    unplanned = [name for name in stored.runs if name not in current_names and name not in stored.earlier]
+    begun = (folder.name for folder in begun_folders(stored))
+    unplanned = [name for name in begun if name not in current_names and name not in stored.earlier]
     names_by_point = {as_hashable(stored.runs[name]): name for name in unplanned}
     for run in runs:
         name = names_by_point.get(as_hashable(new.runs[run.name]))

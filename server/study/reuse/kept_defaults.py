@@ -47,8 +47,10 @@ def kept_default_warnings(
     ]
 
 
-def reset_parameter_warnings(planned: Sequence[PlannedRun], earlier_plan: Sequence[PlannedRun]) -> list[WarningNote]:
-    """Warn if a study keeps the `earlier_plan`, in which swept components have other parameters than `planned`."""
+def earlier_plan_warnings(
+    planned: Sequence[PlannedRun], earlier_plan: Sequence[PlannedRun], resets_parameters: bool
+) -> list[WarningNote]:
+    """Warn if a study keeps the `earlier_plan`, whose runs have other parameters or defaults than the `planned`."""
     kept: Table = {}
     count = 0
     by_point = {as_hashable(run.point): run for run in planned}
@@ -61,11 +63,15 @@ def reset_parameter_warnings(planned: Sequence[PlannedRun], earlier_plan: Sequen
     if not count:
         return []
     values = join_words(f"{key} = {format_value(value)}" for key, value in kept.items() if value is not None)
+    instead = (
+        "what the experiment gives the swept components; write these as tables with their parameters"
+        if resets_parameters
+        else "the defaults that follow from the swept settings; write these values"
+    )
     return [
         Topic.LEGACY.warning(
             f"an earlier version began this study, so {count} of its {len(earlier_plan)} runs keep "
-            f"{values or 'defaults'} instead of what the experiment gives the swept components; write these as tables "
-            "with their parameters, or name another folder"
+            f"{values or 'defaults'} instead of {instead}, or name another folder"
         )
     ]
 

@@ -1,4 +1,9 @@
-"""Runs and studies that `replace` made up to version 0.6, when it kept derived values and dropped written ones."""
+"""Runs and studies that `replace` made up to version 0.6, when it kept derived values and dropped written ones.
+
+The sweeps of that version kept some derived values too.
+"""
+
+import json
 
 import pytest
 import torch
@@ -7,6 +12,7 @@ from studies import play_here
 from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, SettingError, Study, resume, run, sweep
+from fedgen.server.study.runner import StudyRunner
 from fedgen.settings.experiment import with_values
 
 pytestmark = pytest.mark.extra
@@ -80,3 +86,52 @@ def test_a_study_keeps_the_runs_of_a_gan_whose_default_components_were_spelled_o
     assert spelled_out.identity != experiment.identity
     [stored] = sweep(spelled_out, out="study", seeds=1).runs
     assert [each.folder for each in sweep(experiment, out="study", seeds=1).runs] == [stored.folder]
+
+
+LISTS = [[0, 1, 2], [3, 4, 5]]
+PRETRAINED = {"model": {"name": "some/model"}}
+WITH_ADAM = {**PRETRAINED, "training": {"optimizer": {"name": "adam", "lr": 5e-5}}}
+
+
+def as_version_0_6(study):
+    file = study.folder / "study.json"
+    file.write_text(json.dumps({k: v for k, v in json.loads(file.read_text()).items() if k != "keeps_derived_values"}))
+
+
+def with_data(**data):
+    return Experiment(data=data, federation={"rounds": 1}, runtime={"backend": "serial"}, tracking={"report": False})
+
+
+def test_a_stored_study_keeps_the_number_of_index_lists_in_its_other_rows():
+    arguments = {"out": "study", "grid": {"data.partition": [LISTS, "iid"]}}
+    stored = sweep(with_data(partition=LISTS, clients=2), **arguments)
+    with pytest.raises(SettingError, match=r"write data\.clients = 2"):  # this version began it, so that is an edit
+        sweep(with_data(partition=LISTS), **arguments)
+    as_version_0_6(stored)
+    for seeds in (1, 2):
+        study = sweep(with_data(partition=LISTS), seeds=seeds, **arguments)
+        assert [each.config["data"]["clients"] for each in study.runs] == [2, 2] * seeds
+        assert {each.folder for each in stored.runs} <= {each.folder for each in study.runs}
+        [warning] = study.index.warnings
+        assert "data.clients = 2" in warning
+
+
+@pytest.mark.parametrize(
+    "grid", [{"model.trained": ["all", "head"]}, {"training.method": ["sgd", "spsa"]}, {"model.name": ["mlp"]}]
+)
+def test_a_stored_study_keeps_the_optimiser_of_a_pretrained_model_in_its_other_rows(grid, monkeypatch):
+    monkeypatch.setattr("fedgen.server.study.runner.HubRevisions", lambda *_: None)  # the model does not exist
+    monkeypatch.setattr(StudyRunner, "run_study", lambda self, *_: self.index.write())
+    stored = sweep(Experiment(**WITH_ADAM), out="study", grid=grid)
+    as_version_0_6(stored)
+    study = sweep(Experiment(**PRETRAINED), out="study", grid=grid)
+    assert study.index.runs == stored.index.runs
+    assert "training.optimizer.lr = 5e-05" in study.index.warnings[0]
+
+
+def test_a_row_that_could_not_begin_gets_its_new_default():
+    arguments = {"out": "study", "grid": {"data.partition": ["iid", LISTS]}}
+    stored = sweep(with_data(clients=100), **arguments)
+    assert len(stored.index.refused) == 1
+    as_version_0_6(stored)
+    assert {each.config["data"]["clients"] for each in sweep(with_data(), **arguments).runs} == {100, 2}
