@@ -25,6 +25,7 @@ from fedgen.custom.analysis.object_graph import ValueGraph
 from fedgen.custom.analysis.reachable_code import Reach, find_reach
 from fedgen.server.pools.project.environment import read_variables
 from fedgen.server.pools.project.mentions import Mentions
+from fedgen.server.run.resuming.named_outputs import names_only_written
 from fedgen.server.store.own_sources import ProjectModules, parse_source
 from fedgen.server.store.used_code import UsedCode
 
@@ -40,6 +41,7 @@ class CodeMentions:
         functions: The module, the package and the syntax of each of the user's functions that the objects can reach.
         words: All words in the source of this code, and in that of the modules which it imports inside functions.
         mentions: The strings that may name files.
+        outputs: The names of the files that the code only opens for writing.
     """
 
     def __init__(self, roots: Iterable[object], texts: Collection[str]) -> None:
@@ -51,17 +53,20 @@ class CodeMentions:
         ]
         self._sources: list[str] = []
         self.mentions = Mentions()
+        statements = [node for _, _, node in self.functions]
         imported = UsedCode(texts)  # by their source, as it must not matter whether they have been imported yet
         with suppress(RecursionError):  # a source that is nested too deeply
             for module, package, node in self.functions:
                 imported.add_imports(module, package, node)
-            for node in (*(node for _, _, node in self.functions), *imported.statements()):
+            statements += imported.statements()
+            for node in statements:
                 self._sources.append(source := ast.unparse(node))
                 self.mentions.add_code(ast.unparse(_WithoutKeys().visit(parse_source(source))).encode())
         self._text = "\n".join(self._sources)
         self.words = set(re.findall(r"\w+", self._text))
         own_files = {function.__globals__.get("__file__") for function in reach.functions}
         self.mentions.add_strings(reach.strings - self._unread_options(reach) - own_files)
+        self.outputs = names_only_written(statements, reach) - {PurePath(text).name for text in texts}
 
     @property
     def parses_command_line(self) -> bool:
@@ -74,6 +79,7 @@ class CodeMentions:
             key = re.match(r"""[\s{-]*["']?(\w+)["']?\s*[:=]""", entry)
             if not entry.lstrip().startswith("#") and (key is None or key[1] in named):
                 self.mentions.add_text(entry[key.end() if key else 0 :].encode())
+                self.outputs.difference_update(re.findall(r"[\w.-]+", entry))
 
     def environment_variables(self) -> dict[str, str]:
         """Return the variables that the code names, also in two parts as in f"LAB_{name}". None is a credential."""

@@ -46,7 +46,7 @@ class CurrentInputs:
         of_code = layout.code_folders[1:]  # without the working directory, from which a run need not be resumed
         folders = [*dict.fromkeys([*sorted(of_code, key=lambda folder: len(folder.parts)), Path.cwd()])]
         job_values = JobValues(map(str, folders))
-        search = FileSearch(code.mentions, folders, runs_folder, job_values)
+        search = FileSearch(code.mentions, code.outputs, folders, runs_folder, job_values)
         # Variables and configuration files may name further ones.
         read = set[str]()
         while True:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -51,11 +51,13 @@ class FileSearch:
     """Where to look for the files that some `mentions` name.
 
     Attributes:
+        outputs: The names of the files that the code only writes. They are left out, unless a pattern names them.
         folders: The folders of the project's code. A file is called by its path below the first one that holds it.
         runs_folder: The folder that holds the run's folder.
     """
 
     mentions: Mentions
+    outputs: Container[str]
     folders: Sequence[Path]
     runs_folder: Path
     job_values: JobValues
@@ -65,7 +67,8 @@ class FileSearch:
         files: dict[str, NamedFile] = {}
         counts = Counter[str]()
         for path, pattern in self._named_paths():
-            if counts[pattern] > FEW_FILES:
+            is_output = path.name in self.outputs and not self.mentions.pattern_for(path)
+            if is_output or counts[pattern] > FEW_FILES:
                 continue
             name = self._name_of(path)
             if name in files and files[name].path != path:  # another folder has a file of the same name

@@ -78,6 +78,11 @@ READ = {
     "partial": ("rule = functools.partial(lambda updates, name: reader(name), name='pre.pt')", "pre.pt"),
     "pattern": (f"{RULE}reader(f'prior_{{len(updates)}}.npy')", "prior_6.npy"),
     "tensors named like a credential": (f"{RULE}reader('prompt_keys.pt')", "prompt_keys.pt"),
+    "written and read": (f"{RULE}open('a.txt', 'w'), reader('a.txt')", "a.txt"),
+    "written and read variable": (f"FILE = Path('a.txt')\n{RULE}FILE.open('w'), reader(FILE)", "a.txt"),
+    "written, and read by another name": (f"A, B = 'a.txt', ['a.txt']\n{RULE}open(A, 'w'), reader(B[0])", "a.txt"),
+    "written, and read by a pattern": (f"{RULE}open('a_1.txt', 'w'), reader(f'a_{{updates}}.txt')", "a_1.txt"),
+    "updated": (f"{RULE}open('a.txt', 'a+')", "a.txt"),
     "stem": (f"KIND = 'small'\n{RULE}reader(KIND + '.yaml')", "small.yaml"),
     "glob": (f"{RULE}Path('priors').glob('*.pt')", "priors/a.pt"),
     "folder": (f"{RULE}from_pretrained('my_model')", "my_model/model.safetensors"),
@@ -110,6 +115,11 @@ UNREAD = {
     "metric": (f"{RULE}f'loss_{{updates}}'", "loss_curve.png"),
     "neighbour": (f"{RULE}reader(os.path.join('weights', 'pre.pt'))", "weights/other.pt"),
     "log": (f"{RULE}open('train.log', 'a')", "train.log"),
+    "appended": (f"def note(text):\n    open('progress.txt', 'a').close()\nnote(0)\n{RULE}note(1)", "progress.txt"),
+    "written variable": (f"FILE = 'progress.txt'\n{RULE}open(FILE, mode='wb')", "progress.txt"),
+    "written path": (f"FILE = Path('progress.txt')\n{RULE}FILE.write_text('')", "progress.txt"),
+    "written option": (f"args = argparse.Namespace(trace='a.csv')\n{RULE}open(args.trace, 'a')", "a.csv"),
+    "written in a folder": (f"TOP = Path('exp')\n{RULE}TOP.mkdir(), (TOP / 'a.csv').open('a')", "exp/a.csv"),
     "open log and lock": (f"LOG, LOCK = open(os.devnull, 'a'), threading.Lock()\nLOG.close()\n{RULE}LOG, LOCK", "a"),
     "credential": (f"{RULE}open('api_key.txt')", "api_key.txt"),
     "other name of an import": ("def rule(updates):\n    from helpers import Y\n    return Y", "helpers.py"),
@@ -233,7 +243,7 @@ def test_an_earlier_record_gets_a_note_only_for_newer_files(start, modified, unk
     ("last_round", "is_refused", "is_noted"), [(0, False, False), (1, True, False), (3, False, True)]
 )
 def test_a_killed_run_may_have_written_a_file_without_recording_that(start, last_round, is_refused, is_noted):
-    source = f"{RULE}open('progress.txt', 'a')"
+    source = f"{RULE}writer('progress.txt')"
     killed = replace(stored(identity(start(source, {"progress.txt": "1"}))), interrupted=last_round)
     experiment = start(source, {"progress.txt": "2"})
     os.utime("progress.txt", (2, 2))
