@@ -116,7 +116,7 @@ class CodeIdentity:
     Only the current code has:
         unknown: The inputs that cannot be hashed.
         parses_command_line: Whether the code reads `arguments` itself.
-        found_files: The files of `inputs`, with their sizes and times.
+        found_files: The files of `inputs`, and those named like credentials, with their sizes and times.
     """
 
     files: Sources = field(default_factory=dict)
@@ -191,6 +191,9 @@ class CodeIdentity:
         set_by_run = {name for each in (self, other) for name, value in each.variables.items() if not value}
         variables = self.inputs.changed_environment(other.inputs) - set_by_run
         unknown = frozenset(f"{name} has changed, but may be an output" for name in doubtful)
+        unhashed = other._file_times().keys() - other.inputs.files.keys() - self.inputs.written.keys()
+        newer = {name for name, time in other._file_times().items() if time > self.began}
+        unknown |= {f"{name} is newer than the run, but named like a credential" for name in unhashed & newer}
         return CodeChanges(frozenset(files | variables), unknown, frozenset(files))
 
     def _file_times(self) -> dict[str, float]:

@@ -38,7 +38,7 @@ class CurrentInputs:
 
     Attributes:
         record: The hashes.
-        found: The files with their sizes and times.
+        found: The files with their sizes and times, including those that may be credentials, which get no hash.
     """
 
     def __init__(self, code: CodeMentions, modules: Mapping[str, Path], runs_folder: Path) -> None:
@@ -52,7 +52,8 @@ class CurrentInputs:
         while True:
             variables = code.environment_variables()
             code.mentions.add_strings(variables.values())
-            files = search.find()
+            found = search.find()
+            files = {name: file for name, file in found.items() if not file.may_be_credential}
             unread = [name for name in files.keys() - read if files[name].path.suffix in CONFIGURATION]
             read.update(unread)
             for file in (
@@ -62,7 +63,7 @@ class CurrentInputs:
                     code.add_configuration(file.path.read_text("utf-8", "replace"))
             if not unread:
                 break
-        self.found = FoundFiles(search, files, dumps=any("dump" in word for word in code.words))
+        self.found = FoundFiles(search, found, dumps=any("dump" in word for word in code.words))
         self.record = NamedInputs(
             files={name: _hash(file.path) for name, file in sorted(files.items())},
             patterns={name: file.pattern for name, file in sorted(files.items()) if file.pattern},

@@ -38,12 +38,16 @@ SYSTEM_FOLDERS = ("/dev/", "/proc/", "/sys/")
 
 @dataclass(frozen=True)
 class NamedFile:
-    """A file with its size and time. `pattern` is the pattern or folder that names it, or "" for its own name."""
+    """A file with its size and time. `pattern` is the pattern or folder that names it, or "" for its own name.
+
+    If it `may_be_credential`, its contents must not be read.
+    """
 
     path: Path
     pattern: str
     size: int
     modified_ns: int
+    may_be_credential: bool
 
 
 @dataclass(frozen=True)
@@ -77,7 +81,7 @@ class FileSearch:
                 with suppress(OSError):  # it was deleted meanwhile
                     status = path.stat()
                     counts[pattern] += name not in files
-                    files[name] = NamedFile(path, pattern, status.st_size, status.st_mtime_ns)
+                    files[name] = NamedFile(path, pattern, status.st_size, status.st_mtime_ns, _may_be_credential(name))
         return files
 
     def locate(self, name: str) -> Path | None:
@@ -112,8 +116,6 @@ class FileSearch:
 
     def _files_at(self, path: Path, pattern: str) -> Iterator[tuple[Path, str]]:
         """Yield a named file, or the files of a named folder."""
-        if _is_credential(path):
-            return
         if os.path.isfile(path):
             if not _is_log(path):
                 yield path, pattern
@@ -138,22 +140,26 @@ class FileSearch:
 
 
 def _files_below(top: Path) -> Iterator[Path]:
-    """Yield the files of a folder, except hidden ones, logs, credentials, and those of runs."""
+    """Yield the files of a folder, except hidden ones, logs, and those of runs."""
     for folder, subfolders, names in os.walk(top):
         if not set(names).isdisjoint(NO_PROJECT):
             subfolders.clear()
             continue
         subfolders[:] = sorted(name for name in subfolders if not name.startswith((".", "__")))
         paths = (Path(folder, name) for name in sorted(names) if not name.startswith("."))
-        yield from (path for path in paths if os.path.isfile(path) and not (_is_log(path) or _is_credential(path)))
+        yield from (path for path in paths if os.path.isfile(path) and not _is_log(path))
 
 
 def _is_log(path: Path) -> bool:
     return LOG.search(path.name) is not None or path.parent.name == "logs"
 
 
-def _is_credential(path: Path) -> bool:
-    return path.name.startswith(".env") or (path.suffix not in TENSOR_FILES and credentials.is_credential_file(path))
+def _may_be_credential(name: str) -> bool:
+    """Return whether a file, or a folder that leads to it, is named like a credential."""
+    return any(
+        path.name.startswith(".env") or (path.suffix not in TENSOR_FILES and credentials.is_credential_file(path))
+        for path in (Path(name), *Path(name).parents)
+    )
 
 
 @dataclass(frozen=True)

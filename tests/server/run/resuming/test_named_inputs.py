@@ -121,7 +121,6 @@ UNREAD = {
     "written option": (f"args = argparse.Namespace(trace='a.csv')\n{RULE}open(args.trace, 'a')", "a.csv"),
     "written in a folder": (f"TOP = Path('exp')\n{RULE}TOP.mkdir(), (TOP / 'a.csv').open('a')", "exp/a.csv"),
     "open log and lock": (f"LOG, LOCK = open(os.devnull, 'a'), threading.Lock()\nLOG.close()\n{RULE}LOG, LOCK", "a"),
-    "credential": (f"{RULE}open('api_key.txt')", "api_key.txt"),
     "other name of an import": ("def rule(updates):\n    from helpers import Y\n    return Y", "helpers.py"),
 }
 
@@ -179,6 +178,24 @@ def test_a_crowded_folder_is_named_and_hides_no_other_file(start, monkeypatch):
     others = {f"many/{number}.pt": "" for number in range(3)}
     changes = changes_by_edit(start, f"{RULE}os.listdir('many'), reader('pre.pt')", "pre.pt", others)
     assert (changes.changed, changes.unknown) == ({"pre.pt"}, {"many/ names more than 1 files"})
+
+
+@pytest.mark.parametrize("file", ["api_key.txt", "token_weights.txt", "params.env", "secrets/a.json", "a/token.txt"])
+def test_a_file_named_like_a_credential_is_compared_by_its_time_alone(start, file):
+    def code(text, modified):
+        experiment = start(f"{RULE}reader({file.removesuffix('/token.txt')!r})", {file: text})
+        os.utime(file, (modified, modified))
+        return identity(experiment)
+
+    first, edited = code("1", modified=1), code("2", modified=3)
+    assert first.record() == edited.record()
+    assert file not in json.dumps(first.record())
+    before = replace(stored(first), began=2)
+    assert not before.changes_to(first).unknown
+    changes = before.changes_to(edited)
+    assert (changes.changed, [note.split()[0] for note in changes.unknown]) == (set(), [file])
+    as_output = replace(before, inputs=replace(before.inputs, written=first.found_files.written_since()))
+    assert not as_output.changes_to(edited).unknown
 
 
 def test_nothing_of_a_credential_is_recorded(start, monkeypatch):
