@@ -8,13 +8,24 @@ from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass
 from functools import partial
 from types import CellType, CodeType, FunctionType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedgen.custom.analysis.bytecode import walk_code
 from fedgen.custom.analysis.passed_arguments import Load, simple_calls
 from fedgen.custom.origin import is_user_code
 
 READS_ANY_LOCAL = {"locals", "eval", "exec", "vars"}
+
+ABSENT_FIELD = b"absent field"
+"""Stands for the value of a field that `getattr` or `get` does not find."""
+
+
+class _Access(NamedTuple):
+    """A read of an attribute or a key. If it `is_optional`, the field need not exist."""
+
+    field: Any
+    is_key: bool
+    is_optional: bool = False
 
 
 def fields_read(function: FunctionType, name: str, options: Any, is_global: bool = True) -> dict[str, object]:
@@ -30,16 +41,14 @@ def fields_read(function: FunctionType, name: str, options: Any, is_global: bool
         return {}
     values = options if has_keys else getattr(options, "__dict__", {})
     fields = {}
-    for access, following in _accesses_of(function, name, is_global, visited=set()):
-        if has_keys:
-            is_subscript = following.opname == "BINARY_SUBSCR" or following.argrepr == "[]"  # the latter in Python 3.14
-            reads_field = access.opname == "LOAD_CONST" and is_subscript
-        else:
-            reads_field = access.opname == "LOAD_ATTR"
-        if not reads_field or access.argval not in values:
+    for access in _accesses_of(function, name, is_global, visited=set()):
+        if access is None or access.is_key != has_keys:
             return {}
-        suffix = f"[{access.argval!r}]" if has_keys else f".{access.argval}"
-        fields[suffix] = values[access.argval]
+        is_computed = not has_keys and (hasattr(type(options), access.field) or hasattr(type(options), "__getattr__"))
+        if access.field not in values and (is_computed or not access.is_optional):
+            return {}
+        suffix = f"[{access.field!r}]" if has_keys else f".{access.field}"
+        fields[suffix] = values.get(access.field, ABSENT_FIELD)
     return fields
 
 
@@ -75,17 +84,15 @@ def bound_arguments(bound: partial[object]) -> tuple[FunctionType, dict[str, obj
 
 def _accesses_of(
     function: FunctionType, name: str, is_global: bool, visited: set[tuple[FunctionType, str]]
-) -> Iterator[tuple[dis.Instruction, dis.Instruction]]:
-    """Yield the two instructions after each load of a variable, also in the functions that get it as an argument.
-
-    Where it is certain that no field is read, both are some other instruction.
-    """
+) -> Iterator[_Access | None]:
+    """Yield what each load of a variable reads, also in the functions that get it as an argument; None if no field."""
     for code in walk_code(function.__code__):
         instructions = list(dis.get_instructions(code))
         last = len(instructions) - 1
         if not is_global and READS_ANY_LOCAL.intersection(code.co_names):
-            yield instructions[last], instructions[last]
-        receivers = _receivers_of(name, code, function)
+            yield None
+        calls = list(simple_calls(code, {"getattr": getattr} | function.__globals__))
+        receivers, lookups = _receivers_of(name, calls, function), _lookups_in(name, calls)
         for index, instruction in enumerate(instructions[:last]):
             loaded = _loaded_globals(instruction) if is_global else _loaded_locals(instruction, code)
             if loaded.count(name) == 1 and (receiver := receivers.get(instruction.offset)):
@@ -93,15 +100,35 @@ def _accesses_of(
                     visited.add(receiver)
                     yield from _accesses_of(*receiver, is_global=False, visited=visited)
             elif name in loaded[:-1]:  # another variable follows
-                yield instruction, instruction
+                yield None
             elif name in loaded:
-                yield instructions[index + 1], instructions[min(index + 2, last)]
+                access = _direct_access(instructions[index + 1], instructions[min(index + 2, last)])
+                yield lookups.get(instruction.offset, access)
 
 
-def _receivers_of(name: str, code: CodeType, caller: FunctionType) -> dict[int, tuple[FunctionType, str]]:
+def _direct_access(first: dis.Instruction, second: dis.Instruction) -> _Access | None:
+    """Return the field that two instructions read of the value before them, as in `args.lr` or `config["lr"]`."""
+    if first.opname == "LOAD_ATTR":
+        return _Access(first.argval, is_key=False)
+    is_subscript = second.opname == "BINARY_SUBSCR" or second.argrepr == "[]"  # the latter in Python 3.14
+    return _Access(first.argval, is_key=True) if first.opname == "LOAD_CONST" and is_subscript else None
+
+
+def _lookups_in(name: str, calls: list[partial[object]]) -> dict[int, _Access]:
+    """Return {offset of a load of the variable: the field}, for `getattr(args, "lr", 1)` and `config.get("lr")`."""
+    lookups = {}
+    for call in calls:
+        if (call.func is getattr or call.func is dict.get) and len(call.args) >= 2:
+            owner, field = call.args[:2]
+            if owner.name == name and field.is_constant and isinstance(field.name, str):
+                lookups[owner.offset] = _Access(field.name, is_key=call.func is not getattr, is_optional=True)
+    return lookups
+
+
+def _receivers_of(name: str, calls: list[partial[object]], caller: FunctionType) -> dict[int, tuple[FunctionType, str]]:
     """Return {offset of a load of the variable: the user's function to which it is passed, and its parameter}."""
     receivers = {}
-    for function, arguments in filter(None, map(bound_arguments, simple_calls(code, caller.__globals__))):
+    for function, arguments in filter(None, map(bound_arguments, calls)):
         if function.__globals__ is caller.__globals__ or is_user_code(function.__code__.co_filename):
             for parameter, load in arguments.items():
                 if isinstance(load, Load) and isinstance(load.name, str) and load.name == name:

@@ -19,10 +19,14 @@ class Load(NamedTuple):
     offset: int = -1
     name: object = None
     value: Any = None
+    is_constant: bool = False
 
 
 def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[partial[object]]:
-    """Yield the calls of globals whose arguments are variables, attributes, constants or calls, each as a `Load`."""
+    """Yield the calls of globals whose arguments are variables, attributes, constants or calls, each as a `Load`.
+
+    A call of any method `get` is yielded as one of `dict.get`.
+    """
     stack: list[Load] = []  # the known top of the real stack
     keywords: tuple[str, ...] = ()
     for instruction in dis.get_instructions(code):
@@ -32,12 +36,11 @@ def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[pa
         if operation == "LOAD_GLOBAL":
             stack.append(Load(offset, argument, namespace.get(argument)))
         elif operation in LOADS:
-            stack.append(Load(offset, argument))
+            stack.append(Load(offset, argument, is_constant=operation == "LOAD_CONST"))
         elif operation in LOADS_OF_TWO:
             stack += [Load(offset, name) for name in argument]
         elif operation in ("LOAD_ATTR", "LOAD_METHOD") and stack:
-            owner = stack.pop().value
-            stack.append(Load(value=vars(owner).get(argument) if isinstance(owner, ModuleType) else None))
+            stack.append(Load(value=_attribute_of(stack.pop(), argument)))
         elif operation == "KW_NAMES":
             keywords = code.co_consts[instruction.arg or 0]
         elif operation in ("CALL", "CALL_KW"):
@@ -49,6 +52,12 @@ def simple_calls(code: CodeType, namespace: Mapping[str, object]) -> Iterator[pa
             keywords = ()
         elif operation not in WITHOUT_VALUES:
             stack.clear()
+
+
+def _attribute_of(owner: Load, name: str) -> object:
+    if isinstance(owner.value, ModuleType):
+        return vars(owner.value).get(name)
+    return partial(dict.get, owner) if name == "get" else None
 
 
 def _call_of(function: Callable[..., object], arguments: list[Load], keywords: tuple[str, ...]) -> partial[object]:

@@ -25,8 +25,16 @@ READ_ONLY_SCALE = {
     "keyword": "def rule(x, own):\n    return own.scale\nheld = (lambda a: lambda x: rule(own=a, x=x))(args)",
     "constructor": "class Net:\n    def __init__(self, given):\n        self.a = given.scale\nheld = lambda: Net(args)",
     "recursion": "def rule(own, n):\n    return rule(own, n) if n else own.scale\nheld = partial(rule, args)",
+    "getattr": "held = lambda x: x * getattr(args, 'scale', 1) * getattr(args, 'absent', -1)",
+    "get": "config = dict(vars(args))\nheld = lambda x: x * config.get('scale') * config.get('absent', x)",
+    "get in a helper": "def rule(own):\n    return own.get('scale', 1)\nheld = partial(rule, dict(vars(args)))",
 }
 READ_ALL = {
+    "computed name": "held = lambda x: getattr(args, f'scale{x}')",
+    "variable name": "held = lambda scale: getattr(args, scale)",
+    "either key": "config = dict(vars(args))\nheld = lambda x: config.get('seeds' if x else 'scale')",
+    "as the default": "held = lambda: getattr(args, 'scale', args)",
+    "attribute of the class": "held = lambda: getattr(args, '__dict__')",
     "returned": "def same(own):\n    return own.scale, own\nheld = lambda: same(args)[1].seeds",
     "passed twice": "def rule(a, b):\n    return a.scale, b\nheld = lambda: rule(args, args)",
     "either": "def rule(a):\n    return a.scale\nheld = lambda x: (print if x else rule)(args)",
@@ -55,6 +63,13 @@ def test_a_function_depends_on_the_options_that_it_reads(kind):
     for position in range(2):
         assert before[position] != scaled[position]
         assert (before[position] == more_seeds[position]) == (kind in READ_ONLY_SCALE)
+
+
+@pytest.mark.parametrize("kind", ["getattr", "get"])
+def test_a_function_depends_on_the_absence_of_an_optional_field(kind):
+    absent, present = (hashes(define(READ_ONLY_SCALE[kind], **each)) for each in ({}, {"absent": None}))
+    assert absent[0] != present[0]
+    assert absent[1] != present[1]
 
 
 def test_a_reference_ignores_the_text_of_a_docstring():
