@@ -6,6 +6,7 @@ share one, they are hashed in full. Those that differ get a part of that hash to
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -37,14 +38,23 @@ def tell_apart(settings: Any, held: list[HeldObject], of_experiment: Iterable[He
         hashes = {record: hasher.hex_digest(record.value) for record in group}
         if len(set(hashes.values())) == 1:
             continue
-        label, _, short_hash = reference.rpartition("-")
         for record in records:
             if own is None or hashes[record] != hashes[own]:
-                longer = f"{label}_{hashes[record][:SUFFIX_DIGITS]}-{short_hash}"
+                longer = long_reference(reference, hashes[record])
                 renamed[id(record.reference)] = HeldObject(longer, record.value, record.modules, record.may_change)
                 forget([record])
     held += renamed.values()
     return _with_new_references(settings, renamed) if renamed else settings
+
+
+def long_reference(reference: str, full_hash: str) -> str:
+    label, _, short_hash = reference.rpartition("-")
+    return f"{label}_{full_hash[:SUFFIX_DIGITS]}-{short_hash}"
+
+
+def short_reference(reference: str) -> str:
+    """Undo `long_reference`. Other references are unchanged."""
+    return re.sub(rf"_[0-9a-f]{{{SUFFIX_DIGITS}}}-", "-", reference)
 
 
 def _is_same_object(first: object, second: object) -> bool:

@@ -87,6 +87,13 @@ class DataCheck:
         return f"the graph in {topology.params['path']} has changed since {self._since}"
 
 
+def has_same_samples(planned: Experiment, stored: StoredRun) -> bool | None:
+    """Return whether a run's data set now has the samples that it recorded; None if it recorded too few of them."""
+    dataset = _load_samples(_stored_experiment_reading_as(planned, stored), stored.folder)
+    changes = compare_samples(stored.environment["data"], dataset)
+    return None if changes.unknown else not changes.changed
+
+
 def _describe_other_order(experiment: Experiment, dataset: Dataset, folder: Path) -> str:
     try:
         check_order_unchanged(experiment, dataset, folder / file_names.SHARDS)

@@ -22,6 +22,7 @@ from fedgen.server.study.planning.inputs import with_study_defaults
 from fedgen.server.study.planning.overrides import keys_named_in_sweep
 from fedgen.server.study.planning.plan import PlannedRun, plan_runs
 from fedgen.server.study.planning.sweep_settings import Sweep, parse_sweep
+from fedgen.server.study.reuse.collided_references import collided_references
 from fedgen.server.study.reuse.index import build_index, read_index_bytes
 from fedgen.server.study.reuse.job_array_parts import select_part
 from fedgen.server.study.reuse.kept_defaults import earlier_plan_warnings, kept_default_warnings
@@ -80,7 +81,9 @@ def plan_command(
 
     # 1. Give the runs the references, names and defaults of those that are stored.
     stored_index_bytes = read_index_bytes(folder)
-    if references := stored_references(folder, tables):
+    stored_runs = StoredRuns(folder)
+    earlier_references = stored_references(folder, tables)
+    if references := collided_references(stored_runs.index, tables, first_experiment) | earlier_references:
         tables = rename_references(tables, references)
         sweep = parse_sweep(tables.get("sweep", {}), source)
         options = replace(
@@ -89,7 +92,6 @@ def plan_command(
             derived_tables=rename_references(options.derived_tables, references),
         )
         planned = _expand(tables, sweep, source, options)
-    stored_runs = StoredRuns(folder)
     earlier_plan, resets_parameters = _plan_of_earlier_version(stored_runs, planned, tables, sweep, source, options)
     warnings: list[str] = [*earlier_plan_warnings(planned, earlier_plan, resets_parameters)]
     planned = earlier_plan or planned
@@ -117,7 +119,7 @@ def plan_command(
         final_runs={candidate: run.name for candidate, run in final_runs.items() if run.name in index.runs},
         resets_parameters=resets_parameters,
         keeps_derived_values=bool(earlier_plan) and not resets_parameters,
-        references=references,
+        references=earlier_references,
     )
     other_settings |= find_overlong_runs(folder, runs, final_rounds, options.rerun_changed)
     kept_runs = [run for run in runs if run.name not in other_settings]

@@ -94,3 +94,28 @@ def test_each_row_equals_its_run_alone(argument, tmp_path, monkeypatch):
     losses = [result.metrics["loss"] for result in alone]
     assert len(set(losses)) == 3
     assert [[each.metrics["loss"] for each in study.runs] for study in studies] == [losses, losses]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("first_is_own", [False, pytest.param(True, marks=[pytest.mark.slow, pytest.mark.exhaustive])])
+def test_a_run_is_kept_when_its_data_set_begins_or_ceases_to_collide(first_is_own, tmp_path, monkeypatch):
+    def losses(wrong_counts, out):
+        data = [{"train": Noisy(wrong), "test": TEST} for wrong in wrong_counts]
+        experiment = Experiment(
+            data={"dataset": data[0] if first_is_own else "digits", "clients": 2, "partition": "iid"},
+            federation={"rounds": 1},
+            runtime={"backend": "serial"},
+            tracking={"report": False},
+        )
+        study = sweep(experiment, out=tmp_path / out, list=[{"data.dataset": each} for each in data])
+        by_name = {each.folder.name: each.metrics["loss"] for each in study.runs}
+        return [by_name[name] for name in study.index.asked]
+
+    play_here(monkeypatch)
+    monkeypatch.setattr(Study, "write", lambda self: None)
+    expected = dict(zip((0, 5, 10), losses((0, 5, 10), "at once"), strict=True))
+    seen = set()
+    for wrong_counts in ([0], [0, 5], [5], [5, 0], [0], [10], [10, 5, 0]):
+        assert losses(wrong_counts, "study") == [expected[wrong] for wrong in wrong_counts]
+        seen.update(wrong_counts)
+        assert len([*(tmp_path / "study/runs").iterdir()]) == len(seen)
