@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedgen.basics.json_types import Table
-from fedgen.custom.objects import lookup
+from fedgen.custom.objects import is_collection, lookup
 from fedgen.custom.short_forms import splits_in
 from fedgen.files.keys import drop, get
 from fedgen.settings.choice import Choice, Section
@@ -75,6 +75,12 @@ def held_splits(dataset_name: str) -> Table:
     if isinstance(data, tuple | list) and len(data) == 2:
         return {"train": data[0], "test": data[1]}
     return dict(data) if splits_in(data) else {}
+
+
+def hides_splits(dataset_name: str) -> bool:
+    """Return whether a data set may have splits that `held_splits` cannot see, as a name or a function does."""
+    held = lookup(dataset_name)
+    return held is None or not is_collection(held.value)
 
 
 def as_plain_table(table: object) -> Table:

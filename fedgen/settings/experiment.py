@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import tomllib
+import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,7 +24,7 @@ from fedgen.files.keys import ABSENT, drop, get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
 from fedgen.old_names import with_old_members
 from fedgen.settings.attack_schedule import schedule_conflicts
-from fedgen.settings.changes import as_plain_table, carries_loss_settings, with_changes, with_other_splits
+from fedgen.settings.changes import as_plain_table, carries_loss_settings, hides_splits, with_changes, with_other_splits
 from fedgen.settings.choice import (
     PartKind,
     Section,
@@ -413,9 +414,10 @@ class Experiment(SettingsInUse, Section):
     def replace(self, **tables: Any) -> Experiment:
         """Return the experiment that has this one's arguments, with some keys changed.
 
-        Defaults and presets are derived again, and the keys that you wrote stay, including the other splits of the
-        data. A component replaces the old one with all its parameters. Another `model.name` resets the keys of `model`,
-        except for `loss`, `label_smoothing`, `class_weights`, `ignored_target`, `metrics`, `trained` and `init`.
+        Defaults and presets are derived again, and the keys that you wrote stay, including the other splits of data
+        objects. A component replaces the old one with all its parameters. Another `model.name` resets the keys of
+        `model`, except for `loss`, `label_smoothing`, `class_weights`, `ignored_target`, `metrics`, `trained` and
+        `init`. A new `train` replaces all splits of data given by name or by a function, and warns without `test`.
 
         If the changed arguments are invalid, a preset stands for its settings, so "fedavg" can get a proximal term.
         Failing that, the derived values stay. An experiment that was loaded from a run, or unpickled, keeps its values.
@@ -437,6 +439,7 @@ class Experiment(SettingsInUse, Section):
         held: list[HeldObject] = []  # keeps the new objects alive until the new experiment has them
         data = tables.get("data")
         if data is not None:
+            warn_of_lost_splits(self, splits_in(data), stacklevel=3)
             tables["data"] = with_other_splits(data, self.data.dataset.name, has_splits_as_keys(self))
         changes, old_keys = move_old_keys(_as_tables(replace_objects_by_names(tables, held)))
         old = OldKeys(tuple(dict.fromkeys([*self.old.keys, *old_keys])), self.old.idle)
@@ -555,6 +558,18 @@ def written_by_user(experiment: Experiment) -> Table:
     for name in sections:
         tables[name] |= {key: value for key, value in values[name].items() if value != derived[name].get(key)}
     return tables
+
+
+def warn_of_lost_splits(experiment: Experiment, new_splits: Collection[str], stacklevel: int) -> None:
+    """Warn if a new training set without a test set replaces a data set whose splits show only when it is loaded."""
+    name = experiment.data.dataset.name
+    is_unwritten = "_written" in vars(experiment) and get(written_by_user(experiment), "data.dataset") is None
+    if "train" in new_splits and "test" not in new_splits and not is_unwritten and hides_splits(name):
+        warnings.warn(
+            f"data.train replaces all of data.dataset {name!r}, including any test set, so a part of the new training "
+            'set is held out instead; also give data.test, or write data={"dataset": {"train": ...}} to accept that',
+            stacklevel=stacklevel,
+        )
 
 
 def has_splits_as_keys(experiment: Experiment) -> bool:

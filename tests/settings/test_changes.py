@@ -163,6 +163,24 @@ def test_other_training_data_keep_the_test_set(data, rows_of):
     assert objects.get(experiment.replace(data={"dataset": {"train": B}}).data.dataset.name) == {"train": B}
 
 
+def load():
+    return {"train": A, "test": TEST}
+
+
+@pytest.mark.parametrize("dataset", ["usps", load, lambda: (A, TEST)])
+def test_other_training_data_warn_if_a_name_or_function_has_the_test_set(dataset, rows_of):
+    experiment = Experiment(data={"dataset": dataset})
+    with pytest.warns(UserWarning, match=r"data\.train .*data\.test") as caught:
+        changed = [experiment.replace(data={"train": B}), *rows_of(experiment, grid={"data.train": [B]})]
+    assert [warning.filename for warning in caught] == [__file__] * 2
+    assert [objects.get(each.data.dataset.name) for each in changed] == [{"train": B}] * 2
+    # Nothing is lost unawares in these cases, and a warning would fail the test.
+    experiment.replace(data={"train": B, "test": TEST})
+    experiment.replace(data={"dataset": {"train": B}})
+    Experiment(data=A).replace(data={"train": B})
+    Experiment().replace(data={"train": B})
+
+
 def test_swept_splits_multiply_in_a_grid_and_pair_in_a_zip(rows_of):
     experiment = Experiment(data={"train": A, "test": TEST})
     splits = {"data.train": [A, B], "data.test": [C, TEST]}

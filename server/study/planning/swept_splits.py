@@ -11,7 +11,7 @@ from fedgen.custom.short_forms import SPLITS, is_data_object
 from fedgen.errors import SettingError
 from fedgen.files.keys import drop
 from fedgen.settings.changes import held_splits, merge_splits
-from fedgen.settings.experiment import Experiment, has_splits_as_keys
+from fedgen.settings.experiment import Experiment, has_splits_as_keys, warn_of_lost_splits
 
 
 def with_whole_data_sets(argument: str, value: Any, experiment: Experiment) -> Any:
@@ -23,6 +23,7 @@ def with_whole_data_sets(argument: str, value: Any, experiment: Experiment) -> A
         return value
     columns = {key: [data[key]] if argument == "list" else data[key] for key in data if key in SPLITS}
     splits = {key: column for key, column in columns.items() if _has_data_sets(column)}
+    warn_of_lost_splits(experiment, splits, stacklevel=5)
     current = held_splits(experiment.data.dataset.name)
     has_fraction = "validation" in columns and "validation" not in splits
     if has_fraction and "validation" in current and has_splits_as_keys(experiment):
