@@ -40,7 +40,10 @@ UPPER_PARTS = {
         f"fedgen.spsa.{name}": "fedgen.clients"
         for name in ("rate_measurement", "replica_tasks", "rounding_noise", "gossip.shared_directions")
     },
-    **{f"fedgen.spsa.{name}": "fedgen.server" for name in ("rate_exchange", "replica_pool", "star_loop")},
+    **{
+        f"fedgen.spsa.{name}": "fedgen.server"
+        for name in ("rate_exchange", "rate_revision", "replica_pool", "star_loop")
+    },
     **{f"fedgen.spsa.gossip.{name}": "fedgen.server" for name in ("loop", "network", "report")},
 }
 # They read days that files name, and only `reading_day` reads the clock.

@@ -27,10 +27,10 @@ from fedgen.data.language.text_files import (
     TEST_SHARE,
     TRAIN,
     SampleFacts,
-    Split,
     TestFiles,
     TextFile,
     TextSource,
+    TextSplit,
     TrainFiles,
 )
 from fedgen.errors import SettingError
@@ -193,7 +193,9 @@ class Chat(TextSource):
         prompts = Prompts(self.tokenizer, parameters, self.prompt, self.completion, self.max_new_tokens)
         return replace(prompts, answer_pattern=self.answer_pattern, messages=self.messages, legacy=self.legacy)
 
-    def _tokenise_all(self, form: ChatFormat, conversations: Sequence[Conversation], split: Split) -> TokenisedSplit:
+    def _tokenise_all(
+        self, form: ChatFormat, conversations: Sequence[Conversation], split: TextSplit
+    ) -> TokenisedSplit:
         """Tokenise and truncate the conversations. A sample is left out if none of its answer remains."""
         name = Path(split.name).name
         examples, numbers, lengths = [], [], []

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedgen.basics.amounts import note_unused
 from fedgen.basics.reading_rules import ReadingRules
-from fedgen.data.language.text_files import SampleFacts, Split, TextFile, TextFiles
+from fedgen.data.language.text_files import SampleFacts, TextFile, TextFiles, TextSplit
 from fedgen.errors import ErrorCollector, SettingError, suggest
 from fedgen.files.parquet import SUFFIXES
 from fedgen.files.record_files import Placed
@@ -92,7 +92,7 @@ class _ColumnReader:
                 return self.columns([*columns, name])[-1]
         return []
 
-    def remarks(self, columns: Sequence[str], optional: Sequence[str | None], split: Split) -> tuple[str, ...]:
+    def remarks(self, columns: Sequence[str], optional: Sequence[str | None], split: TextSplit) -> tuple[str, ...]:
         """Return the notes on the file's encoding and unused parts. The files of all clients share the latter."""
         used = [*columns, *(name for name in optional if name and self._optional_column(columns, name))]
         if self.path is None:

@@ -70,7 +70,7 @@ class TextFile:
 
 
 @dataclass(frozen=True)
-class Split:
+class TextSplit:
     """The files of the training or the test set. `name` stands for all of them in messages."""
 
     name: str
@@ -78,7 +78,7 @@ class Split:
     remarks: tuple[str, ...] = ()
 
     @classmethod
-    def find(cls, folder: Path, paths: Paths, key: str, excluded: Collection[Path | str] = ()) -> Split:
+    def find(cls, folder: Path, paths: Paths, key: str, excluded: Collection[Path | str] = ()) -> TextSplit:
         """Locate the files of the setting `key`. A folder or a pattern leaves out those that are `excluded`."""
         if objects.is_reference(paths):
             return cls(key, (TextFile(str(paths), key),))
@@ -130,8 +130,8 @@ class TextFiles:
         column: The column by which the samples are partitioned, or "".
     """
 
-    train: Split
-    test: Split
+    train: TextSplit
+    test: TextSplit
     share: float | None
     client: str | None
     column: str
@@ -226,11 +226,11 @@ class TextSource(Source):
         """Locate the files. Raises one SettingError for both splits."""
         errors = ErrorCollector()
         chosen = self.default_test(folder) if self.test == "auto" else self.test
-        test = Split("the held-out texts")
+        test = TextSplit("the held-out texts")
         if not isinstance(chosen, float):
             with errors.collecting():
-                test = Split.find(folder, chosen, TEST)
-        train = errors.also(lambda: Split.find(folder, self.train, TRAIN, [file.source for file in test.files]))
+                test = TextSplit.find(folder, chosen, TEST)
+        train = errors.also(lambda: TextSplit.find(folder, self.train, TRAIN, [file.source for file in test.files]))
         if train.clients and self.client is not None:
             remark = f"data.dataset.client = {self.client!r} is not used, as each file is one client"
             train = replace(train, remarks=(*train.remarks, remark))

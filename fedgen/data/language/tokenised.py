@@ -19,7 +19,7 @@ from fedgen.contracts.targets import IGNORED
 from fedgen.data.embedded.embeddings import build_component, pin_revision
 from fedgen.data.hub_models import Revision
 from fedgen.data.language.text_columns import TextColumns
-from fedgen.data.language.text_files import SampleFacts, Split, TextSource
+from fedgen.data.language.text_files import SampleFacts, TextSource, TextSplit
 from fedgen.data.language.text_pairs import TokenPairs, encode_pairs
 from fedgen.data.language.texts import (
     LearnedTokenizer,
@@ -74,7 +74,7 @@ class Tokenised(Sentences):
         tokenizer = tokenizer_of(self.tokenizer, parameters)
         remarks: list[str] = []
 
-        def encode_split(split: Split, texts: Texts) -> Tensor:
+        def encode_split(split: TextSplit, texts: Texts) -> Tensor:
             if self.text_pair is None:
                 rows = [*tokenizer.encode(texts[0], folder)]
                 x = pad_tokens(rows, self.length, tokenizer.padding)

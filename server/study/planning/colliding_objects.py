@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from fedgen.custom.analysis.all_samples import AllSamplesHasher
 from fedgen.custom.objects import HeldObject, forget
+from fedgen.server.study.planning.all_samples import AllSamplesHasher
 
 SUFFIX_DIGITS = 8
 

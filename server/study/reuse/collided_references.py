@@ -7,9 +7,9 @@ An object has its *short* reference if it is alone, and a *long* one beside othe
 from __future__ import annotations
 
 from fedgen.custom import objects
-from fedgen.custom.analysis.all_samples import AllSamplesHasher
 from fedgen.files.keys import get
 from fedgen.server.store.stored_run import Index, StoredRun
+from fedgen.server.study.planning.all_samples import AllSamplesHasher
 from fedgen.server.study.planning.colliding_objects import long_reference, short_reference
 from fedgen.server.study.reuse.changed_data import has_same_samples
 from fedgen.server.study.reuse.earlier_runs import begun_folders

@@ -53,7 +53,7 @@ def references(*values, key="data.dataset"):
 @pytest.mark.parametrize("create", [Noisy, Stream, lambda wrong: {"train": Noisy(wrong), "test": TEST}, large_array])
 def test_only_colliding_references_get_other_names(create, monkeypatch):
     monkeypatch.setattr("fedgen.custom.analysis.fingerprint.MAX_DATA_BYTES", 1)
-    monkeypatch.setattr("fedgen.custom.analysis.all_samples.CHUNK_BYTES", 64)
+    monkeypatch.setattr("fedgen.server.study.planning.all_samples.CHUNK_BYTES", 64)
     [alone], _ = references(create(1))
     assert references(create(2))[0] == [alone]
     (first, second, equal, other), _held = references(create(1), create(2), create(1), TEST)
