@@ -250,10 +250,11 @@ class GossipRound:
 
 @dataclass
 class Peer:
-    """A peer with its public copy for compression. `moved_back` is its last merge, as a gradient."""
+    """A peer with its public copy for compression and the `start` of its round. `moved_back` is its last merge."""
 
     model: np.ndarray
     public: np.ndarray
+    start: np.ndarray | None = None
     drift: np.ndarray | float = 0.0
     moved_back: np.ndarray | None = None
     last_rate: float | None = None
@@ -295,6 +296,7 @@ def train_and_publish(case, peers, round, working):
             peer.drift = DIFFUSION_DECAY * peer.drift + gain * peer.moved_back
         peer.drift = peer.drift * min(1, (peer.last_rate or rate) / rate)
         peer.last_rate = rate
+        peer.start = peer.model
         update = train(case, number, round, peer.model, peer.state, peer.drift)
         peer.model = peer.model + apply_worker_momentum(case, peer.state, update)
         model = forge(case, peer.model, [*sent.values()]) if attacks(case, number, round) else peer.model
@@ -314,10 +316,9 @@ def merge(case, peer, number, round, inbox):
         share = {"uniform": 0.5, "average": total / (total + 1), "metropolis_hastings": min(total, 1)}[case.mixing]
         own = peer.model if attacks(case, number, round) else peer.public
         change = case.consensus_step * share * aggregate(case, models - own, weights, f)
-    step = server_step(case, change, peer.optimiser_state)
-    peer.model = peer.model + step
+    peer.model = peer.start + server_step(case, peer.model + change - peer.start, peer.optimiser_state)
     if case.method == "exact_diffusion" and round >= case.warmup:
-        peer.moved_back = -step / (steps_of(case, number) * rate_of(case, round))
+        peer.moved_back = -change / (steps_of(case, number) * rate_of(case, round))
 
 
 def run_gossip(case, script):
