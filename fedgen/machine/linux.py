@@ -32,6 +32,7 @@ PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
 MEMBERSHIP = PROC / "self/cgroup"
 SHARED_MEMORY = Path("/dev/shm")
+SYSTEM_FOLDERS = ("/dev/", "/proc/", "/sys/")
 
 
 def is_linux() -> bool:

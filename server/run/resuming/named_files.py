@@ -17,6 +17,7 @@ from pathlib import Path
 
 from fedgen.custom.analysis.job_environment import JobValues
 from fedgen.files.folders import data_folder
+from fedgen.machine.linux import SYSTEM_FOLDERS
 from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.files import FEW_FILES, NO_PROJECT, entries_of
 from fedgen.server.pools.project.layout import is_general_folder
@@ -32,8 +33,6 @@ EDITED_BY_HAND = (".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml")
 
 TENSOR_FILES = (".ckpt", ".npy", ".npz", ".pt", ".pth", ".safetensors")
 """These are no credentials, even with names such as "prompt_keys.pt" or "token_weights.npy"."""
-
-SYSTEM_FOLDERS = ("/dev/", "/proc/", "/sys/")
 
 
 @dataclass(frozen=True)
@@ -80,6 +79,8 @@ class FileSearch:
             if name not in files or not pattern:
                 with suppress(OSError):  # it was deleted meanwhile
                     status = path.stat()
+                    if not status.st_size:  # a lock or a marker, which has nothing to read
+                        continue
                     counts[pattern] += name not in files
                     files[name] = NamedFile(path, pattern, status.st_size, status.st_mtime_ns, _may_be_credential(name))
         return files

@@ -175,7 +175,7 @@ def test_an_environment_variable_counts_whichever_function_reads_it(start, monke
 def test_a_crowded_folder_is_named_and_hides_no_other_file(start, monkeypatch):
     for module in ("named_files", "current_inputs"):
         monkeypatch.setattr(f"fedgen.server.run.resuming.{module}.FEW_FILES", 1)
-    others = {f"many/{number}.pt": "" for number in range(3)}
+    others = {f"many/{number}.pt": "1" for number in range(3)}
     changes = changes_by_edit(start, f"{RULE}os.listdir('many'), reader('pre.pt')", "pre.pt", others)
     assert (changes.changed, changes.unknown) == ({"pre.pt"}, {"many/ names more than 1 files"})
 
@@ -250,7 +250,7 @@ def test_a_large_file_is_hashed_again_only_if_its_size_or_time_changes(tmp_path)
 
 @pytest.mark.parametrize(("modified", "unknown"), [(1, set()), (3, {"an earlier version did not record pre.pt"})])
 def test_an_earlier_record_gets_a_note_only_for_newer_files(start, modified, unknown):
-    experiment = start(f"{RULE}reader('pre.pt')", {"pre.pt": ""})
+    experiment = start(f"{RULE}reader('pre.pt')", {"pre.pt": "1"})
     os.utime("pre.pt", (modified, modified))
     changes = replace(stored(identity(experiment)), inputs=None, began=2).changes_to(identity(experiment))
     assert (changes.changed, changes.unknown) == (set(), unknown)
@@ -287,7 +287,7 @@ def rule(updates):
         print(updates.norm(), file=log)
     if not Path("cache.bin").exists():
         Path("cache.bin").write_text(str(updates.norm()))
-    Path("saved", f"step_{len(os.listdir('saved'))}.pt").touch()
+    Path("saved", f"step_{len(os.listdir('saved'))}.pt").write_text("1")
     return updates.mean(0) * float(Path("saved/scale.pt").read_text())
 """
 
