@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from typing import Any
 
 from fedgen.basics.json_types import Table
@@ -14,7 +14,7 @@ from fedgen.custom.short_forms import splits_in
 from fedgen.files.keys import drop, get
 from fedgen.settings.choice import Choice, Section
 from fedgen.settings.data_defaults import count_index_lists
-from fedgen.settings.sections import ModelSection
+from fedgen.settings.sections import DataSection, ModelSection
 
 KEPT_FOR_ANOTHER_MODEL = ("loss", "metrics", "trained", "init")
 """The keys of [model] that describe the task and the training, rather than one model."""
@@ -81,6 +81,12 @@ def hides_splits(dataset_name: str) -> bool:
     """Return whether a data set may have splits that `held_splits` cannot see, as a name or a function does."""
     held = lookup(dataset_name)
     return held is None or not is_collection(held.value)
+
+
+def has_fewer_samples_than_clients(data: DataSection) -> bool:
+    """Return whether a training set that was given as an object cannot be divided among the clients."""
+    train = held_splits(data.dataset.name).get("train")
+    return isinstance(train, Sized) and len(train) < data.clients
 
 
 def as_plain_table(table: object) -> Table:

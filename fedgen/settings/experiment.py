@@ -24,7 +24,14 @@ from fedgen.files.keys import ABSENT, drop, get, put
 from fedgen.files.toml_json import number_in_toml, read_toml
 from fedgen.old_names import with_old_members
 from fedgen.settings.attack_schedule import schedule_conflicts
-from fedgen.settings.changes import as_plain_table, carries_loss_settings, hides_splits, with_changes, with_other_splits
+from fedgen.settings.changes import (
+    as_plain_table,
+    carries_loss_settings,
+    has_fewer_samples_than_clients,
+    hides_splits,
+    with_changes,
+    with_other_splits,
+)
 from fedgen.settings.choice import (
     PartKind,
     Section,
@@ -449,6 +456,8 @@ class Experiment(SettingsInUse, Section):
             if "validation" in splits_in(data):
                 arguments = drop(arguments, "data.validation")  # the set takes the place of a fraction
             changed, arguments = _apply_changes(self, [arguments, _values_of(self, changes)], changes, old)
+            if get(arguments, "data.clients") is None and has_fewer_samples_than_clients(changed.data):
+                changed = with_values(changed, data={"clients": self.data.clients})  # a run would refuse the default
             keeps_form = has_splits_as_keys(self) and not (isinstance(data, Mapping) and "dataset" in data)
             vars(changed)["_written"] = _Written(old.restored(arguments, changes), keeps_form or bool(splits_in(data)))
         else:
