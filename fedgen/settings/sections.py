@@ -351,8 +351,7 @@ class TrainingSection(Section):
         DefaultChanged("0.7", before=None, where=conditions.has_custom_model, now=True),
     ] = Field(
         None,
-        description="replace the default SGD by Adam if a custom model holds a Hugging Face model; default: true "
-        "unless `optimizer` is given",
+        description="use Adam if a custom model holds a Hugging Face model; default: true unless `optimizer` is given",
     )
     skip_unused: Annotated[bool, Since("0.3", before=False, where=conditions.has_custom_optimizer), Historical()] = (
         Field(
