@@ -427,7 +427,8 @@ class Experiment(SettingsInUse, Section):
         `init`. A new `train` replaces all splits of data given by name or by a function, and warns without `test`.
 
         If the changed arguments are invalid, a preset stands for its settings, so "fedavg" can get a proximal term.
-        Failing that, the derived values stay. An experiment that was loaded from a run, or unpickled, keeps its values.
+        Failing that, the derived values stay. So does the number of clients, if another `data.dataset` has too few
+        samples for the default. An experiment that was loaded from a run, or unpickled, keeps its values.
 
         Args:
             **tables: For each table to change, a mapping of its new keys.
@@ -456,9 +457,14 @@ class Experiment(SettingsInUse, Section):
             if "validation" in splits_in(data):
                 arguments = drop(arguments, "data.validation")  # the set takes the place of a fraction
             changed, arguments = _apply_changes(self, [arguments, _values_of(self, changes)], changes, old)
-            if get(arguments, "data.clients") is None and has_fewer_samples_than_clients(changed.data):
+            names_dataset = isinstance(data, Mapping) and "dataset" in data
+            if (
+                names_dataset
+                and get(arguments, "data.clients") is None
+                and has_fewer_samples_than_clients(changed.data)
+            ):
                 changed = with_values(changed, data={"clients": self.data.clients})  # a run would refuse the default
-            keeps_form = has_splits_as_keys(self) and not (isinstance(data, Mapping) and "dataset" in data)
+            keeps_form = has_splits_as_keys(self) and not names_dataset
             vars(changed)["_written"] = _Written(old.restored(arguments, changes), keeps_form or bool(splits_in(data)))
         else:
             changed, _ = _apply_changes(self, [_values_of(self, changes)], changes, old)
