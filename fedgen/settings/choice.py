@@ -330,30 +330,31 @@ def with_language_defaults(tables: Mapping[str, object]) -> Table:
     dataset = data.get("dataset") if isinstance(data, Mapping) else getattr(data, "dataset", None)
     model = model.model_dump() if isinstance(model, Choice) else {"name": model} if isinstance(model, str) else model
     name = name_of(dataset)  # anything that the user gave, such as an array
+    keys = dataset.params if isinstance(dataset, Choice) else dataset if isinstance(dataset, Mapping) else {}
     if isinstance(name, str) and name in ("text", "tokenised") and isinstance(model, Mapping):
-        return _with_regression_defaults(tables, dataset, model)
+        return _with_regression_defaults(tables, keys, model)
     if not isinstance(name, str) or name not in ("chat", "corpus") or not isinstance(model, Mapping):
         return dict(tables)
     model, training = dict(model), tables.get("training", {})
-    has_own_loss = (training if isinstance(training, Mapping) else getattr(training, "__dict__", {})).get(
-        "compute_loss"
-    )
+    training_keys = training if isinstance(training, Mapping) else getattr(training, "__dict__", {})
+    has_own_loss = bool(training_keys.get("compute_loss"))
     if not has_own_loss and model.get("loss", "cross_entropy") == "cross_entropy":
         model["loss"] = "token_cross_entropy"
     if model.get("metrics", ["accuracy"]) in (["accuracy"], ("accuracy",)):
         model["metrics"] = () if has_own_loss else LANGUAGE_METRICS
     if isinstance(data, Mapping):
-        keys = dataset.params if isinstance(dataset, Choice) else dataset if isinstance(dataset, Mapping) else {}
         data = {"partition": "natural" if keys.get("client") else "iid", **data}
     return {**tables, "data": data, "model": model}
 
 
-def _with_regression_defaults(tables: Mapping[str, object], dataset: object, model: Mapping[str, object]) -> Table:
+def _with_regression_defaults(
+    tables: Mapping[str, object], keys: Mapping[str, object], model: Mapping[str, object]
+) -> Table:
     """Return the tables with a metric and a partition for a regression on sentences, unless they name others.
 
-    A module that holds no pretrained model keeps the general defaults, with which stored runs may have begun.
+    `keys` are the parameters of the data set. A module that holds no pretrained model keeps the general defaults, with
+    which stored runs may have begun.
     """
-    keys = dataset.params if isinstance(dataset, Choice) else dataset if isinstance(dataset, Mapping) else {}
     has_regression_loss = name_of(model.get("loss")) in ("mean_squared_error", "absolute_error", "huber")
     is_plain_module = ":" in str(model.get("name")) and not _may_hold_pretrained(model)
     if not has_regression_loss or keys.get("kind") == "classes" or is_plain_module:

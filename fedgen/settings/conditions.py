@@ -21,6 +21,9 @@ WITHOUT_IMAGES = ("adult", "banking77", "encoded", "features", "office_caltech10
 TOKENISED = ("chat", "corpus", "tokenised")
 """Data sets whose samples are the tokens of texts."""
 
+BANKING77_TEST = "banking77/test.csv"
+"""The test file that belongs to the default `train` of the data sets `corpus`, `text` and `tokenised`."""
+
 SORTED_ON_LOADING = ("adult", "cifar10", "fashion_mnist", "mnist", "usps")
 """Data sets whose reader sorts the samples."""
 

@@ -18,7 +18,14 @@ from fedgen.server.store.file_names import CLIENT_TESTS, PREPARATION
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.store.stored_warnings import events_with
 from fedgen.settings.choice import name_of
-from fedgen.settings.conditions import is_gossip, lists_edges, lists_sorted_samples, trains_on_own_texts, uses_spsa
+from fedgen.settings.conditions import (
+    BANKING77_TEST,
+    is_gossip,
+    lists_edges,
+    lists_sorted_samples,
+    trains_on_own_texts,
+    uses_spsa,
+)
 
 CORRECTED = "corrections"
 """In environment.json: the names of the corrections that the code had when the run began."""
@@ -187,8 +194,6 @@ def _tests_own_texts_on_banking77(run: StoredRun) -> bool:
         has_default_test = is_corpus and get(run.config, "data.dataset.test") == BANKING77_TEST
     return has_default_test and trains_on_own_texts(run.config)
 
-
-BANKING77_TEST = "banking77/test.csv"
 
 DEFAULT_TEST_TEXTS = Correction(
     "default_test_texts",

@@ -25,11 +25,10 @@ from fedgen.errors import ErrorCollector, SettingError
 from fedgen.files.folders import locate
 from fedgen.files.record_files import Placed, read_records
 from fedgen.settings import conditions
+from fedgen.settings.conditions import BANKING77_TEST
 from fedgen.settings.history import DefaultChanged
 
 TRAIN, TEST = "data.dataset.train", "data.dataset.test"
-
-BANKING77_TEST = "banking77/test.csv"
 
 SUFFIXES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".xlsx", ".parquet", ".pq")
 """The files of a folder that are read."""

@@ -82,7 +82,7 @@ class RankJournal:
         self._append_entries(self.log)
 
     def _append_entries(self, log: bytearray) -> None:
-        """The first entry of a log is preceded by the header."""
+        """Append the round's entries to a log. An empty log gets the header first."""
         for name, arguments, _ in self.calls:
             if name == "update":
                 header, entry = arguments

@@ -229,9 +229,8 @@ class CurrentCode:
             definitions, assignments, files = {}, {}, own_sources.hash_modules(modules)
         # Assignments count by their text where values are missing, as are those that a module reads on its import.
         has_values = variables.are_all_hashed and not code.app
-        for module in definitions.keys() & (
-            own_sources.modules_of(variables.unimported) if has_values else definitions
-        ):
+        without_values = own_sources.modules_of(variables.unimported) if has_values else definitions
+        for module in definitions.keys() & without_values.keys():
             definitions[module] |= assignments.pop(module, {})
         if MAIN_MODULE in {*modules, *definitions}:
             files[MAIN_MODULE] = own_sources.hash_script(names_in_script)

@@ -56,11 +56,10 @@ class CurrentInputs:
             files = {name: file for name, file in found.items() if not file.may_be_credential}
             unread = [name for name in files.keys() - read if files[name].path.suffix in CONFIGURATION]
             read.update(unread)
-            for file in (
-                files[name] for name in unread if files[name].size <= MAX_LIST_BYTES and not files[name].pattern
-            ):
-                with suppress(OSError):
-                    code.add_configuration(file.path.read_text("utf-8", "replace"))
+            for name in unread:
+                if files[name].size <= MAX_LIST_BYTES and not files[name].pattern:
+                    with suppress(OSError):
+                        code.add_configuration(files[name].path.read_text("utf-8", "replace"))
             if not unread:
                 break
         self.found = FoundFiles(search, found, dumps=any("dump" in word for word in code.words))

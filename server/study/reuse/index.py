@@ -142,9 +142,8 @@ def _describe_changed_settings(
             if not is_within(key, *varying_keys) and not _has_more_rounds(key, *values)
         }
         if changed:
-            return _describe_changes(changed, experiment), describe_restoring(
-                nest_settings(settings), experiment, changed
-            )
+            advice = describe_restoring(nest_settings(settings), experiment, changed)
+            return _describe_changes(changed, experiment), advice
     return "", ""
 
 
