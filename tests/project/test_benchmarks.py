@@ -60,6 +60,7 @@ from paths import ROOT
                 "CS+",
                 "trimmed mean, auto",
                 "delta_sum, corrected",
+                "momentum 0.9",
                 "plain",
                 "federation",
             ),
