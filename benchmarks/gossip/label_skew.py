@@ -44,6 +44,7 @@ RULES: dict[str, Any] = {
     "weighted Flag": {"name": "flag", "form": "weighted"},
     "trimmed mean": "trimmed_mean",
     "CS+": "cs_plus",
+    "plain mean": "mean",
 }
 
 

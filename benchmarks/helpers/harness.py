@@ -15,6 +15,8 @@ from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
 
+from benchmarks.helpers.stored_results import renew_result
+
 ROOT = Path(__file__).resolve().parents[2]
 PEERS = ROOT / "benchmarks" / ".peers"
 """The environment of the systems that fedgen is compared with, made by `python -m benchmarks.engines --setup`."""
@@ -84,6 +86,8 @@ def run_benchmark(
     """`python -m benchmarks.BENCHMARK [--tiny] [SEED ...] [PART ...]`: all parts, and so many seeds, unless given.
 
     seeded: parts whose numbers depend on the seeds.
+
+    A part that has a file in benchmarks/results renews it, except with --tiny.
     """
     words = [word for word in sys.argv[1:] if not word.startswith("--")]
     tiny = "--tiny" in sys.argv
@@ -92,8 +96,13 @@ def run_benchmark(
     print(header(f"python -m benchmarks.{benchmark} {' '.join(chosen)}", packages))
     for part in chosen:
         of_seeds = f" Seeds {', '.join(map(str, numbers))}." if part in seeded else ""
-        print(f"\n{getdoc(parts[part])}{of_seeds}\n")
-        print(parts[part](numbers, tiny), flush=True)
+        description = f"{getdoc(parts[part])}{of_seeds}"
+        print(f"\n{description}\n")
+        result = parts[part](numbers, tiny)
+        print(result, flush=True)
+        if not tiny:
+            source = header(f"python -m benchmarks.{benchmark} {' '.join(map(str, numbers))} {part}", packages)
+            renew_result(f"{benchmark}-{part}", f"{source}\n\n{description}\n\n{result}\n")
 
 
 def header(command: str, packages: Sequence[str] = ("torch", "numpy", "ray")) -> str:

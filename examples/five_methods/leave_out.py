@@ -59,16 +59,20 @@ def seeded(seed: int) -> Changes:
     return {"experiment.seed": seed, "tracking.report": False}
 
 
-def run_variant(stages: Stages, variant: Variant) -> list[tuple[Result, Result]]:
-    """Return the classifier and the adapted model of each seed. Every stage is tuned in the same way."""
+def train_classifiers(stages: Stages, variant: Variant) -> list[Result]:
+    """Run stages 1 and 2, and return the classifier of each seed."""
     generators: list[Result | None] = [None] * len(SEEDS)
     if variant.generator is not None:
         best = tune(stages.generator, GENERATOR, variant.generator, "tstr_knn_accuracy")
         generators = [stages.generator(best | seeded(seed)) for seed in SEEDS]
 
     best = tune(partial(stages.classifier, generators[0]), CLASSIFIER, variant.classifier)
-    classifiers = [stages.classifier(each, best | seeded(seed)) for each, seed in zip(generators, SEEDS, strict=True)]
+    return [stages.classifier(each, best | seeded(seed)) for each, seed in zip(generators, SEEDS, strict=True)]
 
+
+def run_variant(stages: Stages, variant: Variant) -> list[tuple[Result, Result]]:
+    """Return the classifier and the adapted model of each seed. Every stage is tuned in the same way."""
+    classifiers = train_classifiers(stages, variant)
     adapt = partial(stages.adaptation, file=variant.last_file)
     best = tune(partial(adapt, classifiers[0]), variant.last_file, variant.adaptation)
     return [(each, adapt(each, best | seeded(seed))) for each, seed in zip(classifiers, SEEDS, strict=True)]
