@@ -41,12 +41,16 @@ Tables = Mapping[str, Mapping[str, Any]]
 
 @dataclass(frozen=True)
 class Workload:
-    """A setup, its plain loop, and fedgen's further settings. With `seeds`, it is a sweep."""
+    """A setup, its plain loop, and fedgen's further settings. With `seeds`, it is a sweep.
+
+    Unless it `learns`, it is too short to get far beyond chance, and its accuracy is not shown.
+    """
 
     setup: Setup
     plain_loop: Callable[[Setup, user.Data], float] = plain.fedavg
     settings: Tables = field(default_factory=dict)
     seeds: int = 0
+    learns: bool = True
 
     def adding(self, **settings: Mapping[str, Any]) -> Workload:
         return replace(self, settings=merge(self.settings, settings))
@@ -97,12 +101,15 @@ WORKLOADS = {
     "gossip_recipe": replace(GOSSIP, plain_loop=plain.exact_diffusion)
     .changing(rounds=30, steps=1, evaluate_every=30)
     .adding(training={"method": "exact_diffusion", "schedule": "cosine", "compression": QSGD}),
-    "robust_11m": Workload(RESNET).changing(attackers=2, f=2).adding(aggregation=AUTO),
-    "spsa": Workload(replace(SPSA, evaluate_every=20), plain.mezo, {"training": {"method": "spsa"}}),
+    "robust_11m": Workload(RESNET, learns=False).changing(attackers=2, f=2).adding(aggregation=AUTO),
+    "spsa": Workload(replace(SPSA, evaluate_every=20), plain.mezo, {"training": {"method": "spsa"}}, learns=False),
     "fedsyn": Workload(
-        replace(GAN, steps=20), plain.federated_gan, {"model": GAN_MODEL, "training": {"method": "fedsyn"}}
+        replace(GAN, steps=20),
+        plain.federated_gan,
+        {"model": GAN_MODEL, "training": {"method": "fedsyn"}},
+        learns=False,
     ),
-    "sweep_10": Workload(Setup(user.digits, user.digits_mlp, SGD, 2), seeds=10),
+    "sweep_10": Workload(Setup(user.digits, user.digits_mlp, SGD, 2), seeds=10, learns=False),
     "rounds_300": Workload(Setup(user.digits, user.digits_mlp, SGD, 300, steps=1, cohort=0.2)),
 }
 TINY = {
@@ -201,7 +208,7 @@ def measure_in_fork(side: Side, name: str, tiny: bool, seed: int) -> Measurement
         return pool.submit(measure, side, name, tiny, seed).result()
 
 
-def summarise(name: str, loop: Sequence[Measurement], ours: Sequence[Measurement]) -> list[str]:
+def summarise(name: str, loop: Sequence[Measurement], ours: Sequence[Measurement], learns: bool) -> list[str]:
     """Return a row of the table. Its ratios are medians of the ratios of the repeats."""
     pairs = list(zip(ours, loop, strict=True))
     ratios = [one.seconds / other.seconds for one, other in pairs]
@@ -217,7 +224,7 @@ def summarise(name: str, loop: Sequence[Measurement], ours: Sequence[Measurement
         fixed,
         of_rounds,
         memory,
-        *(spread([100 * one.accuracy for one in side], 0) for side in (loop, ours)),
+        *(spread([100 * one.accuracy for one in side], 0) if learns else "–" for side in (loop, ours)),
     ]
 
 
@@ -247,11 +254,12 @@ def main() -> None:
         for seed in range(options.repeats or (1 if options.tiny else 5)):
             for label, side in sides.items():
                 measured[label].append(measure_in_fork(side, name, options.tiny, seed))
-        rows = [summarise(f"`{name}`", measured["plain"], measured["fedgen"])]
+        learns = known[name].learns
+        rows = [summarise(f"`{name}`", measured["plain"], measured["fedgen"], learns)]
         if options.baseline:
             ours, theirs = ([one.sha256 for one in measured[label]] for label in ("fedgen", "baseline"))
             hashes = "same" if ours == theirs else "other"
-            rows.append(summarise(f"baseline, {hashes} hashes", measured["plain"], measured["baseline"]))
+            rows.append(summarise(f"baseline, {hashes} hashes", measured["plain"], measured["baseline"], learns))
         for row in rows:
             print(f"| {' | '.join(row)} |", flush=True)
 
