@@ -79,8 +79,8 @@ def number_axis(
         high += pad
     span = margin * (high - low)
     steps = _steps(low, high if whole else high + span, whole, most)
-    digits = max((len(_text(mark).partition(".")[2]) for mark in steps if 1e-4 <= abs(mark) < 1e7), default=0)
-    marks = {mark: _text(mark, name, digits) for mark in steps}
+    digits = max((len(_text(mark).partition(".")[2]) for mark in steps), default=0)
+    marks = _label_marks(steps, name, digits)
     return Axis(low if from_zero and low == 0 else low - span, high + span, marks)
 
 
@@ -128,18 +128,33 @@ def _powers(low: float, high: float) -> Axis:
     marks = marks if len(marks) > 1 else _steps(low, high)
     margin = high**0.04 / low**0.04  # high / low can overflow
     ends = low / margin, min(high * margin, float_info.max)
-    return Axis(*ends, {mark: _text(mark) for mark in marks}, log=True)
+    return Axis(*ends, _label_marks(marks), log=True)
+
+
+def _label_marks(marks: Sequence[float], name: str = "", digits: int = 0) -> dict[float, str]:
+    """Format the ticks of an axis. If one of them needs an exponent, all but zero get one."""
+    if name == ROUND or not any(map(_needs_exponent, marks)):
+        return {mark: _text(mark, name, digits) for mark in marks}
+    return {mark: _with_exponent(mark) if mark else "0" for mark in marks}
+
+
+def _needs_exponent(value: float) -> bool:
+    return abs(value) >= 1e7 or 0 < abs(value) < 1e-4
+
+
+def _with_exponent(value: float) -> str:
+    mantissa, _, exponent = f"{value:.4e}".partition("e")
+    return f"{float(mantissa):g}e{int(exponent)}".replace("-", "\N{MINUS SIGN}")
 
 
 def _text(value: float, name: str = "", digits: int = 0) -> str:
     """Format a tick, such as 0.5, 20,000, 2.5e9 or "before", with at least `digits` decimals."""
     if name == ROUND and value < 0:
         return "before"
-    if abs(value) >= 1e7 or 0 < abs(value) < 1e-4:
-        text = f"{value:.5g}"
-    else:
-        text = f"{value + 0.0:,.{digits}f}" if digits else f"{value + 0.0:,.10g}"
-    return text.replace("e+0", "e").replace("e+", "e").replace("e-0", "e-").replace("-", "\N{MINUS SIGN}")
+    if _needs_exponent(value):
+        return _with_exponent(value)
+    text = f"{value + 0.0:,.{digits}f}" if digits else f"{value + 0.0:,.10g}"
+    return text.replace("-", "\N{MINUS SIGN}")
 
 
 CORNERS: Mapping[str, tuple[int, float]] = {

@@ -102,13 +102,13 @@ MAIN_CLASSES = 2
 
 
 def _main_classes(partition: StoredPartition, client: int) -> str:
-    """The largest classes of a client and all its others, with their shares: "5: 75 %, 1: 19 %, 1 other: 6 %"."""
+    """The largest classes of a client and all its others: "class 5 (75 %), class 1 (19 %), 1 other (6 %)"."""
     counts = partition.counts[client]
     held = [place for place in (-counts).argsort(kind="stable") if counts[place]]
-    shares = [(partition.classes[place], counts[place]) for place in held[:MAIN_CLASSES]]
+    shares = [(f"class {partition.classes[place]}", counts[place]) for place in held[:MAIN_CLASSES]]
     if others := held[MAIN_CLASSES:]:
         shares.append((format_count(len(others), "other"), counts[others].sum()))
-    return ", ".join(f"{name}: {100 * count / counts.sum():.0f} %" for name, count in shares)
+    return ", ".join(f"{name} ({100 * count / counts.sum():.0f} %)" for name, count in shares)
 
 
 def _cell(run: RunFolder, name: str, text: str) -> str:

@@ -128,7 +128,8 @@ def test_main_classes_are_readable_if_labels_are_numbers(tmp_path: Path) -> None
     result = run(experiment, tmp_path / "run")
     table = client_table(RunFolder.read(result.folder), most=300)
     assert table is not None
-    assert [cells[-1] for _, cells in table.rows] == ["5: 60 %, 0: 20 %, 1 other: 20 %", "1: 100 %"]
+    main_classes = [cells[-1] for _, cells in table.rows]
+    assert main_classes == ["class 5 (60 %), class 0 (20 %), 1 other (20 %)", "class 1 (100 %)"]
     page = (result.folder / "report.html").read_text(encoding="utf-8")
     assert "test AUC" in page
     assert "Auc" not in page

@@ -57,6 +57,20 @@ def test_axis_ticks_are_round_numbers(values: list[float], marks: list[str]) -> 
     assert [*number_axis(values, margin=0).marks.values()] == marks
 
 
+@pytest.mark.parametrize(
+    ("values", "log", "marks"),
+    [
+        ([900, 4e7], True, "1e3 1e4 1e5 1e6 1e7"),
+        ([900, 4e6], True, "1,000 10,000 100,000 1,000,000"),
+        ([1e-5, 1e-3], True, "1e-5 1e-4 1e-3"),
+        ([0, 2e7], False, "0 5e6 1e7 1.5e7 2e7"),
+    ],
+)
+def test_the_ticks_of_an_axis_have_one_notation(values, log, marks):
+    axis = number_axis(values, log=log, margin=0)
+    assert " ".join(axis.marks.values()) == marks.replace("-", "\N{MINUS SIGN}")
+
+
 @pytest.mark.parametrize(("decades", "step"), [(6, 1), (7, 1), (8, 2), (13, 2), (20, 3)])
 def test_a_long_logarithmic_axis_skips_powers_of_ten(decades, step):
     axis = number_axis([0.5, 2 * 10.0**decades], log=True)
