@@ -29,6 +29,13 @@ SETTINGS: dict[str, tuple[int, Any, Any, tuple[float, ...]]] = {
 }
 """Name -> peers, topology, method and the learning rates that are tried."""
 
+CURVES = {
+    "16, ring": ("blue", "SPSA, ring of 16"),
+    "16, ring, gradients": ("red", "gradients, ring of 16"),
+    "32, 4-regular": ("orange", "SPSA, 4-regular graph of 32"),
+}
+"""Name -> the colour and the legend of its curve."""
+
 
 def trained(name: str, seed: int, lr: float, tiny: bool) -> Result:
     peers, topology, method, _ = SETTINGS[name]
@@ -59,11 +66,15 @@ def flooding(seeds: list[int], tiny: bool) -> str:
         if topology:
             evaluated = [record.round for record in results[0].records if record.evaluated]
             history = np.mean([100 * result.history["accuracy"][evaluated] for result in results], axis=0)
-            lines.append(CurveLine(sent[evaluated], history, ("blue", "red", "orange")[len(lines)], name))
+            lines.append(CurveLine(sent[evaluated] / 1e6, history, *CURVES[name]))
     if not tiny:
-        drawn = curves(lines, "test accuracy (%)", x_label="bytes sent per peer", log_x=True)
-        save("spsa-flooding", drawn, "test accuracy against the bytes that a peer has sent, for SPSA and for gradients")
+        draw(lines)
     return table(("peers, graph", "learning rate", "accuracy", "sent per peer"), rows)
+
+
+def draw(lines: list[CurveLine]) -> None:
+    drawn = curves(lines, "test accuracy (%)", x_label="MB sent per peer", log_x=True)
+    save("spsa-flooding", drawn, "test accuracy against the bytes that a peer has sent, for SPSA and for gradients")
 
 
 def _validation_loss(result: Result) -> float:
