@@ -58,6 +58,8 @@ CASES: dict[str, dict[str, Any]] = {
     "worker momentum": {"training": {"wrappers": ["worker_momentum"]}},
     "momentum": {"training": {"keep_optimizer": True, "optimizer": {"name": "adam", "lr": 0.01}}},
     "one seed": {"gossip": {**RING["gossip"], "seed_agreement": True}},
+    "server momentum": {"federation": {**RING["federation"], "server_optimizer": {"name": "sgd", "momentum": 0.9}}},
+    "server Adam": {"federation": {**RING["federation"], "server_optimizer": {"name": "adam", "lr": 0.01}}},
 }
 
 
