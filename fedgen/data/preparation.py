@@ -52,12 +52,15 @@ def read_intake(record: Mapping[str, Any]) -> InputReader:
 
 
 def intake_of(dataset: Dataset) -> InputReader:
-    """Return a data set's intake. The default reads images for image-shaped samples in 0 .. 1, and else arrays."""
+    """Return a data set's intake. The default reads images for image-shaped samples in 0 .. 1, and else arrays.
+
+    The test samples decide, as a private export must not reveal whether one training sample leaves that range.
+    """
     shape = dataset.input_shape
     if dataset.intake is not None:
         return dataset.intake
     if len(shape) == 3 and shape[0] in (1, 3) and dataset.x.is_floating_point():
-        x = dataset.x[: max(2, min(SAMPLES_FOR_IMAGES, SMALL_BYTES // (4 * prod(shape))))]
+        x = dataset.test_x[: max(2, min(SAMPLES_FOR_IMAGES, SMALL_BYTES // (4 * prod(shape))))]
         x = x if dataset.scaling is None else dataset.scaling.restored(x)
         if float(x.min()) > -1e-3 and float(x.max()) < 1 + 1e-3:
             return ImageInputReader((shape[0], shape[1], shape[2]))

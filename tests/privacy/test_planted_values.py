@@ -27,9 +27,9 @@ ill = { type = "yes/no" }
 """
 
 
-def arrays(folder, shape=(4,)):
+def arrays(folder, shape=(4,), planted=SECRET):
     x = torch.rand(120, *shape, generator=torch.Generator().manual_seed(0))
-    x[7].view(-1)[2] = SECRET
+    x[7].view(-1)[2] = planted
     y = torch.arange(120) % 2
     train = [TensorDataset(x[:50], y[:50]), TensorDataset(x[50:100], y[50:100])]
     return {"train": train, "test": TensorDataset(x[100:], y[100:])}
@@ -155,3 +155,16 @@ def test_noise_from_the_seed_is_no_guarantee(kind, tmp_path):
     readme = (export / "README.md").read_text()
     assert "no differential privacy guarantee" in readme
     assert "epsilon is" not in readme
+
+
+@pytest.mark.extra
+def test_the_reader_of_new_samples_does_not_reveal_an_extreme_pixel(tmp_path):
+    def export_preparation(planted):
+        data = arrays(tmp_path, (1, 4, 4), planted)
+        experiment = fedgen.Experiment(
+            data=data, model="logistic", federation={"rounds": 1}, privacy=BY_SAMPLE, **QUIET
+        )
+        run = fedgen.run(experiment, tmp_path / f"run {planted}").folder
+        return (fedgen.export(run, tmp_path / f"export {planted}") / "preparation.json").read_text()
+
+    assert export_preparation(SECRET) == export_preparation(0.5)
