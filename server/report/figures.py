@@ -121,7 +121,7 @@ def _metric_figures(run: RunFolder) -> list[Chart]:
         elif name.statistic == "mean":
             by_measure[name.measure][name.split] = history
         elif name.split == "test":
-            by_measure[name.measure][OF_PEERS.get(name.statistic, in_words(name.statistic))] = history
+            by_measure[name.measure][OF_PEERS[name.statistic]] = history
     for measure in [*by_measure]:
         for words, baseline in baselines_of(measure).items():
             if baseline in by_measure:
@@ -161,7 +161,12 @@ OF_CLIENTS: Mapping[Statistic, str] = {
 }
 """Statistic of the clients -> the name of its curve."""
 
-OF_PEERS: Mapping[Statistic, str] = {"p10": "10th percentile", "worst": "worst peer", "client": "clients' own models"}
+OF_PEERS: Mapping[Statistic, str] = {
+    "p10": "10th percentile",
+    "worst": "worst peer",
+    "mean_model": "mean model",
+    "client": "clients' own models",
+}
 
 
 def _variance_figures(run: RunFolder) -> Iterator[Chart]:

@@ -37,3 +37,12 @@ def test_the_report_and_the_comparison_take_the_metric(tables, metric, tiny, run
     capsys.readouterr()
     assert main(["compare", str(result.folder), "--metric", metric, "--out", str(tmp_path / "comparison")]) == 0
     assert words in capsys.readouterr().out.lower()
+
+
+@pytest.mark.extra
+@pytest.mark.usefixtures("empty_pdfs")
+def test_the_mean_model_has_its_curves(tiny, run_in):
+    experiment = tiny(federation={"mode": "gossip", "evaluate_every": 1}, gossip={"evaluate_mean_model": True})
+    folder = write_report(run_in(experiment).folder).parent
+    for figure in ("accuracy", "loss"):
+        assert "mean model" in (folder / "figures" / f"{figure}.svg").read_text()
