@@ -119,10 +119,11 @@ def _find_likely_maximum(components: Components, attackers: int, cohort: int) ->
 def _advise_larger_cohort(components: Components, attackers: int) -> str:
     """Return the settings of the next larger cohort in which the rule withstands the attackers, or "" if none does."""
     setting, _ = components.f_setting_and_value
+    key = "buffer" if components.experiment.federation.buffer else "cohort"
     for cohort in range(components.experiment.cohort_size + 1, components.experiment.data.clients + 1):
         f = _find_likely_maximum(components, attackers, cohort)
         if components.rule.minimum(f) <= cohort:
-            return f"use a larger cohort, such as federation.cohort = {cohort} with {setting} = {f}"
+            return f"use a larger {key}, such as federation.{key} = {cohort} with {setting} = {f}"
     return ""
 
 

@@ -182,3 +182,14 @@ def test_the_advised_cohort_removes_the_warning(tiny):
 
     cohort, f = map(int, re.search(r"federation.cohort = (\d+) with aggregation.f = (\d+)", warn(2)).groups())
     assert not warn(cohort, f=f)
+
+
+def test_a_buffered_server_is_advised_a_larger_buffer(tiny):
+    def warn(buffer, **aggregation):
+        attacked = {"data": {"clients": 20}, "byzantine": {"attack": "sign_flip", "clients": 4}}
+        federation = {"cohort": 10, "buffer": buffer}
+        experiment = tiny(**attacked, federation=federation, aggregation={"rule": "median", **aggregation})
+        return low_f_note(Federation(experiment))
+
+    buffer, f = map(int, re.search(r"federation.buffer = (\d+) with aggregation.f = (\d+)", warn(2)).groups())
+    assert not warn(buffer, f=f)
