@@ -2,7 +2,7 @@
 
 A layer is *used* where its weights first meet the data. What happens to the weights before that, such as the
 normalisation in a cosine classifier, is therefore irrelevant, and so is the order in which layers were created.
-A normalisation layer counts as a part of the layer before it.
+A normalisation layer or a PReLU counts as a part of the layer before it.
 """
 
 from __future__ import annotations
@@ -75,6 +75,17 @@ def _find_layer(module: nn.Module, name: str) -> Names:
     return Names() if has_sublayers(layer) else Names(key for key, _ in layer.named_parameters(prefix=path))
 
 
+def find_elementwise_parameters(module: nn.Module) -> set[str]:
+    """Return the parameter names of PReLUs and of normalisation layers. A custom norm is recognised by its name."""
+    names = norms_of(module)
+    for path, layer in module.named_modules():
+        parameters = dict(layer.named_parameters(prefix=path))
+        is_custom_norm = "Norm" in type(layer).__name__ and all(each.dim() <= 1 for each in parameters.values())
+        if is_custom_norm or isinstance(layer, nn.PReLU):
+            names.update(parameters)
+    return names
+
+
 class _HeadTracer(TorchDispatchMode):
     """Records the `Origin` of each tensor. Tensors that it has not seen come from the batch."""
 
@@ -83,10 +94,11 @@ class _HeadTracer(TorchDispatchMode):
         self._origins: Any = WeakIdKeyDictionary()
         for buffer in module.buffers():
             self._origins[buffer] = Origin()
-        norms = norms_of(module)
+        elementwise = find_elementwise_parameters(module)
         for name, parameter in module.named_parameters():
             layer = _find_layer(module, name)
-            is_layer = name not in norms and parameter.numel() > 1 and (bool(layer) or parameter.squeeze().dim() > 1)
+            has_weights = parameter.numel() > 1 and (bool(layer) or parameter.squeeze().dim() > 1)
+            is_layer = has_weights and name not in elementwise
             self._origins[parameter] = Origin(last=layer or Names({name}), is_layer=is_layer)
 
     @classmethod

@@ -7,7 +7,7 @@ from fedgen.data.preparation import Preparation
 from fedgen.federation.model.module_factory import build_module_factory
 from fedgen.federation.trials.head_trial import depends_on_head, head_trial, trace_head
 from fedgen.machine.random_generator import isolated_rng
-from fedgen.models.tensor_kinds import norms_of
+from fedgen.models.inspection.head_trace import find_elementwise_parameters
 from fedgen.server.store.corrections import HEAD_BEFORE_NORM
 from fedgen.server.store.file_names import PREPARATION
 from fedgen.server.store.stored_run import StoredRun
@@ -21,6 +21,6 @@ def with_head_as_begun(run: StoredRun, experiment: Experiment) -> Experiment:
     with suppress_unless_bug(), isolated_rng():  # whoever needs the module reports why it cannot be built
         example_data = Preparation.read(run.contents(PREPARATION), PREPARATION).example_data
         module = build_module_factory(experiment, example_data)()
-        if trace_head(head_trial(experiment, example_data), module) & norms_of(module):
+        if trace_head(head_trial(experiment, example_data), module) & find_elementwise_parameters(module):
             return with_values(experiment, model={"head": "legacy"})
     return experiment
