@@ -44,7 +44,7 @@ from fedgen.federation.components import Components
 from fedgen.machine.device import to_device_of
 from fedgen.network.topology.graph import Matrix, normalise_rows, with_data
 from fedgen.parameters import Tensors, canonical
-from fedgen.training.server_optimizers import only_adds_update
+from fedgen.settings.presets import only_adds_update
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,8 @@ def choose_start_models(components: Components, start_models: Tensor) -> Tensor 
     any number of times between two merges.
     """
     is_synchronous = components.experiment.gossip.clock == "rounds"
-    return start_models if is_synchronous and not only_adds_update(components.learner.server_optimizer) else None
+    optimizer = components.experiment.federation.server_optimizer.model_dump()
+    return start_models if is_synchronous and not only_adds_update(optimizer) else None
 
 
 def merge_peers(components: Components, inputs: MergeInputs, delivery: BlockInboxes) -> MergeReport:

@@ -18,6 +18,17 @@ from fedgen.settings.sections import FederationSection, PrivacySection, Training
 
 SERVER_OPTIMIZER = "federation.server_optimizer"
 
+
+def only_adds_update(optimizer: Mapping[str, object]) -> bool:
+    """Return whether the table of a server optimiser is that of FedAvg, whose step is model + update.
+
+    >>> only_adds_update({}), only_adds_update({"name": "sgd", "lr": 1.0, "momentum": 0.9})
+    (True, False)
+    """
+    is_unscaled_sgd = optimizer.get("name", "sgd") == "sgd" and optimizer.get("lr", 1) == 1
+    return is_unscaled_sgd and not any(optimizer.get(key) for key in ("momentum", "weight_decay", "schedule"))
+
+
 DEFAULT = {"name": "sgd", "lr": 1.0, "momentum": 0.0}
 LATER_DEFAULTS = {"nesterov": False, "weight_decay": 0.0, "schedule": None}
 """Parameters of the default server optimiser that the dumps of earlier versions lack."""

@@ -129,13 +129,6 @@ class ServerSgd(ScheduledOptimizer):
         return model + (update if is_unscaled else lr * update), {}
 
 
-def only_adds_update(optimizer: ServerOptimizer) -> bool:
-    """Return whether this is the default optimiser, whose step is model + update."""
-    if type(optimizer) is not ServerSgd:
-        return False
-    return optimizer.lr == 1 and not (optimizer.momentum or optimizer.weight_decay or optimizer.schedule)
-
-
 @dataclass(frozen=True, kw_only=True)
 class Adaptive(ScheduledOptimizer):
     """Base class of the adaptive server optimisers, which differ only in the second moment.

@@ -26,6 +26,7 @@ from fedgen.settings.conditions import (
     trains_on_own_texts,
     uses_spsa,
 )
+from fedgen.settings.presets import SERVER_OPTIMIZER, only_adds_update
 
 CORRECTED = "corrections"
 """In environment.json: the names of the corrections that the code had when the run began."""
@@ -218,10 +219,8 @@ def _measured_rate_before_normalising(run: StoredRun) -> bool:
 
 
 def _has_server_optimizer_in_gossip(run: StoredRun) -> bool:
-    optimizer = get(run.config, "federation.server_optimizer", {})
-    is_plain_sgd = get(optimizer, "name", "sgd") == "sgd" and get(optimizer, "lr", 1) == 1
-    has_options = any(get(optimizer, key) for key in ("momentum", "weight_decay", "schedule"))
-    return is_gossip(run.config) and not _is_asynchronous(run) and (has_options or not is_plain_sgd)
+    is_synchronous = is_gossip(run.config) and not _is_asynchronous(run)
+    return is_synchronous and not only_adds_update(get(run.config, SERVER_OPTIMIZER, {}))
 
 
 FIXED_TRANSFORMS = Correction(
