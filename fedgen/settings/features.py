@@ -249,6 +249,14 @@ NOT_IMPLIED = Feature(
 COARSE_COMPRESSION = feature(
     "compression other than `qsgd` with levels^2 >= 4 bucket", _compresses_coarsely, "training.compression"
 )
+HIGH_SERVER_MOMENTUM = feature(
+    "`federation.server_optimizer.momentum` above 0.5",
+    lambda s: (choice := s["federation.server_optimizer"]).name == "sgd" and choice.params["momentum"] > 0.5,
+)
+LARGE_CONSENSUS_STEP = feature(
+    "`gossip.consensus_step` above 0.1",
+    lambda s: s["gossip.consensus_step"] == "auto" or s["gossip.consensus_step"] > 0.1,
+)
 RESUMING = feature("`fedgen resume`", lambda s: s.built("resumes"))
 MODEL_COMMANDS = feature("`fedgen predict`, `export`, `sample`, `audit` or `replay`", lambda s: s.built("uses_model"))
 MASKED_REPLIES = feature("securely aggregated replies", lambda s: s.built("masked_replies"))

@@ -39,7 +39,12 @@ def test_an_optimiser_near_the_default_gives_the_default_result(tables, tiny, ru
 @pytest.mark.extra
 @pytest.mark.parametrize(
     ("optimizer", "clock", "is_corrected", "is_warned"),
-    [(MOMENTUM, "rounds", True, False), (MOMENTUM, "events", False, True), ("sgd", "rounds", False, False)],
+    [
+        (MOMENTUM, "rounds", True, False),
+        (MOMENTUM, "events", False, True),
+        ("sgd", "rounds", False, False),
+        ({"lr": 0.5}, "rounds", True, False),
+    ],
 )
 def test_stored_and_asynchronous_runs_get_a_warning(
     optimizer, clock, is_corrected, is_warned, tiny, run_in, monkeypatch
@@ -50,3 +55,16 @@ def test_stored_and_asynchronous_runs_get_a_warning(
         result = run_in(experiment)
     assert any("server optimiser" in fault for fault in faults_of(result.folder)) == is_corrected
     assert any("federation.server_optimizer" in warning for warning in result.warnings) == is_warned
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    ("optimizer", "step", "is_warned"), [(MOMENTUM, "auto", True), (MOMENTUM, 0.1, False), ("adam", "auto", False)]
+)
+def test_momentum_with_compression_warns_of_a_large_consensus_step(optimizer, step, is_warned, tiny, run_in):
+    experiment = tiny(
+        training={"compression": "qsgd"},
+        federation={"mode": "gossip", "server_optimizer": optimizer},
+        gossip={"consensus_step": step},
+    )
+    assert any("gossip.consensus_step" in warning for warning in run_in(experiment).warnings) == is_warned
