@@ -45,6 +45,17 @@ if TYPE_CHECKING:
     from fedgen.plugins.tables.schema import Column
 
 
+class AmbiguousCell(SettingError):
+    """A number or date that can be read in two ways. A caller may give another remedy for the same `problem`."""
+
+    def __init__(self, problem: str, remedy: str) -> None:
+        super().__init__(problem, remedy)
+        self.problem, self.remedy = problem, remedy
+
+    def __str__(self) -> str:
+        return f"{self.problem}; {self.remedy}"
+
+
 GROUPED = re.compile(r"[-+]?([1-9][0-9]{0,2}\.[0-9]{3}|[0-9]+)")
 """A number whose point may also be a thousands separator."""
 
@@ -233,9 +244,10 @@ def _decimal_mark(
         if numerals.open == "," and integers and table.separator == ",":
             return "."
     row = next(row for row, cell in enumerate(cells) if numerals.open in cell)
-    raise SettingError(
+    raise AmbiguousCell(
         f"{table.place(row)}: column {name!r} has {cells[row]!r}, which is {numerals.readings['.'][cells[row]]} or "
-        f'{numerals.readings[","][cells[row]]}; set decimal = "." or decimal = ",", whichever the file has in fractions'
+        f"{numerals.readings[','][cells[row]]}",
+        'set decimal = "." or decimal = ",", whichever the file has in fractions',
     )
 
 
@@ -251,7 +263,8 @@ ISO = re.compile(r"[0-9]{4}-|[0-9]+:|[0-9]{5}(\.|$)|(19|20)[0-9]{6}")
 def date_numbers(
     table: CellTable, name: str, cells: Collection[str], hints: ReadingHints
 ) -> tuple[Mapping[str, float], str]:
-    """Parse a column's distinct dates or times to ({cell: number}, unit). Raises SettingError if they are ambiguous."""
+    """Parse a column's distinct dates or times to ({cell: number}, unit). Raises AmbiguousCell."""
+    remedy = f"write dates as 2025-01-31, or set ignore = [{name!r}]"
     is_date_column = hints.like is not None and hints.like.units.get(name) == SINCE
     is_date_column |= hints.reader.extra_checks and has_date_name(name)
     days = BIRTH_SERIALS if hints.reader.extra_checks and is_birth_date_name(name) else SERIALS
@@ -260,15 +273,15 @@ def date_numbers(
         dates = serials or hints.reader.dates(cells, name)
     except AmbiguousDates as error:
         row = table.columns[name].index(str(error))
-        raise SettingError(
-            f"{table.place(row)}: column {name!r} has {str(error)!r}, which can be read as two dates; write dates "
-            f"as 2025-01-31, or set ignore = [{name!r}]"
+        raise AmbiguousCell(
+            f"{table.place(row)}: column {name!r} has {str(error)!r}, which can be read as two dates", remedy
         ) from error
     except ConflictingFormats as error:
         first, second = error.args
-        raise SettingError(
+        raise AmbiguousCell(
             f"{table.place(table.columns[name].index(second))}: column {name!r} has {second!r}, and {first!r} "
-            f"elsewhere, which cannot have one form; write dates as 2025-01-31, or set ignore = [{name!r}]"
+            "elsewhere, which cannot have one form",
+            remedy,
         ) from error
     return (dates.values, dates.unit) if dates else ({}, "")
 

@@ -19,7 +19,7 @@ from fedgen.files.toml_json import toml_key, toml_value
 from fedgen.files.values import Frame, as_codes, cell_of, is_many
 from fedgen.plugins.tables.column_features import fill_of, parser_of, undeclared_remark
 from fedgen.plugins.tables.column_kind import ReadingHints
-from fedgen.plugins.tables.columns import invalid_numbers, plain_numbers
+from fedgen.plugins.tables.columns import AmbiguousCell, invalid_numbers, plain_numbers
 from fedgen.plugins.tables.declared.declared_table import numbers_of, replacements_of, with_declared_spellings
 from fedgen.plugins.tables.declared.schema_file import DeclaredColumn
 from fedgen.plugins.tables.inference.missing_value_codes import new_sentinels
@@ -278,9 +278,8 @@ def _as_numbers(table: CellTable, declared: Collection[DeclaredColumn], hints: R
     valid_table = replace(table, columns={**table.columns, **blanked})
     try:
         read = plain_numbers(valid_table, numeric, replace(hints, empty={*hints.empty, ""}))
-    except SettingError as error:
-        problem = str(error).partition("; set decimal")[0]
-        raise SettingError(f"{problem}; write it without a thousands separator") from error
+    except AmbiguousCell as error:
+        raise AmbiguousCell(error.problem, "write it without a thousands separator") from error
     for column in declared:
         trained_unit, unit = column.unit, read.units.get(column.name, "")
         # A unit on one side only is harmless, unless it is a percentage, which changes the numbers.
@@ -310,8 +309,8 @@ def _parse_times(table: CellTable, column: DeclaredColumn, hints: ReadingHints) 
     distinct = {cell for cell in {*cells} if cell.lower() not in hints.empty}
     try:
         numbers = numbers_of(table, Path(), column, distinct, hints)
-    except SettingError as error:
-        raise SettingError(f"{str(error).partition('; set format')[0]}; write dates as 2025-01-31") from error
+    except AmbiguousCell as error:
+        raise AmbiguousCell(error.problem, "write dates as 2025-01-31") from error
     return [repr(numbers[cell]) if cell in numbers else f"no {cell}" if cell in distinct else cell for cell in cells]
 
 

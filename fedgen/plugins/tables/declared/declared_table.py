@@ -12,7 +12,7 @@ from fedgen.files.table import CellTable, matching_name, number
 from fedgen.files.toml_json import toml_key
 from fedgen.plugins.tables.column_features import code_column, with_gap_categories
 from fedgen.plugins.tables.column_kind import NotationKind, ReadingHints
-from fedgen.plugins.tables.columns import NOTATION_PARSERS, kind_of, plain_numbers
+from fedgen.plugins.tables.columns import NOTATION_PARSERS, AmbiguousCell, kind_of, plain_numbers
 from fedgen.plugins.tables.dates import BIRTH_SERIALS, SERIALS, serials_of
 from fedgen.plugins.tables.declared.schema_file import Declaration, DeclaredColumn
 from fedgen.plugins.tables.value_replacements import Same, replace_equivalent_cells, with_same_numbers
@@ -158,11 +158,9 @@ def numbers_of(
     read = NOTATION_PARSERS[column.kind]
     try:
         numbers, unit = read(table, name, cells, hints)
-    except SettingError as error:
-        if column.kind != "date":
-            raise
-        problem = str(error).partition("; write dates")[0]
-        raise SettingError(f'{problem}; set format = "DD/MM/YYYY", or whichever format applies, in {schema}') from error
+    except AmbiguousCell as error:
+        remedy = f'set format = "DD/MM/YYYY", or whichever format applies, in {schema}'
+        raise AmbiguousCell(error.problem, remedy) from error
     if not numbers:
         return {cell: value for cell in cells for value in read(table, name, {cell}, hints)[0].values()}
     return numbers if not column.unit or unit == column.unit else {}
