@@ -22,7 +22,7 @@ from fedgen.plugins.sites.client.ledger import EXACT, SentAnswer
 from fedgen.plugins.sites.client.offer import Refused, RunManifest, digest_of, require_int
 from fedgen.plugins.sites.client.outlet import Outlet, SiteOutput
 from fedgen.plugins.sites.client.peer import Mailbox, Peer, PeerState
-from fedgen.plugins.sites.client.request import SUM_STEPS, Answer
+from fedgen.plugins.sites.client.request import RECEIVED_LOG_BYTES, SUM_STEPS, Answer
 from fedgen.plugins.sites.client.secure_aggregation import COMMON, NUMBERS, SiteAggregation, metrics_input, update_input
 from fedgen.plugins.sites.client.site_file import SiteFile
 from fedgen.plugins.sites.client.states import SHIFT, CommonModel, SiteLog, SiteReplica, StateFolder
@@ -91,7 +91,7 @@ class JoinedRun:
             data_digest = self.federation.dataset.sha256  # appended, as tokens reveal a digest's first digits
         training = None
         if kind == "step":
-            training = self._replica.step(gate.round(head), require_int(details["heard"], "heard"), str(details["log"]))
+            training = self._replica.step(gate.round(head), *_missing_log(details))
             request_fields["log"] = self._replica.log.hexdigest()
         entry = SentAnswer(
             kind, self.manifest.offer.digest, self.manifest.run, digest_of(request_fields) + data_digest, round
@@ -185,7 +185,7 @@ class JoinedRun:
         row = tensors["model"]
         facts = {**head["facts"]}
         if federation.method_traits.replicated:
-            self._replica.step(round, require_int(details["heard"], "heard"), str(details["log"]))
+            self._replica.step(round, *_missing_log(details))
             row = federation.for_evaluation(self._replica.state)["model"]
         self.gate.check_state({"model": row})
 
@@ -249,3 +249,8 @@ class JoinedRun:
         """Load the peer's state that was stored under a token, or its initial state."""
         tensors = self._state(token)
         return PeerState.of(tensors) if tensors else self._mailbox.peer.initial_state()
+
+
+def _missing_log(details: Mapping[str, Any]) -> tuple[int, str]:
+    """Return the offset and the content of the part of the update log that a request carries."""
+    return require_int(details[RECEIVED_LOG_BYTES], RECEIVED_LOG_BYTES), str(details["log"])

@@ -26,7 +26,16 @@ ADVERTISE_KEYS, SHARE_KEYS, CONSISTENCY_CHECK, UNMASKING = SUM_STEPS = (
 )
 """Rounds 0, 1, 3 and 4 of secure aggregation. Round 2 is the training or evaluation request itself."""
 
-KEYS = {Offer: "offer", RunManifest: "charter"}
+MANIFEST = "charter"
+"""The kind of the request to join a run, and the key of the run manifest or its digest in a request."""
+
+LABEL_COUNTS = "held"
+"""The key of a site's number of samples per class, in its answer to an offer."""
+
+RECEIVED_LOG_BYTES = "heard"
+"""The key of the length of SPSA's update log that a site has received, in requests and answers."""
+
+KEYS = {Offer: "offer", RunManifest: MANIFEST}
 """The keys under which a request carries an offer and a run manifest."""
 
 TENSORS = "tensors."
@@ -129,6 +138,6 @@ def parse_request(request: bytes) -> tuple[str, dict[str, Any], dict[str, Any]]:
     """Return the kind, the head and the tensors of a request. Raises Malformed."""
     head, tensors = unbundle(request)
     kind = head.get("kind")
-    if kind not in ("offer", "charter", "train", "step", "measure", "model", "peer trains", "peer merges", *SUM_STEPS):
+    if kind not in ("offer", MANIFEST, "train", "step", "measure", "model", "peer trains", "peer merges", *SUM_STEPS):
         raise Malformed(f"request is of the kind {str(kind)[:40]!r}, which this version of fedgen does not know")
     return kind, head, tensors

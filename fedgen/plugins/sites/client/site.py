@@ -35,7 +35,16 @@ from fedgen.plugins.sites.client.offer import (
 )
 from fedgen.plugins.sites.client.outlet import Failed, Outlet, SiteOutput
 from fedgen.plugins.sites.client.policy import Policy
-from fedgen.plugins.sites.client.request import Answer, parse_agreement, parse_request, version_mismatch, versions
+from fedgen.plugins.sites.client.request import (
+    LABEL_COUNTS,
+    MANIFEST,
+    RECEIVED_LOG_BYTES,
+    Answer,
+    parse_agreement,
+    parse_request,
+    version_mismatch,
+    versions,
+)
 from fedgen.plugins.sites.client.samples import SiteSamples, on_site_device
 from fedgen.plugins.sites.client.secure_aggregation import COMMON
 from fedgen.plugins.sites.client.site_file import SiteFile
@@ -62,18 +71,18 @@ class Site:
                 raise Refused(other)
             kind, head, tensors = parse_request(common)
             client = require_int(details.get("client"), "client")
-            if kind in ("offer", "charter"):  # the operator may have corrected the site file meanwhile
+            if kind in ("offer", MANIFEST):  # the operator may have corrected the site file meanwhile
                 self.file = SiteFile.read(self.file.path)
             if kind == "offer":
                 return self._answer_offer(parse_agreement(head, Offer), client)
-            if kind == "charter":
+            if kind == MANIFEST:
                 return Answer({"joined": self._join(parse_agreement(head, RunManifest), client).digest, **versions()})
-            joined = self._joined_run(str(details["charter"]), client)
+            joined = self._joined_run(str(details[MANIFEST]), client)
             if joined is None:
-                return Answer({"unknown": details["charter"]})
+                return Answer({"unknown": details[MANIFEST]})
             return joined.answer(kind, head, tensors, {**details, COMMON: hashlib.sha256(common).hexdigest()})
         except LogBehind as behind:
-            return Answer({"heard": behind.received})
+            return Answer({RECEIVED_LOG_BYTES: behind.received})
         except Waiting as waiting:
             if str(waiting) != self._last_note:
                 self.log.note("waits", str(waiting), experiment=waiting.digest)
@@ -125,8 +134,8 @@ class Site:
             counts = {"samples": len(samples.training), "tested": len(samples.test)}
             reply: dict[str, Any] = {**versions(), "torch": torch.__version__, **counts}
             if allow.reveals_labels and samples.dataset.kind == "classes":
-                reply["held"] = samples.label_counts
-            return SiteOutput(Answer(reply), EXACT if "held" in reply else ())
+                reply[LABEL_COUNTS] = samples.label_counts
+            return SiteOutput(Answer(reply), EXACT if LABEL_COUNTS in reply else ())
 
         self.file.check_data()
         if allow.epsilon is not None:
@@ -183,7 +192,7 @@ class Site:
         experiment = self._check_offer(offer, client)
         self._describe_data(offer, experiment)
         samples = self.samples_for(offer, experiment)
-        entry = SentAnswer("charter", offer.digest, manifest.run)
+        entry = SentAnswer(MANIFEST, offer.digest, manifest.run)
         allow = self.file.keys.allow
         label_counts = (
             samples.label_counts if allow.reveals_labels else self.states.reported_label_counts(manifest, client)

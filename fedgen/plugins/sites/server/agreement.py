@@ -27,7 +27,7 @@ from fedgen.federation.samples import Loaded, load_dataset
 from fedgen.network.topology.round_graphs import network_of
 from fedgen.plugins.sites.client.keys import public_key
 from fedgen.plugins.sites.client.offer import Offer, RunManifest
-from fedgen.plugins.sites.client.request import Answer, Request, version_mismatch, versions
+from fedgen.plugins.sites.client.request import LABEL_COUNTS, Answer, Request, version_mismatch, versions
 from fedgen.plugins.sites.server.answers import SiteTransport, by_reason
 from fedgen.plugins.sites.server.sites_file import SitesFile
 from fedgen.server import experiment_file
@@ -217,7 +217,8 @@ def gather_sites(
             pause = min(1.3 * pause, MAX_POLL_S)
     average = {key: round(mean(int(reply[key]) for reply in replies.values())) for key in ("samples", "tested")}
     in_order = [replies.get(name, average) for name in offer.names]
-    label_counts = tuple(tuple(each["held"]) for each in in_order) if all("held" in each for each in in_order) else None
+    are_revealed = all(LABEL_COUNTS in each for each in in_order)
+    label_counts = tuple(tuple(each[LABEL_COUNTS]) for each in in_order) if are_revealed else None
     counts, tested = (tuple(int(each[key]) for each in in_order) for key in ("samples", "tested"))
     packages = {name: {key: str(reply.get(key)) for key in ("fedgen", "torch")} for name, reply in replies.items()}
     absent = tuple(client for client, name in enumerate(offer.names) if name not in replies)

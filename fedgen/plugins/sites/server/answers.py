@@ -16,7 +16,7 @@ from torch import Tensor
 from fedgen.basics.json_types import Json
 from fedgen.federation import Federation
 from fedgen.parameters import Tensors
-from fedgen.plugins.sites.client.request import Answer, Request
+from fedgen.plugins.sites.client.request import RECEIVED_LOG_BYTES, Answer, Request
 from fedgen.server.pools.pool import BlockFailure
 from fedgen.wire import DTYPE_OF, Malformed, unbundle
 
@@ -172,7 +172,7 @@ class SharedLog:
         """Return the request details with the part of the log that a site lacks."""
         received = min(self.received.get(name, 0), self.size())
         if not self.size():
-            return {"heard": 0, "log": ""}
+            return {RECEIVED_LOG_BYTES: 0, "log": ""}
         with self.path.open("rb") as file:
             file.seek(received)
-            return {"heard": received, "log": b64encode(file.read()).decode()}
+            return {RECEIVED_LOG_BYTES: received, "log": b64encode(file.read()).decode()}

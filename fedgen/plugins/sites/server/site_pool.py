@@ -18,6 +18,8 @@ from fedgen.federation import Federation
 from fedgen.parameters import Tensors
 from fedgen.plugins.sites.client.offer import RunManifest
 from fedgen.plugins.sites.client.request import (
+    MANIFEST,
+    RECEIVED_LOG_BYTES,
     Answer,
     Request,
     evaluation_request,
@@ -158,8 +160,9 @@ class SitePool:
         for item in items:
             name = self._name(item)
             answer = answers[name]
-            if isinstance(answer, Answer) and isinstance(answer.reply.get("heard"), int):  # the site was restarted
-                self._log.received[name] = max(0, answer.reply["heard"])
+            at_site = answer.reply.get(RECEIVED_LOG_BYTES) if isinstance(answer, Answer) else None
+            if isinstance(at_site, int):  # the site was restarted
+                self._log.received[name] = max(0, at_site)
                 behind.append(item)
             elif not reason_of(answer):
                 self._log.received[name] = size
@@ -269,7 +272,7 @@ class SitePool:
         self, requests: Mapping[str, Request], names: Sequence[str], deadline: float
     ) -> dict[str, Answer | str]:
         """Send the run manifest, and record the sites that join as members."""
-        manifest = bundle({"kind": "charter", "charter": self._manifest.record()}, {})
+        manifest = bundle({"kind": MANIFEST, MANIFEST: self._manifest.record()}, {})
         joining = {
             name: Request(manifest, {"client": requests[name].details["client"], **versions()}) for name in names
         }
@@ -303,7 +306,7 @@ class SitePool:
     def _details(self, item: BlockClients | DirectRequest) -> dict[str, Any]:
         """Return the fields that every request to this site has, including the token of its stored state."""
         client = int(item.clients[0])
-        details: dict[str, Any] = {"client": client, "charter": self._manifest.digest, "oldest": self._oldest()}
+        details: dict[str, Any] = {"client": client, MANIFEST: self._manifest.digest, "oldest": self._oldest()}
         token = int(item.client_state[TOKEN][0]) if TOKEN in item.client_state else 0
         return {**details, "token": token - SHIFT} if token else details
 
