@@ -390,11 +390,11 @@ def _personalise(federation: Federation, evaluated: StateToEvaluate, block_clien
     return replace(block, start=trained.rows, client_state=block.client_state | trained.client_state)
 
 
-def _by_client(measure: object, per_sample: Tensor, y: Tensor, counts: list[int]) -> Tensor:
+def _by_client(metric: object, per_sample: Tensor, y: Tensor, counts: list[int]) -> Tensor:
     """Reduce the per-sample values of consecutive clients, with targets y[s, ...], to a metric float64[n]."""
-    if not is_mean(measure) or declared_traits(measure).weigh is not None:
+    if not is_mean(metric) or declared_traits(metric).weigh is not None:
         own = zip(per_sample.split(counts), y.split(counts), strict=True)
-        return torch.tensor([finish_metric(measure, *each) for each in own], dtype=torch.float64)
+        return torch.tensor([finish_metric(metric, *each) for each in own], dtype=torch.float64)
     samples = torch.tensor(counts)
     owner = torch.arange(len(counts)).repeat_interleave(samples)
     return torch.zeros(len(counts), dtype=torch.float64).index_add(0, owner, per_sample) / samples

@@ -34,6 +34,9 @@ NOT_REPORTED = torch.finfo(torch.float32).min
 class Broadcast:
     """The message that every participant of an exchange receives, and the form of the expected reply.
 
+    Most methods set only `start`, `reply_layout` and `tensors`. The other fields are advanced: their defaults describe
+    an ordinary round, in which the cohort trains and the rule aggregates the changes of its models.
+
     Attributes:
         start: The model from which training starts: [d] with a server, [N, d] in gossip.
         reply_layout: The columns and dtype of the rows to return. Admission checks the replies against it.
@@ -44,9 +47,9 @@ class Broadcast:
             derives from them (`Inbox.derive`), "sum" adds them, and "gather" delivers them as they are.
         everyone: Whether all clients take part, rather than the round's cohort.
         static_tensors: The names of tensors that never change, so that each client needs them only once.
-        values: Whether the rows of the phase "train" are absolute values rather than differences.
+        values: A flag: whether the rows of the phase "train" are absolute values rather than differences.
         bits: The bits per number on the network, if fewer than the dtype has.
-        shared: The number of model parameters that are sent, if the others stay with each client.
+        shared: A count: the number of model parameters that are sent, if the others stay with each client.
         screened: Whether the method itself bounds the influence of each row that it sums or gathers. Under a robust
             rule, such an exchange is refused otherwise.
         local: The names in `reply_layout` that stay with each client. They are neither compressed nor counted as
@@ -64,6 +67,7 @@ class Broadcast:
     start: Tensor
     reply_layout: Layout
     tensors: Tensors = field(default_factory=dict)
+    # Advanced fields
     phase: str = "train"
     reduce: Reduce = "aggregate"
     everyone: bool = False

@@ -1,4 +1,8 @@
-"""Base of losses and metrics: their traits, and how values per sample become one number."""
+"""Base of losses and metrics: their traits, and how values per sample become one number.
+
+A *measure* is a loss or a metric. It is either an instance of the class `Measure`, or a function whose traits the
+decorator `@measure` may declare. The public functions here accept both as their argument `measure`.
+"""
 
 from __future__ import annotations
 

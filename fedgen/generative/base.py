@@ -82,7 +82,7 @@ class Augmentation(ABC):
 
     @abstractmethod
     def width(self, shape: Shape) -> int:
-        """Return the count of uniform numbers per sample. Raises SettingError if the shape is unsupported."""
+        """Return the number of uniform random draws per sample. Raises SettingError if the shape is unsupported."""
 
     @abstractmethod
     def apply(self, x: Tensor, u: Tensor) -> Tensor:

@@ -1,4 +1,9 @@
-"""Evaluates many models on the same samples with one product per layer, and locates a module's tensors."""
+"""Runs a module with other tensors than its own.
+
+- `outputs_of_many` evaluates many models on the same samples, with one product per layer.
+- `Applied` and `TensorPlaces` give access to a module's tensors, so that they can be replaced.
+- `singular_vectors` recomputes the buffers of spectral norms for replaced weights.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +19,8 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from fedgen.parameters import Layout, Tensors
 
-MOST = 1 << 22
-"""Numbers that a layer puts out for the models that are computed at once: 16 MiB."""
+MAX_OUTPUT_VALUES = 1 << 22
+"""The most values in a layer's output for all the models that are computed at once: 16 MiB."""
 
 PLAIN: Mapping[type[nn.Module], Callable[[Tensor], Tensor]] = {
     nn.Identity: lambda x: x,
@@ -26,7 +31,7 @@ PLAIN: Mapping[type[nn.Module], Callable[[Tensor], Tensor]] = {
 """The functions that parameter-free layers compute in evaluation."""
 
 
-def takes(module: nn.Module, layout: Layout, x: Tensor) -> bool:
+def supports_module(module: nn.Module, layout: Layout, x: Tensor) -> bool:
     """Return whether `outputs_of_many` supports the module: a sequence of linear and plain layers without hooks."""
     if type(module) is not nn.Sequential or not len(module):
         return False
@@ -45,7 +50,7 @@ def outputs_of_many(module: nn.Module, layout: Layout, rows: Tensor, x: Tensor) 
     """[s, c] of each of the models rows[n, d], for the samples x[s, ...]."""
     x = x.flatten(1)
     widest = max([x.shape[1], *(layer.out_features for layer in module.children() if isinstance(layer, nn.Linear))])
-    for some in rows.split(max(1, MOST // max(1, len(x) * widest))):
+    for some in rows.split(max(1, MAX_OUTPUT_VALUES // max(1, len(x) * widest))):
         yield from _outputs(module, _views(layout, some), x.expand(len(some), *x.shape))
 
 
@@ -81,19 +86,19 @@ class TensorPlaces:
     """A module's parameters by name, and for each buffer its owner's buffer table and its name there."""
 
     parameters: Mapping[str, nn.Parameter]
-    homes: Mapping[str, tuple[dict[str, Tensor | None], str]]
+    buffer_owners: Mapping[str, tuple[dict[str, Tensor | None], str]]
 
     @classmethod
     def of(cls, module: nn.Module) -> TensorPlaces:
-        homes = {}
+        buffer_owners = {}
         for name, _ in module.named_buffers():
             path, _, attribute = name.rpartition(".")
-            homes[name] = (module.get_submodule(path)._buffers, attribute)
-        return cls(dict(module.named_parameters()), homes)
+            buffer_owners[name] = (module.get_submodule(path)._buffers, attribute)
+        return cls(dict(module.named_parameters()), buffer_owners)
 
     def buffers(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the current buffers, which the module may have replaced, without any graph that it attached."""
-        for name, (table, attribute) in self.homes.items():
+        for name, (table, attribute) in self.buffer_owners.items():
             if (buffer := table[attribute]) is not None:
                 if buffer.grad_fn is not None:
                     buffer = table[attribute] = buffer.detach()

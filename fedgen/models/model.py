@@ -25,7 +25,14 @@ from fedgen.models.changing_buffers import BATCH_COUNTER, RowForm, StatePolicy, 
 from fedgen.models.chunked_evaluation import measured_in_parts, samples_at_once
 from fedgen.models.frozen_cache import FrozenLayers
 from fedgen.models.frozen_guard import MAKE_TRAINABLE, guard_frozen, names_with_any
-from fedgen.models.functional import Applied, TensorPlaces, outputs_of_many, singular_vectors, spectral_vectors, takes
+from fedgen.models.functional import (
+    Applied,
+    TensorPlaces,
+    outputs_of_many,
+    singular_vectors,
+    spectral_vectors,
+    supports_module,
+)
 from fedgen.models.generation import at_scored_tokens, generate, scored_lengths
 from fedgen.models.hub.task_modules import LanguageModel
 from fedgen.models.inspection.features import trace_head_call
@@ -602,7 +609,7 @@ class Model:
             return self._measure_module(module, x, y)
 
     def _measure_rows(self, rows: Tensor, x: Tensor, y: Tensor) -> Iterator[Tensors]:
-        if len(rows) > 1 and takes(self.module, self.layout, x):
+        if len(rows) > 1 and supports_module(self.module, self.layout, x):
             for outputs in outputs_of_many(self.module, self.layout, rows, x):
                 seed_rng(self.seed)
                 yield self._of_outputs(outputs, y)

@@ -277,8 +277,10 @@ class WorkerMemory:
     def _evaluation(self, models: int) -> Parts:
         """Plain dense networks are evaluated several at a time."""
         model, one = self.federation.learner.model, self.passes.evaluation_bytes if self.passes else 0
-        is_stacked = models > 1 and functional.takes(model.skeleton, model.layout, self.federation.dataset.test_x)
-        return _parts(activations=max(one, is_stacked * min(models * one, 8 * functional.MOST)))
+        is_stacked = models > 1 and functional.supports_module(
+            model.skeleton, model.layout, self.federation.dataset.test_x
+        )
+        return _parts(activations=max(one, is_stacked * min(models * one, 8 * functional.MAX_OUTPUT_VALUES)))
 
     def _in_transit(self) -> float:
         """Return the bytes that a rank sends and receives in its largest exchange."""

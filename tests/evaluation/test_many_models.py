@@ -9,7 +9,7 @@ from torch import nn
 from fedgen.evaluation.losses import cross_entropy
 from fedgen.evaluation.measure import finish_metric, finish_metrics
 from fedgen.models.changing_buffers import StatePolicy
-from fedgen.models.functional import takes
+from fedgen.models.functional import supports_module
 from fedgen.models.model import Model
 
 
@@ -27,12 +27,12 @@ KNOWN = {
 @pytest.mark.parametrize("name", KNOWN)
 @pytest.mark.parametrize("most", [1, 1 << 22])
 def test_models_evaluated_together_match_each_alone(name: str, most: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgen.models.functional.MOST", most)
+    monkeypatch.setattr("fedgen.models.functional.MAX_OUTPUT_VALUES", most)
     torch.manual_seed(0)
     model = Model(KNOWN[name], cross_entropy, {})
     x, y = torch.randn(40, 3, 4), torch.randint(3, (40,))
     rows = torch.randn(9, model.layout.size)
-    assert takes(model.module, model.layout, x)
+    assert supports_module(model.module, model.layout, x)
     together = model.evaluate(rows, x, y)["loss"]
     alone = torch.stack([model.evaluate(row, x, y)["loss"] for row in rows])
     torch.testing.assert_close(together, alone, rtol=1e-5, atol=1e-6)
@@ -46,7 +46,7 @@ def test_unsupported_modules_are_not_evaluated_in_a_batch() -> None:
     frozen[1].requires_grad_(False)
     normalised = sequence(nn.Flatten(), nn.Linear(12, 3), nn.BatchNorm1d(3))
     for module in (hooked, frozen, normalised, sequence(nn.Flatten(), tied, tied), sequence(nn.Linear(4, 3))):
-        assert not takes(module, Model(lambda own=module: own, cross_entropy, {}).layout, x)
+        assert not supports_module(module, Model(lambda own=module: own, cross_entropy, {}).layout, x)
 
 
 def test_metrics_of_many_models_equal_those_of_each_alone() -> None:

@@ -29,6 +29,7 @@ class Crop(Augmentation):
     target_types = WITHOUT_MASKS
 
     def width(self, shape: Shape) -> int:
+        """Return the number of random draws per image: the top and the left edge of the window."""
         sides_of(shape, "crop")
         return 2
 

@@ -1,4 +1,4 @@
-"""Engine "planar": whose images have their channels first, and when "auto" takes it."""
+"""The engine "planar", which trains on channels-first images, and when "auto" chooses it."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from fedgen.models.model import Model
 from fedgen.training.engines.choose import choose_engine, normalises_planes
 from fedgen.training.optimizers import Sgd
 
-IMAGES = torch.randn(4, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+IMAGES = torch.randn(4, 3, 32, 32, generator=torch.Generator().manual_seed(0))  # samples, channels, height, width
 CLASSES = torch.arange(4)
+ONE_STEP = (None, 1)  # epochs, steps
 
 
 class Pooled(nn.Sequential):
-    """As much is pooled as normalised."""
+    """A network that pools as many values as it normalises."""
 
     def __init__(self) -> None:
         body = [nn.Conv2d(3, 8, 3, padding=1), nn.GroupNorm(2, 8), nn.ReLU(), nn.MaxPool2d(2)]
@@ -48,7 +49,7 @@ def test_auto_chooses_planar_only_on_the_cpu(setting: str, torch_for: str, engin
 
 @pytest.mark.parametrize("engine", ["planar", "sequential"])
 def test_planar_modules_get_contiguous_channels_first_inputs(engine: str) -> None:
-    task = task_of("cnn", [4], Sgd(), 2, (None, 1), 0)
+    task = task_of("cnn", counts=[4], optimizer=Sgd(), batch_size=2, length=ONE_STEP, seed=0)
     seen = []
     task.model.scratch.register_forward_pre_hook(lambda module, inputs: seen.append(inputs[0].is_contiguous()))
     registry.build("engine", engine, {}).train(task)

@@ -40,19 +40,19 @@ CLIENTS = 4
 
 def measured_noise(federation: Federation, ledger: Ledger) -> tuple[tuple[MeasuredNoise, ...], tuple[str, ...]]:
     """Return the measured noise of each kind of release in the ledger, and the kinds that cannot be repeated."""
-    kinds = {kind.what: kind for kind in sorted(ledger.paid, key=lambda kind: kind.multiplier)}
-    sums = next(
+    costs = {cost.what: cost for cost in sorted(ledger.paid, key=lambda cost: cost.multiplier)}
+    ggeur = next(
         (layer for layer in _wrapped_methods(federation.method) if isinstance(layer, Ggeur) and layer.epsilon), None
     )
     noise = []
-    for what, kind in kinds.items():
-        if sums is not None and what in {spent.what for spent in sums.planned(-sums.setup_rounds)}:
-            noise.append(_measure_statistics(federation, sums, kind))
+    for what, cost in costs.items():
+        if ggeur is not None and what in {spent.what for spent in ggeur.planned(-ggeur.setup_rounds)}:
+            noise.append(_measure_statistics(federation, ggeur, cost))
         elif isinstance(federation.learner.trainer.noisy, PrivateSteps):
-            noise.append(_measure_dp_sgd(federation, federation.learner.trainer.noisy, kind))
+            noise.append(_measure_dp_sgd(federation, federation.learner.trainer.noisy, cost))
         elif hasattr(federation.privacy_mechanism, "multiplier"):
-            noise.append(_measure_mechanism(federation, federation.privacy_mechanism, kind))
-    return tuple(noise), tuple(kinds.keys() - {measured.what for measured in noise})
+            noise.append(_measure_mechanism(federation, federation.privacy_mechanism, cost))
+    return tuple(noise), tuple(costs.keys() - {measured.what for measured in noise})
 
 
 def _wrapped_methods(method: Any) -> Iterator[Any]:
@@ -62,7 +62,7 @@ def _wrapped_methods(method: Any) -> Iterator[Any]:
         yield from _wrapped_methods(method.inner)
 
 
-def _measure_mechanism(federation: Federation, release: Any, kind: PrivacyCost) -> MeasuredNoise:
+def _measure_mechanism(federation: Federation, release: Any, cost: PrivacyCost) -> MeasuredNoise:
     """Measure the noise on the server's aggregate or, with local noise, on a client's update."""
     size = federation.method.layout.size
     updates = torch.zeros(CLIENTS, size)
@@ -75,11 +75,11 @@ def _measure_mechanism(federation: Federation, release: Any, kind: PrivacyCost) 
         return mechanism.combined(sent.mean(0), context) if release.linear else sent[0]
 
     noiseless = replace(release, multiplier=0.0)
-    neighbour = -with_canary if kind.neighbours == "data" else with_canary[1:]
+    neighbour = -with_canary if cost.neighbours == "data" else with_canary[1:]
     sensitivity = float((observe_release(noiseless, with_canary) - observe_release(noiseless, neighbour)).norm())
     noise = torch.cat([observe_release(release, updates, number) for number in range(ceil(NUMBERS / size))])
     aggregates = federation.method.aggregates if isinstance(release, PerParticipant) else 1
-    return estimate_multiplier(kind.what, noise.double().numpy(), sensitivity * sqrt(aggregates), kind.multiplier)
+    return estimate_multiplier(cost.what, noise.double().numpy(), sensitivity * sqrt(aggregates), cost.multiplier)
 
 
 def _mechanism_context(federation: Federation, clients: int, round: int) -> MechanismContext:
@@ -87,7 +87,7 @@ def _mechanism_context(federation: Federation, clients: int, round: int) -> Mech
     return federation.mechanism_context(torch.arange(clients), weights, federation.method.layout, round, everyone=False)
 
 
-def _measure_dp_sgd(federation: Federation, noisy: PrivateSteps, kind: PrivacyCost) -> MeasuredNoise:
+def _measure_dp_sgd(federation: Federation, noisy: PrivateSteps, cost: PrivacyCost) -> MeasuredNoise:
     """Measure the noise and the sensitivity of single DP-SGD steps from the initial model."""
     one_step = replace(federation.learner.trainer, optimizer=Sgd(lr=1.0), schedule=Constant(), epochs=None, steps=1)
     plain_sgd = replace(one_step, proximal=0.0, clip_norm=None, keep_optimizer=False)
@@ -103,10 +103,10 @@ def _measure_dp_sgd(federation: Federation, noisy: PrivateSteps, kind: PrivacyCo
     sensitivity = float((take_step(0.0, 1, ROUND_OFFSET) - take_step(0.0, 0, ROUND_OFFSET)).norm())
     steps = ceil(NUMBERS / len(start))
     noise = torch.cat([take_step(noisy.multiplier, 0, ROUND_OFFSET + number) for number in range(steps)])
-    return estimate_multiplier(kind.what, noise.numpy(), sensitivity, kind.multiplier)
+    return estimate_multiplier(cost.what, noise.numpy(), sensitivity, cost.multiplier)
 
 
-def _measure_statistics(federation: Federation, method: Ggeur, kind: PrivacyCost) -> MeasuredNoise:
+def _measure_statistics(federation: Federation, method: Ggeur, cost: PrivacyCost) -> MeasuredNoise:
     """Measure the noise on the counts, sums and second moments of embeddings.
 
     Their noise levels differ, so each is divided by its standard deviation. Together they are then one mechanism.
@@ -136,7 +136,7 @@ def _measure_statistics(federation: Federation, method: Ggeur, kind: PrivacyCost
         of_kind = exchange.noise.deviations == planned
         deviations[of_kind] = noise[:, of_kind].std(correction=0)
     if not deviations[change != 0].all():
-        return MeasuredNoise(kind.what, kind.multiplier, 0.0, 0.0)
+        return MeasuredNoise(cost.what, cost.multiplier, 0.0, 0.0)
     return estimate_multiplier(
-        kind.what, (noise / deviations).numpy(), float((change / deviations).norm()), kind.multiplier
+        cost.what, (noise / deviations).numpy(), float((change / deviations).norm()), cost.multiplier
     )

@@ -22,8 +22,7 @@ from site_runs import experiment, joined  # noqa: F401
 from site_samples import write_samples
 from sites import Asking, offer_to
 
-from fedgen import Experiment
-from fedgen import run as play
+from fedgen import Experiment, run
 from fedgen.clients.cohort import ExchangeInputs
 from fedgen.clients.evaluate import StateToEvaluate
 from fedgen.contracts import PrivacyCost
@@ -79,16 +78,16 @@ def test_no_server_gets_more_than_is_allowed(
     there = sites.site(folder, "basel", {"epsilon": 1.5})
     given_answers: dict[Any, bytes] = {}
     taken: list[PrivacyCost] = []
-    for run, rounds, round, start, killed in actions:
+    for run_name, rounds, round, start, killed in actions:
         if killed:
             there = sites.site(folder, "basel", {"epsilon": 1.5})
-        server = Asking(there, private(rounds), run)
+        server = Asking(there, private(rounds), run_name)
         if "refused" in server.reply:
             continue
         answer = server.train(round, start)
         if "refused" in answer.reply:
             continue
-        request = run, rounds, round, start
+        request = run_name, rounds, round, start
         assert given_answers.setdefault(request, answer.message) == answer.message
         if len(given_answers) > len(taken):
             release = server.federation.privacy_mechanism
@@ -99,7 +98,7 @@ def test_no_server_gets_more_than_is_allowed(
 
 
 def test_an_answer_is_given_once_and_costs_once(site: Callable[..., Site], tmp_path: Path) -> None:
-    """Whoever was killed, and whenever: before it was sent the answer lay on disk."""
+    """An answer is stored before it is sent, so a restarted site repeats it."""
     allow = {"epsilon": 1.0}
     first = Asking(site(allow), private(2)).train()
     lines = (tmp_path / "basel.state" / "ledger.jsonl").read_text().splitlines()
@@ -153,9 +152,9 @@ def test_without_noise_the_number_of_answers_is_limited(site: Callable[..., Site
     """In a run, and over all names of runs; a person can allow as many again."""
     offer = offer_to(NAMES, federation={"rounds": 1}, training={"steps": 1})
     there = site()
-    for run, most in zip("abcdef", (12, 12, 12, 12, 12, 0), strict=True):
-        server = Asking(there, offer, run)
-        replies = [server.train(0, ord(run) + place / 100).reply for place in range(most + 1)]
+    for run_name, most in zip("abcdef", (12, 12, 12, 12, 12, 0), strict=True):
+        server = Asking(there, offer, run_name)
+        replies = [server.train(0, ord(run_name) + place / 100).reply for place in range(most + 1)]
         assert ["token" in each for each in replies] == [True] * most + [False]
         assert not missing(replies[-1]["refused"], "requests to 'train'", "experiment with 1")
     assert "token" in server.train(0, ord("a")).reply  # which it has answered in another run
@@ -230,11 +229,11 @@ def test_numbers_from_the_server_are_validated(
 
 
 @pytest.mark.parametrize(
-    "run", ["", "../../../../elsewhere", "A" * 32, "a" * 31, "a" * 33, "a" * 32 + "\n", "/tmp/" + "a" * 27]
+    "run_id", ["", "../../../../elsewhere", "A" * 32, "a" * 31, "a" * 33, "a" * 32 + "\n", "/tmp/" + "a" * 27]
 )
-def test_a_malformed_run_id_is_refused(run: str, site: Callable[..., Site], tmp_path: Path) -> None:
+def test_a_malformed_run_id_is_refused(run_id: str, site: Callable[..., Site], tmp_path: Path) -> None:
     server = Asking(site(), offer_to(NAMES))
-    record = {**server.manifest.record(), "run": run}
+    record = {**server.manifest.record(), "run": run_id}
     before = {*tmp_path.parent.rglob("*")}
     assert "String should match pattern" in refused(server.ask({"kind": "charter", "charter": record}))
     assert {*tmp_path.parent.rglob("*")} == before
@@ -393,7 +392,7 @@ def test_an_honest_run_gets_all_that_is_allowed(name: str, joined: Any, tmp_path
     tables = {"federation": {"rounds": 2}, "model": {"name": "logistic"}} if not counts else {}
     tables |= HONEST[name]
     asked_for = Experiment(**tables, runtime={"sites": str(path)}, tracking={"report": False})
-    found = play(asked_for, tmp_path / "sites")
+    found = run(asked_for, tmp_path / "sites")
     expected = 2.0
     if "secure" in name:  # two of three would have all of the noise, and all three are in the sum
         expected = compose_epsilon((PrivacyCost("sum", multiplier_for(2.0, 1e-5) * sqrt(3 / 2)),), 1e-5)
