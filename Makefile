@@ -164,8 +164,8 @@ oldesttest: setup ## run the quick tests with Python 3.11 and the lowest version
 newesttest: setup ## run the quick tests with the newest versions, and the Python that NEWEST names
 	$(call TEST_WITH,$(NEWEST),highest)
 
-tiers: setup ## move the cases that were too slow in the last make test to make extratest
-	$(BIN)/python tests/helpers/tiers.py $(COST_LOG)
+tiers: setup ## move cases between make test and make extratest, by the times of at least two runs
+	$(BIN)/python -m pytest -q --update-tiers=$(COST_LOG)
 
 reference: setup ## regenerate the tables of docs/reference and the texts of `fedgen init` and `fedgen list`
 	PYTHONPATH=tests/helpers $(BIN)/python tests/docs/test_docs.py

@@ -18,6 +18,7 @@ from typing import Any
 from unittest.mock import patch
 
 import covering
+import missing_extras
 import networks
 import pretended
 import pytest
@@ -26,6 +27,7 @@ import torch
 from bug_log import ADVICE, BugLog
 from hypothesis import is_hypothesis_test, settings
 from hypothesis.internal.conjecture import providers
+from named_tests import NamedTests
 from passed_log import PassedLog
 from paths import ROOT
 from seeded_tests import seeded_randomness
@@ -58,6 +60,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--release", action="store_true", help="run what CI leaves out, with covering sets of products")
     parser.addoption("--passed-log", type=Path, help="append the cases that pass to this file, and skip those in it")
     parser.addoption("--cost-log", type=Path, help="append the cost of each case to this file, for `make tiers`")
+    parser.addoption("--update-tiers", type=Path, help="rewrite tests/tiers.json from this cost log, and run no test")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -66,9 +69,11 @@ def pytest_configure(config: pytest.Config) -> None:
     providers._get_local_constants = lambda: providers._local_constants
     is_short = "not slow" in config.option.markexpr or config.option.short
     settings.load_profile("release" if config.option.release else "fedgen" if is_short else "slow")
+    config.pluginmanager.register(NamedTests(config, later_commands))
+    config.pluginmanager.register(missing_extras)
     if config.option.passed_log:
         config.pluginmanager.register(PassedLog(config.option.passed_log.resolve()))
-    if config.option.cost_log:
+    if config.option.cost_log and is_short:  # more examples would make a Hypothesis test look slow
         config.pluginmanager.register(tiers.CostLog(config.option.cost_log.resolve()))
 
 
@@ -110,6 +115,22 @@ def select_release_form(items: list[pytest.Item]) -> list[pytest.Item]:
     # Hypothesis adds its marker only after this selection.
     selected -= {item for item in in_ci if not is_hypothesis_test(getattr(item, "obj", None))}
     return [item for item in items if item in selected]
+
+
+def later_commands(items: list[pytest.Item]) -> dict[pytest.Item, str]:
+    """Return the command that runs each case which `make test` leaves out."""
+    in_ci = {item for item in select_short_form(items) if not is_never_in_ci(item)}
+    in_release = set(select_release_form(items))
+
+    def command_of(item: pytest.Item) -> str:
+        if item.get_closest_marker("gpu"):
+            return "make gputest"
+        if item in in_ci:
+            return "make extratest"
+        return "make releasetest" if item in in_release else "make releasetest SLOW=1"
+
+    later = ("slow", "extra", "cluster", "gpu")
+    return {item: command_of(item) for item in items if any(map(item.get_closest_marker, later))}
 
 
 def is_never_in_ci(item: pytest.Item) -> bool:
@@ -154,6 +175,8 @@ def long_groups_first(items: list[pytest.Item]) -> list[pytest.Item]:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
     """Apply the tiers, --short and --release, and group the tests for --dist loadgroup."""
+    if config.option.update_tiers:
+        pytest.exit(tiers.update_table(items, config.option.update_tiers), returncode=0)
     tiers.assign_tiers(items, json.loads(tiers.TABLE.read_text()))
     if config.option.short:
         check_short_markers(items)

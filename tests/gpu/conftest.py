@@ -6,11 +6,21 @@ from pathlib import Path
 
 import pytest
 import torch
+from missing_extras import NEEDS_CUDA
 
-collect_ignore_glob = ["emulator"] if torch.cuda.is_available() else ["*"]
+collect_ignore_glob = ["emulator"]
 
 if torch.cuda.is_available():  # as fedgen does; torch reads it once, so memory would depend on the first test
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+
+
+def pytest_make_collect_report(collector):
+    """Without CUDA, skip the files without importing them: some need it for their parameters."""
+    if torch.cuda.is_available() or not isinstance(collector, pytest.Module):
+        return None
+    if type(collector) is not pytest.Module:  # the file's doctests
+        return pytest.CollectReport(collector.nodeid, "passed", None, [])
+    return pytest.CollectReport(collector.nodeid, "skipped", (str(Path(__file__).parent), None, NEEDS_CUDA), [])
 
 
 def pytest_itemcollected(item):
