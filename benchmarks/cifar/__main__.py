@@ -2,7 +2,8 @@
 
 python -m benchmarks.cifar [--tiny] [SEED ...] [PART ...]
 
-Parts: gossip, fedsyn, membership, hour (writes docs/images/fedsyn-cifar.png), synthetic, synthetic_gaussian.
+Parts: gossip, fedsyn, membership, hour (writes docs/images/fedsyn-cifar.png), synthetic, synthetic_gaussian,
+equal_time.
 The generators and their figures are kept in runs/cifar; empty it when the code has changed.
 FEDGEN_DATA_DIR must hold cifar10_jpeg/{train,test}/CLASS/*.jpg.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 from benchmarks.cifar.gans import fedsyn, fedsyn_hour, membership
 from benchmarks.cifar.methods import gossip
-from benchmarks.cifar.synthetic import synthetic, synthetic_gaussian
+from benchmarks.cifar.synthetic import equal_time, synthetic, synthetic_gaussian
 from benchmarks.helpers.harness import run_benchmark
 
 PARTS = {
@@ -21,6 +22,7 @@ PARTS = {
     "hour": fedsyn_hour,
     "synthetic": synthetic,
     "synthetic_gaussian": synthetic_gaussian,
+    "equal_time": equal_time,
 }
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ import torch
 
 from benchmarks.cifar.setting import home, subset, tuned
 from benchmarks.helpers.harness import spread, table
-from benchmarks.helpers.kept_runs import kept_run
+from benchmarks.helpers.kept_runs import cpu_seconds, kept_run
 from fedgen import Experiment, Result
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation.data.synthetic import SyntheticPool
@@ -22,6 +22,10 @@ from fedgen.settings.sections import SyntheticSection
 
 RATES = [{"optimizer": {"lr": lr}} for lr in (0.05, 0.1, 0.2)]
 HEADS = ("method", "setting", "accuracy", "by seed", "MB per client")
+
+ROUNDS = 60
+EQUAL_TIME_ROUNDS = 8 * ROUNDS
+"""FedAvg's rounds in the CPU time of FedSyn, whose generator takes seven times as long as its classifier."""
 
 
 def _run(tiny: bool, seed: int, rounds: int, data: dict[str, Any], **tables: Any) -> Result:
@@ -73,13 +77,18 @@ def gaussian_pool(section: SyntheticSection, dataset: Dataset, seed: int) -> Syn
 Generator = Callable[[bool, int], Result]
 
 
-def classifier(tiny: bool, seed: int, share: float, source: Generator, candidate: dict[str, Any]) -> Result:
-    pool = {"generator": str(source(tiny, seed).folder), "share": share, "samples": 60 if tiny else 20_000}
+def classifier(
+    tiny: bool, seed: int, share: float, source: Generator, candidate: dict[str, Any], rounds: int = ROUNDS
+) -> Result:
+    data: dict[str, Any] = {"standardise": True}
+    if share:
+        folder = source(tiny, seed).folder
+        data["synthetic"] = {"generator": str(folder), "share": share, "samples": 60 if tiny else 20_000}
     return _run(
         tiny,
         seed,
-        60,
-        {"standardise": True, **({"synthetic": pool} if share else {})},
+        rounds,
+        data,
         model={"name": "lenet"},
         training={"method": "sgd", "schedule": "cosine", "steps": 20, "batch_size": 16, **candidate},
     )
@@ -94,10 +103,13 @@ def tuned_row(
     source: Generator = generator,
 ) -> tuple[Any, ...]:
     best = tuned(candidates[: 1 if tiny else None], partial(classifier, tiny, seeds[0], share, source))
-    results = [classifier(tiny, seed, share, source, best) for seed in seeds]
+    return result_row(title, best, [classifier(tiny, seed, share, source, best) for seed in seeds])
+
+
+def result_row(title: str, setting: dict[str, Any], results: list[Result]) -> tuple[Any, ...]:
     traffic = sum(record.bytes.up + record.bytes.down for record in results[0].records) / 10e6
     accuracies = [100 * (result.metrics["accuracy"] or 0) for result in results]
-    return title, best, spread(accuracies), [round(each, 1) for each in accuracies], f"{traffic:.0f}"
+    return title, setting, spread(accuracies), [round(each, 1) for each in accuracies], f"{traffic:.0f}"
 
 
 def synthetic(seeds: list[int], tiny: bool) -> str:
@@ -121,3 +133,12 @@ def synthetic_gaussian(seeds: list[int], tiny: bool) -> str:
     # The baseline is fitted to the pooled images, so no federated run can supply it as `data.synthetic.generator`.
     with patch("fedgen.server.samples.synthetic.draw_pool", gaussian_pool):
         return table(HEADS, [row(RATES), row(RATES[-1:])])
+
+
+def equal_time(seeds: list[int], tiny: bool) -> str:
+    """FedAvg in the same setting, with the CPU time of FedSyn's generator and classifier together. Its rate is selected
+    as FedSyn's is: the best of three after 60 rounds, on the first seed's validation data. Test accuracy in %."""
+    best = tuned(RATES[: 1 if tiny else None], partial(classifier, tiny, seeds[0], 0, generator))
+    results = [classifier(tiny, seed, 0, generator, best, EQUAL_TIME_ROUNDS) for seed in seeds]
+    minutes = spread([cpu_seconds(result) / 60 for result in results])
+    return table((*HEADS, "CPU minutes"), [(*result_row("FedAvg, equal CPU time", best, results), minutes)])
