@@ -55,6 +55,7 @@ class Traits:
         resolves: The parameters whose value "auto" it replaces when it is built. A run stores what it has chosen.
         default_lr: Given the method's parameters, the module and the number of clients per round, returns the value of
             `training.optimizer.lr = "auto"`.
+        default_schedule: Given the method's parameters and the module, returns the name of that rate's schedule.
         local_head: Its clients keep the model's last layer, and share the layers before it.
     """
 
@@ -71,6 +72,7 @@ class Traits:
     resolves: tuple[str, ...] = ()
     default_lr: Callable[[Mapping[str, Any], nn.Module, int], float] | None = None
     local_head: bool = False
+    default_schedule: Callable[[Mapping[str, Any], nn.Module], str] | None = None
 
     @property
     def predicts(self) -> bool:

@@ -40,6 +40,7 @@ from fedgen.federation.client_sampling import Participants
 from fedgen.federation.custom_components import custom_parts
 from fedgen.federation.defaults.byzantine_bound import with_byzantine_bound
 from fedgen.federation.defaults.resolve_auto import resolve_for_model, resolve_method_parameters, with_learning_rate
+from fedgen.federation.defaults.shift_units import with_shift_units
 from fedgen.federation.model.gpu_trial import building_device, probe_for_gpu
 from fedgen.federation.model.model_setup import build_model
 from fedgen.federation.model.unprobed_model import is_pretrained
@@ -124,6 +125,7 @@ class Components:
         forget_used()  # clears the record of the settings that an earlier run in this process has used
         self.streams = Streams(unresolved.experiment.seed)
         with reporting_conflicts(unresolved, built=self):  # if building fails, conflicting settings may be the cause
+            unresolved = with_shift_units(unresolved, example_data, on_host)
             method_class = registry.declared_class("method", unresolved.training.effective_method.name)
             self.method_traits: Traits = method_class.traits
             model = self._build_and_probe_model(unresolved, example_data, probe, on_host)

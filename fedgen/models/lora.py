@@ -28,7 +28,11 @@ CLASSIFIERS = ("classifier", "score", "pre_classifier")
 """The layers that peft trains whole in a classifier."""
 
 
-class LowRankUpdate(nn.Module):
+class WeightUpdate(nn.Module):
+    """A parametrisation that adds something trained to a frozen tensor, into which it can be merged."""
+
+
+class LowRankUpdate(WeightUpdate):
     """weight + scale * b @ a, where the weight is seen as a matrix of its first dimension."""
 
     def __init__(self, a: nn.Parameter, b: nn.Parameter, scale: float) -> None:
@@ -225,7 +229,7 @@ class Lora(Subset):
         return LowRankUpdate(nn.Parameter(random, not self.freeze_a), nn.Parameter(torch.zeros(rows, rank)), scale)
 
 
-class Spread(nn.Module):
+class Spread(WeightUpdate):
     """weight_i + sign_i * coordinate[place_i]: every weight follows one coordinate, with a random sign."""
 
     places: Tensor
@@ -293,6 +297,6 @@ def _adapted_weights(module: nn.Module) -> list[tuple[nn.Module, str]]:
     for part in filter(is_parametrized, module.modules()):
         assert isinstance(part.parametrizations, nn.ModuleDict)
         for name, parametrizations in part.parametrizations.items():
-            if any(isinstance(each, LowRankUpdate | Spread) for each in parametrizations.children()):
+            if any(isinstance(each, WeightUpdate) for each in parametrizations.children()):
                 adapted.append((part, name))
     return adapted

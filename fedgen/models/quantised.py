@@ -179,6 +179,10 @@ def _install(layer: Any, packed: PackedWeight | FakeWeight) -> None:
     if is_parametrized(layer, "weight"):
         layer.parametrizations.weight.original = empty
         type(layer).weight = property(_dequantised)  # the class is this layer's own
+    elif is_parametrized(layer):  # in its bias, which gives it a class of its own too
+        layer.weight = empty
+        type(layer).forward = packed_forward
+        type(layer).weight = property(_dequantised)
     else:
         layer.weight = empty
         override_members(layer, {"forward": packed_forward, "weight": property(_dequantised)})

@@ -248,7 +248,8 @@ TABLE: Mapping[str, PolicyRow] = {
     **_settings(
         "training",
         "keep_optimizer proximal clip_norm epochs steps batch_size block threads device precision "
-        "micro_batch_size checkpoint_activations skip_unused gpu_budget_mb drop_last deterministic auto_optimizer",
+        "micro_batch_size checkpoint_activations skip_unused gpu_budget_mb drop_last deterministic auto_optimizer "
+        "auto_schedule",
         method=PolicyRow(kind="method"),
         wrappers=PolicyRow(kind="wrapper"),
         fit=PolicyRow(only(None, why=SIMULATED)),
@@ -265,7 +266,7 @@ TABLE: Mapping[str, PolicyRow] = {
     ),
     **_settings(
         "federation",
-        "rounds cohort evaluate_every finetune_steps stop.patience stop.min_delta",
+        "rounds earlier_rounds cohort evaluate_every finetune_steps stop.patience stop.min_delta",
         min_clients=PolicyRow(
             guarantee=only(1, why="one client could have a round skipped without noise"),
             when=RunCondition.NOISE_AT_SERVER,
@@ -349,7 +350,7 @@ TABLE: Mapping[str, PolicyRow] = {
         "method",
         "spsa",
         "shared code eps slope directions samples group clip audit_every bounded pool hash_every commutative limit "
-        "measure_lr",
+        "measure_lr limit_adapters",
         PolicyRow(epsilon=NO_NOISE, secure=SINGLE, local=NO_NOISE),
         eps_schedule=PolicyRow(kind="schedule"),
     ),
@@ -443,7 +444,7 @@ TABLE: Mapping[str, PolicyRow] = {
     **_parts("objective", "", adc="weight adjusted penalty guidance"),
     **_parts("augmentation", "", affine="rotation scale shear shift", cutout="share probability", translate="share"),
     **_parts("augmentation", "", crop="padding", flip="probability"),
-    **_parts("subset", "all head", biases="legacy", names="patterns", subspace="size seed"),
+    **_parts("subset", "all head", biases="legacy", names="patterns", subspace="size seed", shifts="units"),
     **_parts("subset", "", lora="rank alpha patterns target_modules freeze_a grouped merged_convolutions legacy"),
     **_part("encoder", "hub", "size", revision=PINNED),
     **_part("text_encoder", "hub", "batch", revision=PINNED),

@@ -33,8 +33,9 @@ def with_changes(tables: Table, changes: Table, model_name: str, keeps_loss_sett
         tables = {**tables, "model": {key: value for key, value in tables.get("model", {}).items() if key in kept}}
     if count_index_lists(get(changes, "data.partition")):
         tables = drop(tables, "data.clients")  # their number is that of the lists
-    if get(changes, "training.optimizer") is not None:
-        tables = drop(tables, "training.auto_optimizer")  # which stored tables may have
+    for key in ("optimizer", "schedule"):
+        if get(changes, f"training.{key}") is not None:
+            tables = drop(tables, f"training.auto_{key}")  # which stored tables may have
     return tables | {name: {**tables.get(name, {}), **keys} for name, keys in changes.items()}
 
 

@@ -257,14 +257,30 @@ def with_default_optimizer(training: Mapping[str, object], model: object = None)
     return {**training, "optimizer": keys if chosen else {**suggested, **keys}}
 
 
+def with_default_schedule(training: Mapping[str, object], model: object) -> Table:
+    """Return [training] with `auto_schedule`, if the method may let the rate of the model's adapters decay."""
+    traits, optimizer = traits_of(training.get("method")), training.get("optimizer")
+    optimizer_keys = optimizer.params if isinstance(optimizer, Choice) else optimizer
+    has_auto_lr = isinstance(optimizer_keys, Mapping) and optimizer_keys.get("lr") == "auto"
+    if traits is None or traits.default_schedule is None or not has_auto_lr or "schedule" in training:
+        return dict(training)
+    if _name_trained_subset(model) not in ("lora", "shifts") and not _may_hold_pretrained(model):
+        return dict(training)
+    return {"auto_schedule": True, **training}  # the run decides, once it has built the model
+
+
+def _name_trained_subset(model: object) -> str:
+    trained = model.get("trained") if isinstance(model, Mapping) else getattr(model, "trained", None)
+    return str(name_of(trained) or "all")
+
+
 def _for_finetuning(method: object, model: object) -> Table | None:
     """Return the default optimiser for fine-tuning a pretrained model by gradients; else None."""
     name = name_of(model)
     if not isinstance(name, str) or not registry.is_pretrained(name) or not _has_gradients(method):
         return None
-    trained = model.get("trained", "all") if isinstance(model, Mapping) else getattr(model, "trained", "all")
     try:
-        subset: Any = registry.find("subset", str(name_of(trained) or "all"))
+        subset: Any = registry.find("subset", _name_trained_subset(model))
     except SettingError:  # which the experiment's own check will explain
         return None
     return {"name": "adam", "lr": subset.finetuning_lr}

@@ -242,6 +242,12 @@ def has_auto_lr(tables: Tables) -> bool:
     return bool(get(tables, "training.optimizer.lr") == "auto")
 
 
+def may_measure_rate_of_adapters(tables: Tables) -> bool:
+    """Return whether SPSA chooses the learning rate, and may train LoRA or shifts in a Hugging Face model."""
+    has_adapters = has_pretrained_model(tables) and get(tables, "model.trained.name") in ("lora", "shifts")
+    return uses_spsa(tables) and has_auto_lr(tables) and (has_adapters or has_custom_model(tables))
+
+
 def has_privacy(tables: Tables) -> bool:
     """Return whether anything adds the noise of differential privacy."""
     owners = [get(tables, "privacy"), get(tables, "training.method"), *get(tables, "training.wrappers", ())]

@@ -38,6 +38,7 @@ from fedgen.settings.choice import (
     conflict,
     traits_of,
     with_default_optimizer,
+    with_default_schedule,
     with_gan_defaults,
     with_implied,
     with_language_defaults,
@@ -249,7 +250,8 @@ class Experiment(SettingsInUse, Section):
             tables = preset.expand(tables)
         try:
             if isinstance(training := tables.get("training", {}), Mapping):
-                tables["training"] = with_default_optimizer(training, tables.get("model"))
+                training = with_default_optimizer(training, tables.get("model"))
+                tables["training"] = with_default_schedule(training, tables.get("model"))
             tables = with_data_defaults(tables)
             super().__init__(**with_gan_defaults(with_language_defaults(with_rounds(with_implied(tables)))))
         except ValidationError as error:
@@ -720,8 +722,9 @@ def set_in(tables: Table, path: str, value: object) -> None:
     """Set a dotted key in place. Setting a parameter turns a component's name into a table."""
     changed, path = place_in(tables, path)
     tables.update(changed)
-    if path.startswith("training.optimizer"):
-        tables.update(drop(tables, "training.auto_optimizer"))  # which the file of a run may have
+    for key in ("optimizer", "schedule"):
+        if path.startswith(f"training.{key}"):
+            tables.update(drop(tables, f"training.auto_{key}"))  # which the file of a run may have
     *parents, last = path.split(".")
     for name in parents:
         inner = tables.setdefault(name, {})

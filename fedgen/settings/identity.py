@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from fedgen.basics.json_types import Table
+from fedgen.files.keys import drop
 from fedgen.settings import frozen_hash
 from fedgen.settings.apply_history import (
     FROZEN_VERSIONS,
@@ -17,7 +18,7 @@ from fedgen.settings.conditions import Tables
 
 def decisive_settings(tables: Tables) -> Table:
     """Return the settings that affect the result. A later setting is left out at one neutral value."""
-    settings = with_equivalent_defaults(tables)
+    settings = drop(with_equivalent_defaults(tables), "federation.earlier_rounds")  # it belongs to `rounds`
     for setting in declared_settings(settings, imports=False):
         since = setting.history.since
         if since and since.version not in FROZEN_VERSIONS and setting.equals(setting.value_if_absent(tables)):

@@ -366,6 +366,14 @@ class TrainingSection(Section):
     schedule: Annotated[Choice, PartKind("schedule", "constant")] = _component(
         "constant", "learning-rate schedule over the rounds, or a function from the round to a factor"
     )
+    auto_schedule: Annotated[
+        bool | None,
+        Since("0.7", before=None),
+        DefaultChanged("0.7", before=None, where=conditions.may_measure_rate_of_adapters, now=True),
+    ] = Field(
+        None,
+        description="a cosine for SPSA's measured rate of LoRA or shifts; default: true unless `schedule` is given",
+    )
     compression: Annotated[Choice, PartKind("compression", "none")] = _component(
         "none", "compression of updates; in gossip, as CHOCO-SGD"
     )
@@ -470,6 +478,11 @@ class FederationSection(ReadWhereTheyWere, Section):
         description="star: server-based (centralised) federated learning; gossip: decentralised learning among peers",
     )
     rounds: int = Field(100, ge=0, description="number of rounds; 0: run only the method's setup phase")
+    earlier_rounds: Annotated[tuple[Count, ...] | None, Since("0.7", before=None)] = Field(
+        None,
+        strict=False,
+        description="earlier values of `rounds`, which resume records so that SPSA's log replays at its rates",
+    )
     cohort: Annotated[
         Count | Share | Literal["auto"], DefaultChanged("0.5", before=0.1, where=conditions.trains_all_by_default)
     ] = Field(

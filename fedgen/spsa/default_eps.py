@@ -49,19 +49,25 @@ def _list_gains(module: nn.Module) -> Iterator[float]:
     """Yield the gain of each trained layer in a module."""
     if not any(weight.requires_grad for weight in module.parameters()):
         return
-    if isinstance(module, LowRankUpdate):
-        yield _compute_adapter_gain(module.scale, rank=len(module.a))
+    if lora_gain := find_lora_gain(module):
+        yield lora_gain
     elif isinstance(module, Spread):
         yield _compute_weight_gain(module.signs)
-    elif isinstance(getattr(module, "scaling", None), dict) and hasattr(module, "lora_A"):
-        peft_layer: Any = module  # a LoRA layer of the library peft, which may have several adapters
-        yield max(_compute_adapter_gain(peft_layer.scaling[name], rank) for name, rank in peft_layer.r.items())
     else:
         trained_weights = [weight for weight in module.parameters(recurse=False) if weight.requires_grad]
         if trained_weights:
             yield max(map(_compute_weight_gain, trained_weights))
         for child in module.children():
             yield from _list_gains(child)
+
+
+def find_lora_gain(layer: Any) -> float | None:
+    """Return the gain of a LoRA adapter of fedgen or of peft; None for any other layer."""
+    if isinstance(layer, LowRankUpdate):
+        return _compute_adapter_gain(layer.scale, rank=len(layer.a))
+    if isinstance(getattr(layer, "scaling", None), dict) and hasattr(layer, "lora_A"):  # it may have several adapters
+        return max(_compute_adapter_gain(layer.scaling[name], rank) for name, rank in layer.r.items())
+    return None
 
 
 def _compute_weight_gain(weight: Tensor) -> float:

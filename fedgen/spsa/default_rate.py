@@ -9,6 +9,9 @@ L / r^2 is that trace, measured over the distance that training covers. With T p
 G is the running root mean square of the derivatives. A step is nearly all noise, so the second term lets T steps add up
 to one radius. It normalises like FZOO (arXiv 2506.09034).
 
+LoRA and shifts in a Hugging Face model are *adapters*. Their loss rises too slowly to show how far they should move, so
+the second term takes their fixed radius (`trained_parts.py`) if that is smaller, and the rate decays.
+
 The formula reads no data, and takes the trace to grow with the square root of the number of trained weights d. The
 constants of both are empirical; docs/benchmarks/spsa.md compares them.
 """
@@ -22,6 +25,8 @@ from typing import Any
 
 from torch import nn
 
+from fedgen.spsa.trained_parts import find_adapter_radius
+
 LARGEST_RATE = 0.1
 """The formula's limit: the default of SGD, which SPSA approaches with many directions."""
 
@@ -29,7 +34,7 @@ RATE_PER_DIRECTION = 0.025
 """The formula's rate is this multiple of K / sqrt(d)."""
 
 TRANSFORMER_RATE = 2.5e-5
-"""The largest rate per direction for a Hugging Face model. The measured rate of a classifier's head has no limit."""
+"""The largest rate per direction for a Hugging Face model. Measured rates of a head or of adapters have no limit."""
 
 AVERAGED_DERIVATIVES = 32
 """The approximate number of recent derivatives that make up G."""
@@ -59,14 +64,17 @@ class MeasuredRate:
     is_corrected: bool = field(default=False, repr=False)
 
     @classmethod
-    def from_radius(cls, radius: float, loss: float, directions: int, rounds: int, limit: float = inf) -> MeasuredRate:
-        """Apply the rule with a limit on the rate, and round all values to two digits.
+    def from_radius(
+        cls, radius: float, loss: float, directions: int, rounds: int, limit: float = inf, fixed_radius: float = inf
+    ) -> MeasuredRate:
+        """Apply the rule with a limit on the rate and one on the steps' radius, and round all values to two digits.
 
         >>> MeasuredRate.from_radius(radius=0.5, loss=2.0, directions=8, rounds=100)
         MeasuredRate(lr=0.25, max_step=0.05, radius=0.5, loss=2.0, directions=8)
         """
         lr = min(directions * radius * radius / (4 * loss), limit)
-        return cls(_round(lr), _round(radius / sqrt(rounds)), _round(radius), _round(loss), directions)
+        max_step = min(radius, fixed_radius) / sqrt(rounds)
+        return cls(_round(lr), _round(max_step), _round(radius), _round(loss), directions)
 
     @classmethod
     def from_numbers(cls, numbers: Sequence[float]) -> MeasuredRate:
@@ -97,6 +105,16 @@ def choose_rate(parameters: Mapping[str, Any], module: nn.Module, clients: int) 
     weights = sum(weight.numel() for weight in module.parameters() if weight.requires_grad)
     rate = RATE_PER_DIRECTION * directions / sqrt(max(1, weights))
     return _round(min(rate, LARGEST_RATE, find_rate_limit(module, directions)))
+
+
+def choose_schedule(parameters: Mapping[str, Any], module: nn.Module) -> str:
+    """Return the schedule of a rate that the method chooses: a decay for the measured rate of adapters."""
+    return "cosine" if parameters["measure_lr"] and find_fixed_radius(parameters, module) < inf else "constant"
+
+
+def find_fixed_radius(parameters: Mapping[str, Any], module: nn.Module) -> float:
+    """Return the radius of the adapters that are trained, and infinity for any other weights."""
+    return inf if parameters["limit_adapters"] else find_adapter_radius(module) or inf
 
 
 def count_directions(parameters: Mapping[str, Any], clients: int) -> int:

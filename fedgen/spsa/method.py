@@ -1,7 +1,8 @@
 """One-byte SPSA: clients measure losses, exchange one byte per direction, and all keep the same weights.
 
-The package's docstring defines the terms. `parameters.py` has the method's settings, and `state.py` its state. There
-are n clients in a block, each of which measures s directions, and the model has d values.
+A client measures in `Replica.measure`, and every replica takes the step in `Replica.apply` (`replica.py`). The
+package's docstring defines the terms. `parameters.py` has the method's settings, and `state.py` its state. There are
+n clients in a block, each of which measures s directions, and the model has d values.
 
 A client's reply is a row of s numbers, which takes one of two ways:
 
@@ -34,7 +35,7 @@ from fedgen.parameters import Array, Layout, Tensors
 from fedgen.registry import register
 from fedgen.rows import LocalRows
 from fedgen.spsa.byte_codes import CODES
-from fedgen.spsa.default_rate import REPORT_BYTES, choose_rate
+from fedgen.spsa.default_rate import REPORT_BYTES, choose_rate, choose_schedule
 from fedgen.spsa.exhibits import (
     SECTION,
     tabulate_last_step,
@@ -97,6 +98,7 @@ class Spsa(SpsaParameters):
         resolves=("eps",),
         suggested={"optimizer": {"name": "sgd", "lr": "auto"}},
         default_lr=choose_rate,
+        default_schedule=choose_schedule,
     )
 
     display_name = "SPSA"

@@ -16,11 +16,12 @@ from fedgen.contracts import Method, RunInfo
 from fedgen.errors import SettingError
 from fedgen.settings import conditions
 from fedgen.settings.choice import Choice, PartKind, build_nested
-from fedgen.settings.history import DefaultChanged, Since
+from fedgen.settings.history import DefaultChanged, Historical, Since
 from fedgen.settings.idle import in_star
 from fedgen.spsa.byte_codes import CODES
 from fedgen.spsa.default_eps import choose_eps
 from fedgen.spsa.recipe import Distribution, Recipe
+from fedgen.spsa.trained_parts import trains_adapters_under_new_head
 from fedgen.spsa.update_log import LogFormat
 from fedgen.training.learner import Learner
 from fedgen.training.optimizers import Sgd
@@ -121,6 +122,12 @@ class SpsaParameters(Method):
         Field(description="with lr = auto, measure the learning rate before the first step; false: use a formula"),
         Since("0.6", before=False, where=conditions.has_auto_lr),
     ] = True
+    limit_adapters: Annotated[
+        bool,
+        Field(description="the measured rate of LoRA keeps the limit for all weights of a Hugging Face model"),
+        Since("0.7", before=True, where=conditions.may_measure_rate_of_adapters),
+        Historical(),
+    ] = False
 
     ignored_settings: ClassVar[tuple[NoEffect, ...]] = (
         NoEffect(
@@ -155,12 +162,16 @@ class SpsaParameters(Method):
         return self.measure_lr and self.run_info.auto_lr and not self.run_info.cross_silo
 
     def notes(self) -> Sequence[str]:
-        if not (self.measure_lr and self.run_info.auto_lr and self.run_info.cross_silo):
-            return ()
-        return (
-            "SPSA does not measure its learning rate at sites; it keeps the formula's "
-            f"{self.learner.trainer.optimizer.lr:g}, which ignores the data: try other values of training.optimizer.lr",
-        )
+        notes = []
+        if self.measure_lr and self.run_info.auto_lr and self.run_info.cross_silo:
+            notes.append(
+                "SPSA does not measure its learning rate at sites; it keeps the formula's "
+                f"{self.learner.trainer.optimizer.lr:g}, which ignores the data: try other values of "
+                "training.optimizer.lr"
+            )
+        if trains_adapters_under_new_head(self.learner.model.skeleton):
+            notes.append('under a new head, SPSA learns faster without adapters; try model.trained = "head"')
+        return notes
 
     @property
     def commutes(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from math import nan
 from typing import Protocol
 
@@ -16,9 +17,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from fedgen.basics.cached_property import lazy_property
 from fedgen.contracts import Block
 from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.random_generator import evaluating, isolated_rng, seed_rng
+from fedgen.models.lower_blocks import LowerBlocks
 from fedgen.models.model import Model
 from fedgen.models.weights_on_demand import SavedModel
 from fedgen.parameters import Array
@@ -76,6 +79,13 @@ class ModuleProbe:
         self._micro_batch_size = trainer.micro_batch_size
         self.overwrite_count = 0
 
+    @lazy_property
+    def _lower_blocks(self) -> LowerBlocks:
+        """Blocks are not skipped in a module that changes itself, or that caches them for each sample already."""
+        model = self._model
+        may_skip = model.changes_only_weights and not model.frozen.calls
+        return LowerBlocks(model.scratch if may_skip else nn.Module(), model.device)
+
     def reserve_row(self) -> Tensor | None:
         is_pretrained = isinstance(self._model, SavedModel)  # such a model is too large to copy even on the host
         is_copy_cheap = self._model.device == HOST and not is_pretrained
@@ -122,7 +132,10 @@ class ModuleProbe:
                     errors.append(error)
             return torch.full((), nan, device=y.device)
 
-        numbers_and_loss = replica.measure(step, client, compute_loss)
+        try:
+            numbers_and_loss = replica.measure(step, client, compute_loss)
+        finally:
+            self._lower_blocks.forget_batch()
         if errors:
             raise errors.pop()
         return numbers_and_loss
@@ -131,15 +144,16 @@ class ModuleProbe:
         """Compute the loss of a batch, in forward passes of at most `micro_batch_size` samples."""
         model = self._model
         size = self._micro_batch_size
+        compute = partial(model.batch_loss, model.scratch)
         if size is None or len(y) <= size:
-            return model.batch_loss(model.scratch, x, y)
+            return self._lower_blocks.compute_loss(0, partial(compute, x, y))
         (objective,) = model.objectives
         weights = torch.ones(len(y), device=y.device) if objective.weigh is None else objective.weigh(y)
         loss_sums = []
         micro_batches = zip(weights.double().split(size), x.split(size), y.split(size), strict=True)
-        for micro_weights, micro_x, micro_y in micro_batches:
+        for index, (micro_weights, micro_x, micro_y) in enumerate(micro_batches):
             total_weight = micro_weights.sum()
-            loss_sum = total_weight * model.batch_loss(model.scratch, micro_x, micro_y)
+            loss_sum = total_weight * self._lower_blocks.compute_loss(index, partial(compute, micro_x, micro_y))
             # If no sample counts, as when all targets are ignored, the mean loss is NaN.
             loss_sums.append(torch.where(total_weight == 0, 0.0, loss_sum))
         return torch.stack(loss_sums).sum() / weights.sum()

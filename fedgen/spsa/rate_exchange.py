@@ -10,27 +10,28 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import count
 from math import ceil, inf
-from typing import cast
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedgen.aggregation.admission import as_sent
 from fedgen.basics.notes import Note, Topic
 from fedgen.clients.attacking import apply_attack, apply_byte_forgery, build_attack_context
 from fedgen.federation import Federation
-from fedgen.models.model import Model
-from fedgen.models.trained_subsets import reinitialised_parameters, vocabulary_parameters
 from fedgen.parameters import Array, Layout
 from fedgen.rows import LocalRows
 from fedgen.server.rounds.session import Session
-from fedgen.spsa.default_rate import MeasuredRate, count_directions, find_rate_limit
+from fedgen.spsa.default_rate import MeasuredRate, count_directions, find_fixed_radius, find_rate_limit
 from fedgen.spsa.method import Spsa, unwrap_spsa
 from fedgen.spsa.rate_measurement import RadiusRequest, report_radius
+from fedgen.spsa.trained_parts import trains_only_classifier_head
 
 BATCHES = 8
 """The batches that the clients measure together. So many clients report, unless they are fewer or f requires more."""
+
+AMPLE_FACTOR = 4
+"""Beyond this multiple of a fixed radius, the measured one hardly matters, so clients search no further."""
 
 REPORT_LAYOUT = Layout({"numbers": (2,)})
 
@@ -51,7 +52,8 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
     broadcast = None
     if federation.method is not method:
         broadcast = federation.method.broadcast({**session.run_state.state, "model": start}, round)
-    request = RadiusRequest(start, ceil(BATCHES / max(1, len(reporters))), broadcast)
+    fixed_radius = find_fixed_radius(vars(method), federation.learner.model.skeleton)
+    request = RadiusRequest(start, ceil(BATCHES / max(1, len(reporters))), broadcast, AMPLE_FACTOR * fixed_radius)
     results = session.pool.map(report_radius, reporters, request)
     reports = {client: result for client, result in zip(reporters, results, strict=True) if isinstance(result, tuple)}
     senders = torch.tensor(list(reports), dtype=torch.int64)
@@ -61,11 +63,12 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
     # If most clients have found no radius, the valid reports may all be those of attackers.
     if len(valid) and 2 * len(valid) >= len(received):
         loss, radius = np.median(valid, axis=0).tolist()
-        rate = _apply_rule(federation, method, radius, loss)
+        rate = _apply_rule(federation, method, radius, loss, fixed_radius)
+        extent = "within" if radius < AMPLE_FACTOR * fixed_radius * 0.99 else "only beyond"
         reason = Note(
             f"SPSA's learning rate is at most {rate.lr:g}, and a step moves a weight by at most about "
             f"{rate.max_step:g}: {len(valid)} of {len(reporters)} clients measured a median loss of {rate.loss:g}, "
-            f"which rises by half within a radius of {rate.radius:g}",
+            f"which rises by half {extent} a radius of {rate.radius:g}",
             Topic.METHOD,
         )
     else:
@@ -126,24 +129,9 @@ def _transmit(federation: Federation, senders: Tensor, reports: Tensor) -> Array
     return reports[arrives].double().numpy()
 
 
-def _apply_rule(federation: Federation, method: Spsa, radius: float, loss: float) -> MeasuredRate:
+def _apply_rule(federation: Federation, method: Spsa, radius: float, loss: float, fixed_radius: float) -> MeasuredRate:
     directions = count_directions(vars(method), federation.experiment.cohort_size)
     model = federation.learner.model
-    is_head_alone = model.parameters.shapes.keys() <= _find_classifier_head(model, federation.run_info.targets.kind)
-    limit = inf if is_head_alone else find_rate_limit(model.skeleton, directions)
-    return MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, limit)
-
-
-def _find_classifier_head(model: Model, target_kind: str) -> set[str]:
-    """Return the parameter names of the last layer, of new layers, and of those on top of a transformer's base model.
-
-    The head of a language model is none, unless it only scores the label words of a prompt.
-    """
-    module = model.skeleton
-    on_top: set[int] = set()
-    for part in module.modules():
-        if type(part).__module__.startswith("transformers.") and hasattr(part, "base_model"):
-            on_top |= {*map(id, part.parameters())} - {*map(id, cast(nn.Module, part.base_model).parameters())}
-    head = {name for name, parameter in module.named_parameters() if id(parameter) in on_top}
-    head |= model.last_layer | reinitialised_parameters(module)
-    return head if target_kind == "classes" or not vocabulary_parameters(module) else set()
+    has_own_rate = fixed_radius < inf or trains_only_classifier_head(model, federation.run_info.targets.kind)
+    limit = inf if has_own_rate else find_rate_limit(model.skeleton, directions)
+    return MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, limit, fixed_radius)

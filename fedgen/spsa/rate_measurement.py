@@ -1,6 +1,6 @@
 """A client's measurement of its loss and *radius*: the size of a random perturbation that raises the loss by half.
 
-It takes 24 forward passes per batch, on the client's training samples. `default_rate.py` has the rule that uses it.
+It takes about 24 forward passes per batch, on the client's training samples. The rule in `default_rate.py` uses it.
 """
 
 from __future__ import annotations
@@ -31,12 +31,14 @@ LARGEST_SIZE = 1e3
 class RadiusRequest:
     """Asks a client to measure at the weights start[d], on so many batches with one direction each.
 
-    `broadcast` is the message from which wrappers prepare the samples, if there are any.
+    `broadcast` is the message from which wrappers prepare the samples, if there are any. A client whose radius is at
+    least `ample_radius` reports that value.
     """
 
     start: Tensor
     batch_count: int
     broadcast: Broadcast | None = None
+    ample_radius: float = inf
 
 
 def report_radius(federation: Federation, request: RadiusRequest, client: int) -> tuple[float, float] | None:
@@ -48,7 +50,7 @@ def report_radius(federation: Federation, request: RadiusRequest, client: int) -
             block = federation.poisoned(federation.block(torch.tensor([client]), request.start, {}, round=0))
             if request.broadcast is not None:
                 block = federation.method.prepare_samples(request.broadcast, block)
-            return find_radius(partial(_measure_loss, method, block, request.batch_count))
+            return find_radius(partial(_measure_loss, method, block, request.batch_count), request.ample_radius)
     except FedgenError:
         raise
     except Exception:  # the first round reports a client that fails
@@ -56,7 +58,7 @@ def report_radius(federation: Federation, request: RadiusRequest, client: int) -
         return None
 
 
-def find_radius(compute_loss: Callable[[float], float]) -> tuple[float, float]:
+def find_radius(compute_loss: Callable[[float], float], ample_radius: float = inf) -> tuple[float, float]:
     """Return the loss and the radius, given the loss by the perturbation's size; zeros if it is negative or flat.
 
     >>> loss, radius = find_radius(lambda size: 2 + 4 * size**2)
@@ -64,10 +66,14 @@ def find_radius(compute_loss: Callable[[float], float]) -> tuple[float, float]:
     (2.0, 0.5)
     >>> find_radius(lambda size: 2.0), find_radius(lambda size: size**2 - 1)
     ((0.0, 0.0), (0.0, 0.0))
+    >>> find_radius(lambda size: 2.0, ample_radius=8.0)
+    (2.0, 8.0)
     """
     loss = compute_loss(0.0)
     if not 0 < loss < inf:
         return 0.0, 0.0
+    if ample_radius < inf and compute_loss(ample_radius / 2) < (1 + 1 / 8) * loss:
+        return loss, ample_radius
 
     def bisect(low: float, high: float, rise: float, steps: int) -> float:
         for _ in range(steps):
@@ -77,7 +83,7 @@ def find_radius(compute_loss: Callable[[float], float]) -> tuple[float, float]:
 
     # Behind a normalisation, the loss levels off. So find where it rises by an eighth, and go at most twice as far,
     # which is where a quadratic loss rises by half.
-    half_radius = bisect(SMALLEST_SIZE, LARGEST_SIZE, rise=1 / 8, steps=8)
+    half_radius = bisect(SMALLEST_SIZE, min(LARGEST_SIZE, ample_radius / 2), rise=1 / 8, steps=8)
     if not 2 * SMALLEST_SIZE < half_radius < LARGEST_SIZE / 2:
         return 0.0, 0.0
     return loss, bisect(half_radius, 2 * half_radius, rise=1 / 2, steps=3)

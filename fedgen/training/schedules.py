@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import cos, inf, pi
@@ -15,6 +16,7 @@ from fedgen.custom.arguments import CONVENTIONS, bind
 from fedgen.custom.tracebacks import format_exception
 from fedgen.errors import SettingError
 from fedgen.registry import register
+from fedgen.settings.choice import Choice, build_nested
 
 RETURN_FACTOR = "return the factor of the learning rate"
 
@@ -113,6 +115,18 @@ class FunctionSchedule:
         return factor
 
 
+@dataclass(frozen=True)
+class ExtendedSchedule:
+    """The schedule of a run that was given more rounds. `earlier`, which was planned for fewer, holds until its end."""
+
+    earlier: Schedule
+    earlier_rounds: int
+    later: Schedule
+
+    def factor(self, round: int) -> float:
+        return (self.earlier if round < self.earlier_rounds else self.later).factor(round)
+
+
 def schedule_of(member: Any) -> Any:
     """Refuse a scheduler of torch, which belongs to one optimiser. Return others unchanged."""
     if issubclass(member if isinstance(member, type) else type(member), LRScheduler):
@@ -121,6 +135,14 @@ def schedule_of(member: Any) -> Any:
             "function of the round, such as lambda round: 0.9**round"
         )
     return member
+
+
+def is_stretched(choice: Choice, earlier_rounds: int, rounds: int) -> bool:
+    """Return whether a schedule's first `earlier_rounds` change if it is planned for `rounds` instead of those."""
+    with suppress(SettingError):  # it is a parameter of a custom component, and no learning-rate schedule
+        short, long = (build_nested("schedule", choice, planned_rounds=span) for span in (earlier_rounds, rounds))
+        return short != long and any(short.factor(round) != long.factor(round) for round in range(earlier_rounds))
+    return False
 
 
 def first_round_of_zero_rate(schedule: Schedule, rounds: int) -> int | None:

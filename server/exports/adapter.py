@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors.torch import save
 from torch import Tensor
 
 from fedgen import registry
@@ -45,7 +43,7 @@ from fedgen.server.exports.adapter_check import (
 from fedgen.server.exports.custom_adapter import custom_adapter, custom_usage
 from fedgen.server.exports.export_model import check_new_folder, origin_of, write_card
 from fedgen.server.exports.model_card import LIMIT, page_of
-from fedgen.server.exports.pretrained import files_of, loader_of
+from fedgen.server.exports.pretrained import adapter_files, files_of, loader_of
 from fedgen.server.exports.verify import TOLERANCE, example_inputs, verify_pretrained, verifying
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.run.trained.trained_model import StoredModels, preparation_of
@@ -94,8 +92,7 @@ def export_adapter(run: Path, folder: Path, best: bool = False, client: str | in
     describe = _of_custom_model if is_custom else _of_pretrained_model
     adapter = describe(experiment, preparation, stored.components.learner.model, stored.row(client, best))
     files = {name: data for name, data in adapter.files.items() if name != "config.json"}
-    files[ADAPTER_CONFIG] = (json.dumps(adapter.config, indent=2) + "\n").encode()
-    files[ADAPTER_WEIGHTS] = save(adapter.tensors, {"format": "pt"})
+    files |= adapter_files(adapter.config, adapter.tensors)
     parameters = sum(tensor.numel() for tensor in adapter.tensors.values())
     usage = [*adapter.usage]
     network = {"adapter": adapter.config["base_model_name_or_path"]}
@@ -172,7 +169,7 @@ def _of_pretrained_model(experiment: Experiment, preparation: Preparation, model
     assert isinstance(module, Pretrained)
     with torch.no_grad():
         model.working_row.copy_(row)
-    config, tensors = adapter_of(module, model.layout.shapes, experiment.model.trained.params["alpha"])
+    config, tensors = adapter_of(module, model.layout.shapes, experiment.model.trained.params.get("alpha", 1.0))
     config |= _base_of(module)
     settings = _base_settings(module)
     on_host = {"device_map": "cpu"} if quantised_layers(module) else {}
@@ -237,9 +234,10 @@ def _usage(module: Pretrained, config: dict[str, Any], settings: dict[str, Any])
         + 'base.generation_config = GenerationConfig.from_pretrained(".")\n' * generates
         + 'model = PeftModel.from_pretrained(base, ".")\n'
     )
+    start = "the model.safetensors of its run" if config.get("lora_bias") else "the folder"
     return [
         "A LoRA adapter. It needs its base model, `transformers` and `peft`. In this folder:\n",
         f"```python\n{lines}```\n",
         "The folder also has the run's tokenizer or image processor. To train the adapter further with fedgen, name "
-        "the folder in `model.weights`.\n",
+        f"{start} in `model.weights`.\n",
     ]

@@ -15,7 +15,7 @@ from fedgen.custom.weight_copies import has_layer_from_package, is_from_package,
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.errors import SettingError
-from fedgen.models.hub.peft_adapters import adapter_of
+from fedgen.models.hub.peft_adapters import ADAPTER_SUBSETS, adapter_of
 from fedgen.models.hub.task_modules import Pretrained, without_wrapper
 from fedgen.models.model import Model
 from fedgen.parameters import Tensors
@@ -27,16 +27,16 @@ def custom_adapter(section: ModelSection, model: Model, module: Any) -> tuple[di
     own: Any = without_wrapper(module)
     if _saves_adapter(own) and section.trained.name != "lora":
         return _saved_by_peft(own)
-    if not is_hugging_face(own) or has_layer_from_package("peft", own) or section.trained.name != "lora":
+    if not is_hugging_face(own) or has_layer_from_package("peft", own) or section.trained.name not in ADAPTER_SUBSETS:
         raise SettingError(
             f"model.name {section.name!r} gives no adapter, which takes a model from peft.get_peft_model, or one of "
-            'transformers with model.trained = "lora"; export the whole model, without --adapter'
+            'transformers with model.trained = "lora" or "shifts"; export the whole model, without --adapter'
         )
     trained = [*model.layout.shapes]
     if own is module:
         module = Pretrained(own, own.config.name_or_path)
         trained = [f"model.{name}" for name in trained]
-    config, tensors = adapter_of(module, trained, section.trained.params["alpha"])
+    config, tensors = adapter_of(module, trained, section.trained.params.get("alpha", 1.0))
     return config | {"base_model_name_or_path": module.home}, tensors
 
 

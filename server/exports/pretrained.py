@@ -9,8 +9,14 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
+from safetensors.torch import save
+from torch import nn
 
+from fedgen.basics.json_types import Json
+from fedgen.data.adapter_files import ADAPTER_CONFIG
+from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.data.embedded.embeddings import build_component
+from fedgen.data.hub_models import package
 from fedgen.data.language.prompts import Prompts
 from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.data.language.texts import Tokens
@@ -19,9 +25,12 @@ from fedgen.data.vision.image_decoding import ImageInputReader
 from fedgen.errors import SettingError
 from fedgen.models.hub.images import PREPROCESSOR, ImageFormat
 from fedgen.models.hub.model import ImageOutputs
+from fedgen.models.hub.peft_adapters import adapter_of_added_biases
 from fedgen.models.hub.pretrained import auto_class_of, causal_loader, filler, from_folder
 from fedgen.models.hub.pretrained_tokens import SavedTokenizer
 from fedgen.models.hub.task_modules import LanguageModel, Pretrained
+from fedgen.models.shifts import added_biases
+from fedgen.parameters import Tensors
 
 TASKS = {
     "ForSequenceClassification": ("text-classification", '"a text", truncation=True'),
@@ -40,6 +49,11 @@ PROBLEM_TYPES = {
 
 BICUBIC = 3
 """Pillow's number of the filter."""
+
+NEEDS_PEFT = (
+    "**Install `peft` too.** The architecture has no biases for the trained shifts, so they are an adapter beside the "
+    "weights, which `transformers` attaches only with that package.\n\n"
+)
 
 
 def files_of(module: Pretrained, preparation: Preparation) -> dict[str, bytes]:
@@ -61,7 +75,25 @@ def files_of(module: Pretrained, preparation: Preparation) -> dict[str, bytes]:
         config.save_pretrained(scratch)
         if isinstance(module, LanguageModel):  # save_pretrained refuses settings that from_pretrained accepts
             generation_config_of(module, preparation).to_json_file(Path(scratch, "generation_config.json"))
-        return read_files(scratch)
+        return read_files(scratch) | files_of_added_biases(module.model)
+
+
+def adapter_files(config: dict[str, Json], tensors: Tensors) -> dict[str, bytes]:
+    config_text = json.dumps(config, indent=2) + "\n"
+    return {ADAPTER_CONFIG: config_text.encode(), ADAPTER_WEIGHTS: save(tensors, {"format": "pt"})}
+
+
+def files_of_added_biases(model: nn.Module) -> dict[str, bytes]:
+    """Return an adapter with the biases that a model's architecture lacks, which transformers loads with its folder."""
+    adapter = adapter_of_added_biases(model)
+    if adapter is None:
+        return {}
+    package("peft")  # without which the export could not be verified
+    return adapter_files(*adapter)
+
+
+def remark_on_added_biases(model: nn.Module) -> str:
+    return NEEDS_PEFT if added_biases(model) else ""
 
 
 def _image_processor(form: ImageFormat) -> dict[str, Any]:
@@ -159,7 +191,8 @@ def remark_on(module: Pretrained, preparation: Preparation) -> str:
         return "Use `model.py`: a pipeline of `transformers` would not standardise the inputs as this run did.\n"
     lines = f'from transformers import pipeline\n\nprint(pipeline("{task}", model=".")({arguments}))\n'
     also = "" if isinstance(preparation.intake, Prompts) else " also"
-    remark = f"`transformers`{also} opens the folder:\n\n```python\n{lines}```\n"
+    remark = remark_on_added_biases(module)
+    remark += f"`transformers`{also} opens the folder:\n\n```python\n{lines}```\n"
     intake = preparation.intake
     if isinstance(module, ImageOutputs) and isinstance(intake, ImageInputReader):
         remark += "\nUse `model.py` for transparent, 16-bit or non-sRGB images, which the pipeline reads differently.\n"

@@ -15,7 +15,7 @@ from fedgen.data.hub_models import quiet
 from fedgen.data.language.texts import Tokens
 from fedgen.models.hub.pretrained import from_folder
 from fedgen.models.hub.prompt import LabelWords, Prompted
-from fedgen.server.exports.pretrained import read_files
+from fedgen.server.exports.pretrained import files_of_added_biases, read_files, remark_on_added_biases
 from fedgen.server.exports.verify import compare, example_texts
 from fedgen.server.run.trained.trained_model import TrainedModel
 from fedgen.server.store.file_names import WEIGHTS
@@ -52,7 +52,7 @@ class PromptedExport:
         with TemporaryDirectory() as scratch:
             model.config.save_pretrained(scratch)
             from_folder("AutoTokenizer", self.module.home).save_pretrained(scratch)
-            files = read_files(scratch)
+            files = read_files(scratch) | files_of_added_biases(self.module.model)
         files[WEIGHTS] = save({name: value.clone().contiguous() for name, value in tensors.items()}, {"format": "pt"})
         return {f"{FOLDER}/{name}": data for name, data in files.items()}
 
@@ -97,7 +97,7 @@ def classify(text):
 
     def remark(self) -> str:
         """Return the README's paragraph on using the folder with transformers."""
-        return (
+        return remark_on_added_biases(self.module) + (
             f"`{FOLDER}/` is the fine-tuned language model for `transformers`. A class's score is the logit of its "
             f'label word in the prompt:\n\n```python\n{self.code()}\n\nprint(classify("a text"))\n```\n'
         )

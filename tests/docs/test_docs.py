@@ -319,14 +319,17 @@ def names(paths: list[Path]) -> list[str]:
     return [path.relative_to(ROOT).as_posix() for path in paths]
 
 
-PRETRAINED = "docs/howto/pretrained.md"
+WITH_HUB_MODELS = ("docs/howto/pretrained.md", "docs/howto/spsa.md")
 WITH_PYTHON = [path for path in DOCUMENTS if path not in (README, TUTORIAL) and fences(path.read_text(), "python")]
 
 
 @pytest.mark.extra
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.transformers) if name == PRETRAINED else name for name in names(WITH_PYTHON)],
+    [
+        pytest.param(name, marks=pytest.mark.transformers) if name in WITH_HUB_MODELS else name
+        for name in names(WITH_PYTHON)
+    ],
 )
 def test_python_blocks_run(name: str, tmp_path: Path) -> None:
     """The output that follows a block has the form of what the blocks print."""

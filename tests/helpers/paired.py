@@ -112,7 +112,7 @@ UNPAIRED_KINDS = {
     *("engine", "observer"),  # they do not change the result
 }
 UNPAIRED = {"partition.file", "partition.natural", "partition.domains", "partition.quantiles", "topology.file"}
-UNPAIRED |= {"partition.indices", "method.flower_app"}
+UNPAIRED |= {"partition.indices", "method.flower_app", "subset.shifts"}
 """Components that need files or other data."""
 
 UNPAIRED_KEYS = {
@@ -120,9 +120,10 @@ UNPAIRED_KEYS = {
     "augment_dataset seed_loading legacy_order synthetic",
     "model": "params loss metrics output_kind weights init save_trained_only frozen_dropout frozen_statistics "
     "frozen_dtype quantisation aggregate_changes aggregated_tensors local_tensors ignored_target head legacy_object",
-    "training": "batch_weight skip_unused drop_last deterministic auto_optimizer "
+    "training": "batch_weight skip_unused drop_last deterministic auto_optimizer auto_schedule "
     "epochs steps batch_size checkpoint_activations engine block gpu_budget_mb threads device",
-    "federation": "rounds cohort min_clients concurrency staleness_exponent max_staleness evaluate_every",
+    "federation": "rounds earlier_rounds cohort min_clients concurrency staleness_exponent max_staleness "
+    "evaluate_every",
     "gossip": "self_weight consensus_step seed_agreement evaluate_mean_model hops signatures",
     "virtual_time": "latency_s availability_period_s trace trace_start_s tick_s training_ticks stragglers slowdown "
     "delay inbox age_decay",

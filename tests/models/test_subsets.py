@@ -41,7 +41,7 @@ class Mixed(nn.Sequential):
 
 
 def test_every_subset_has_a_case() -> None:
-    assert set(SUBSETS) == set(registry.members("subset"))
+    assert {*SUBSETS, "shifts"} == set(registry.members("subset"))  # hub/test_shifts.py has models for that one
 
 
 @pytest.mark.parametrize("name", SUBSETS)

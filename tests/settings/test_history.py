@@ -66,6 +66,7 @@ def store_earlier_study(tables, folder, absent="", **sweep):
     settings = with_equivalent_defaults(run.experiment.model_dump())
     del settings["training"]["evaluate"], settings["model"]["head"]  # which those versions lacked
     del settings["training"]["auto_optimizer"], settings["model"]["legacy_object"]
+    del settings["training"]["auto_schedule"], settings["federation"]["earlier_rounds"]
     settings["data"]["partition"].pop("by", None)
     identity = frozen_hash.digest(frozen_hash.hashed_settings(settings))
     name = run.name.replace(run.id, short_id(identity, run.experiment.federation.rounds))

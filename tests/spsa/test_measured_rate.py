@@ -270,3 +270,16 @@ def test_only_the_head_of_a_transformer_has_no_limit(trained, is_limited, tmp_pa
     )
     rate = read_measurement(fedgen.run(experiment, tmp_path / "run"))["rate"]
     assert (rate["lr"] <= 2 * TRANSFORMER_RATE) == is_limited
+
+
+@pytest.mark.parametrize("mode", ["star", "gossip"])
+@pytest.mark.parametrize("lr", ["auto", 0.05])
+def test_a_run_that_gets_more_rounds_replays_its_earlier_cosine(build, mode, lr, tmp_path):
+    experiment = build(training={"schedule": "cosine", "optimizer": {"lr": lr}}, federation={"rounds": 4, "mode": mode})
+    first = fedgen.run(experiment, tmp_path / "run")
+    second = fedgen.resume(first.folder, rounds=6)
+    longest = experiment.replace(federation={"rounds": 8})
+    third = fedgen.run(longest, first.folder, resume=True)
+    assert len({first.sha256, second.sha256, third.sha256}) == 3
+    assert fedgen.replay(first.folder).sha256 == third.sha256
+    assert fedgen.run(longest, first.folder, resume=True).sha256 == third.sha256

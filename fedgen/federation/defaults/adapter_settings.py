@@ -26,11 +26,13 @@ def check_is_no_adapter(name: str, folder: str) -> None:
 def check_has_no_adapter(model: ModelSection) -> None:
     """Refuse a new run whose model has an adapter, which transformers attaches whenever peft is installed."""
     folder = model_folder(model)
-    if folder and settings_in(folder, ADAPTER_CONFIG):
-        raise SettingError(
-            f"the model in {folder!r} has an adapter beside its weights; move the files adapter_* into a folder of "
-            "their own, and name that in model.weights to start from the adapter"
-        )
+    adapter = settings_in(folder, ADAPTER_CONFIG) if folder else None
+    if not adapter:
+        return
+    remedy = "move the files adapter_* into a folder of their own, and name that in model.weights to start from it"
+    if adapter.get("lora_bias"):  # as in an export of shifts
+        remedy = "name the base model, and the model.safetensors of the adapter's run in model.weights"
+    raise SettingError(f"the model in {folder!r} has an adapter beside its weights; {remedy}")
 
 
 def with_lora_settings(experiment: Experiment) -> Experiment:

@@ -3,7 +3,7 @@
 A setting is resolved as soon as what it depends on is known, so building a federation calls these functions in order:
 
 1. `resolve_device` and `apply_suggestions`, before the data is loaded.
-2. `with_learning_rate` and `resolve_for_model`, once the model is built.
+2. `with_shift_units` before the model is built, and `with_learning_rate` and `resolve_for_model` after that.
 3. `resolve_method_parameters`, once the method is built.
 """
 
@@ -31,7 +31,7 @@ from fedgen.files.folders import data_folder
 from fedgen.machine.device import device_name
 from fedgen.machine.ray_task import inherited_address
 from fedgen.models.model import Model
-from fedgen.settings.choice import unset
+from fedgen.settings.choice import Choice, unset
 from fedgen.settings.experiment import Experiment, resolve_cohort, with_values
 from fedgen.settings.sections import TrainingSection
 from fedgen.training.optimizers import Sgd
@@ -131,12 +131,15 @@ def resolve_for_model(
 
 
 def with_learning_rate(experiment: Experiment, model: Model, traits: Traits) -> Experiment:
-    """Resolve `training.auto_optimizer`, and `lr = "auto"` to the method's choice or else to the default of SGD."""
+    """Resolve `auto_optimizer`, `auto_schedule`, and `lr = "auto"` to the method's choice or the default of SGD."""
     if experiment.training.auto_optimizer:
         is_default = traits.gradients and experiment.training.optimizer == TrainingSection().optimizer
         adam = finetuning_optimizer(experiment.model, model.skeleton) if is_default else None
         training = {"auto_optimizer": None, "optimizer": adam or experiment.training.optimizer}
         experiment = with_values(experiment, training=training)
+    if experiment.training.auto_schedule:
+        schedule = _choose_schedule(experiment, model, traits)
+        experiment = with_values(experiment, training={"auto_schedule": None, "schedule": schedule})
     optimizer = experiment.training.optimizer.model_dump()
     if optimizer.get("lr") != "auto":
         return experiment
@@ -144,6 +147,14 @@ def with_learning_rate(experiment: Experiment, model: Model, traits: Traits) -> 
     if traits.default_lr is not None:
         lr = traits.default_lr(experiment.training.method.params, model.skeleton, experiment.cohort_size)
     return with_values(experiment, training={"optimizer": {**optimizer, "lr": lr}})
+
+
+def _choose_schedule(experiment: Experiment, model: Model, traits: Traits) -> Choice | str:
+    training = experiment.training
+    has_defaults = training.optimizer.params.get("lr") == "auto" and training.schedule == TrainingSection().schedule
+    if traits.default_schedule is None or not has_defaults or experiment.cross_silo:  # sites measure no rate
+        return training.schedule
+    return traits.default_schedule(training.method.params, model.skeleton)
 
 
 def resolve_method_parameters(experiment: Experiment, method: Method, names: tuple[str, ...]) -> Experiment:

@@ -200,7 +200,7 @@ def _has_frozen_matrix(module: nn.Module) -> bool:
 
 def _trained_or_adapted_weights(experiment: Experiment, module: nn.Module) -> dict[str, nn.Parameter]:
     """Return the trained weights, and those whose outputs are added to an adapter's without autocast."""
-    has_adapters = experiment.model.trained.name in ("lora", "subspace")
+    has_adapters = experiment.model.trained.name in ("lora", "subspace", "shifts")
     uses_float32 = experiment.training.precision == "float32"
     weights = {}
     for name, weight in module.named_parameters():

@@ -19,7 +19,7 @@ from fedgen.custom.origin import is_pretrained_model, names_custom_code
 from fedgen.custom.torchscript import refuse_compiled
 from fedgen.custom.weight_copies import check_supported, contains_hugging_face
 from fedgen.data.adapter_files import read_adapter
-from fedgen.data.archive import load_adapters, load_weights
+from fedgen.data.archive import load_adapters, load_weights, read_weights
 from fedgen.errors import SettingError
 from fedgen.federation.model.hugging_face_objects import ModelUse, prepare_module
 from fedgen.federation.model.quantisation import check_start_weights, mark_quantised
@@ -33,6 +33,7 @@ from fedgen.models.hub.task_modules import Pretrained
 from fedgen.models.inspection.last_layer import LastLayer
 from fedgen.models.lora import Lora
 from fedgen.models.shared_weights import MadeAhead
+from fedgen.models.shifts import add_missing_biases
 from fedgen.models.trained_subsets import Subset, freeze_statistics, keep_evaluation_mode, reinitialised_parameters
 from fedgen.models.weight_files import fit_weights
 from fedgen.settings.experiment import Experiment
@@ -121,6 +122,7 @@ def with_start_weights(
             if not trains_lora:
                 merge_adapter(module, peft_adapter)
         if weights_file is not None:
+            add_missing_biases(module, read_weights(weights_file))
             load_weights(module, weights_file, partial(fit_weights, module, last_layer))
 
         # 2. Freeze what `model.trained` leaves out. For LoRA, this attaches new adapters.

@@ -15,6 +15,7 @@ from fedgen.machine.random_generator import isolated_rng, seed_rng
 from fedgen.models.hub.task_modules import without_wrapper
 from fedgen.models.quantised import unpack
 from fedgen.models.shared_weights import MadeAhead
+from fedgen.models.shifts import add_missing_biases
 from fedgen.models.weightless_copies import copy_module
 from fedgen.parameters import Tensors
 from fedgen.settings.experiment import Experiment
@@ -31,6 +32,7 @@ def module_with(experiment: Experiment, example_data: Dataset, tensors: Tensors,
         seed_rng(Streams(experiment.experiment.seed).seed_for("initial_model", 0))
         maker = build_module_factory(experiment, example_data, mapped=True)
         module = maker()
+    add_missing_biases(module, tensors)
     if is_pretrained(experiment.model):
         module = _adopt_tensors(unpack(module), tensors).float()
     if isinstance(maker, MadeAhead):  # `Module.cpu` would leave the scales of quantised weights on their GPU

@@ -26,7 +26,7 @@ from fedgen.errors import SettingError
 from fedgen.federation.model.unprobed_model import is_pretrained
 from fedgen.federation.trials.probing import TRIAL_TOKENS
 from fedgen.machine.random_generator import evaluating, isolated_rng
-from fedgen.models.hub.peft_adapters import adapter_of
+from fedgen.models.hub.peft_adapters import ADAPTER_SUBSETS, adapter_of
 from fedgen.models.hub.task_modules import LanguageModel, Pretrained
 from fedgen.models.lora import LowRankUpdate
 from fedgen.models.model import Model
@@ -35,8 +35,8 @@ from fedgen.settings.sections import ModelSection
 
 def why_no_adapter(section: ModelSection) -> str:
     """Return why a run gives no adapter for peft, in words that follow "the run"; "" if it gives one."""
-    if section.trained.name != "lora":
-        return f'has trained no adapter, as model.trained is {section.trained.name!r} and not "lora"'
+    if section.trained.name not in ADAPTER_SUBSETS:
+        return f'has trained no adapter, as model.trained is {section.trained.name!r} and not "lora" or "shifts"'
     if not is_pretrained(section) or section.params.get("prompt"):
         return "has no model that peft can load, which takes a Hugging Face model without model.prompt"
     if section.init == "xavier" or (section.weights is not None and read_adapter(section.weights) is None):

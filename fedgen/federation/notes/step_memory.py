@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
+from math import ceil
 
 import torch
 from torch import Tensor, nn
@@ -23,6 +25,7 @@ from fedgen.machine.device import HOST, computing_in
 from fedgen.machine.random_generator import evaluating, isolated_rng
 from fedgen.models.chunked_evaluation import evaluation_batch_size
 from fedgen.models.frozen_cache import FrozenLayers
+from fedgen.models.lower_blocks import LARGEST_RECORD_BYTES, LowerBlocks
 from fedgen.models.model import Model
 from fedgen.models.quantised import base_weight, quantised_layers
 from fedgen.models.weightless_copies import stored_dtype
@@ -168,7 +171,15 @@ def _step_without_gradients(federation: Federation, model: SavedModel, x: Tensor
     training = federation.experiment.training
     count = min(training.batch_size, training.micro_batch_size or training.batch_size)
     with torch.no_grad(), isolated_rng(), evaluating(model.module), computing_in(training.precision, HOST):
-        model.batch_loss(model.module, repeat_sample(x, count), repeat_sample(y, count))
+        compute_loss = partial(model.batch_loss, model.module, repeat_sample(x, count), repeat_sample(y, count))
+        lower_blocks = LowerBlocks(model.module, HOST)
+        lower_blocks.compute_loss(0, compute_loss)
+        if size := lower_blocks.recorded_bytes:
+            # Later passes also hold the records of the other micro-batches, and a copy of their own.
+            other_bytes = min(size * (ceil(training.batch_size / count) - 1), LARGEST_RECORD_BYTES)
+            records = torch.empty(other_bytes + size, dtype=torch.uint8, device=model.working_row.device)
+            compute_loss()
+            del records  # they were held only to count towards the step's peak
 
 
 def _evaluate(federation: Federation, model: SavedModel, x: Tensor, y: Tensor) -> None:

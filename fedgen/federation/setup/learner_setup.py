@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import torch
 
@@ -21,6 +22,7 @@ from fedgen.training.augment import Augmenter
 from fedgen.training.engines.native import descent_of
 from fedgen.training.learner import Learner
 from fedgen.training.optimizers import Adjustment
+from fedgen.training.schedules import ExtendedSchedule, Schedule
 from fedgen.training.trainer import Trainer
 
 
@@ -59,7 +61,7 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
         epochs=None if training.steps else training.epochs or 1,
         steps=training.steps,
         keep_optimizer=experiment.keeps_optimizer,
-        schedule=registry.build("schedule", training.schedule.name, training.schedule.params, planned_rounds=rounds),
+        schedule=_build_schedule(experiment),
         proximal=training.proximal,
         clip_norm=training.clip_norm,
         precision=training.precision,
@@ -71,6 +73,15 @@ def learner_of(experiment: Experiment, model: Model, engine: str, on_host: bool 
         "server_optimizer", server_choice.name, server_choice.params, planned_rounds=rounds
     )
     return Learner(model, trainer, server_optimizer, device)
+
+
+def _build_schedule(experiment: Experiment) -> Schedule:
+    choice = experiment.training.schedule
+    build = partial(registry.build, "schedule", choice.name, choice.params)
+    schedule: Schedule = build(planned_rounds=experiment.federation.rounds)
+    for rounds in reversed(experiment.federation.earlier_rounds or ()):
+        schedule = ExtendedSchedule(build(planned_rounds=rounds), rounds, schedule)
+    return schedule
 
 
 def samples_vary(experiment: Experiment, dataset: Dataset) -> bool:

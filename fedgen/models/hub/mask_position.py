@@ -60,6 +60,8 @@ def looking_at(part: Any, mask_positions: Tensor) -> Iterator[None]:
 def _narrow(forward: Any) -> Any:
     def at_mask_positions(part: Any, *inputs: Any, **named: Any) -> Any:
         outputs = forward(part, *inputs, **named)
+        if not hasattr(part, "mask_positions"):  # the model is called without its prompt
+            return outputs
         if isinstance(outputs, Tensor):
             return select_positions(outputs, part.mask_positions)
         if isinstance(outputs, tuple):

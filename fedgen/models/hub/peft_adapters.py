@@ -15,7 +15,11 @@ from fedgen.errors import SettingError
 from fedgen.models.hub.pretrained import class_order, have_names, head_of
 from fedgen.models.hub.task_modules import LanguageModel, Outputs, Pretrained
 from fedgen.models.lora import CLASSIFIERS, LowRankUpdate, is_named, is_ordinary, is_transposed
+from fedgen.models.shifts import added_biases, shifted_layers
 from fedgen.parameters import Tensors
+
+ADAPTER_SUBSETS = ("lora", "shifts")
+"""The values of `model.trained` that give an adapter."""
 
 
 def _refuse(adapter: Adapter, why: str) -> NoReturn:
@@ -122,8 +126,12 @@ def load_factors(module: nn.Module, adapter: Adapter) -> None:
 
 
 def adapter_of(module: Pretrained, trained: Collection[str], alpha: float) -> tuple[dict[str, Json], Tensors]:
-    """Return peft's configuration and tensors for a module with LoRA layers and these `trained` tensors."""
+    """Return peft's configuration and tensors for a module with LoRA layers or shifts, and these `trained` tensors."""
     layers = dict(module.model.named_modules())
+    if shifts := shifted_layers(module.model):
+        offsets = {name: each.unit * each.shift for name, each in shifts.items()}
+        head = [name for name in trained if not name.endswith(".shift")]
+        return _with_saved_modules(module, *_bias_adapter(module.model, offsets), shifts, head)
     adapted = {name: lora for name, layer in layers.items() if (lora := _low_rank_of(layer)) is not None}
     tensors: Tensors = {}
     for name, lora in adapted.items():
@@ -140,25 +148,63 @@ def adapter_of(module: Pretrained, trained: Collection[str], alpha: float) -> tu
             _unrepresentable(f"an adapter on {name!r}")
     if len(ranks := {len(lora.a) for lora in adapted.values()}) != 1:
         _unrepresentable("adapters whose rank differs between layers")
-    saved = _saved_modules(layers, adapted, [name.removeprefix("model.") for name in trained])
-    for name in saved:
-        tensors |= {f"{name}.{key}": value for key, value in layers[name].state_dict().items()}
+    rank = ranks.pop()
+    scale = next(iter(adapted.values())).scale
+    config = _lora_config(module.model, adapted, rank, alpha if isclose(alpha / rank, scale) else scale * rank)
+    return _with_saved_modules(module, config, tensors, adapted, trained)
+
+
+def adapter_of_added_biases(model: nn.Module) -> tuple[dict[str, Json], Tensors] | None:
+    """Return peft's configuration and tensors for the biases that a model's architecture lacks; None without any."""
+    biases = added_biases(model)
+    if not biases:
+        return None
+    config, tensors = _bias_adapter(model, biases)
+    return config, _as_stored(tensors)
+
+
+def _bias_adapter(model: nn.Module, offsets: Tensors) -> tuple[dict[str, Json], Tensors]:
+    """Express the offsets {layer: vector} of outputs as LoRA of rank 1, with zero matrices and the offset as bias."""
+    tensors: Tensors = {}
+    for name, offset in offsets.items():
+        layer: Any = model.get_submodule(name)
+        input_size = layer.nx if is_transposed(layer) else layer.in_features
+        tensors[f"{name}.lora_A.weight"] = torch.zeros(1, input_size)
+        tensors[f"{name}.lora_B.weight"] = torch.zeros(len(offset), 1)
+        tensors[f"{name}.lora_B.bias"] = offset
+    return _lora_config(model, offsets, rank=1, alpha=1.0) | {"lora_bias": True}, tensors
+
+
+def _lora_config(model: nn.Module, adapted: Collection[str], rank: int, alpha: float) -> dict[str, Json]:
+    layers = dict(model.named_modules())
     short = sorted({name.rpartition(".")[2] for name in adapted})
     # peft extends short names to the routed experts, so a model with experts gets full names.
-    is_enough = {name for name in layers if is_named(name, [*short, "experts"])} == adapted.keys()
-    config: dict[str, Json] = {
+    is_enough = {name for name in layers if is_named(name, [*short, "experts"])} == {*adapted}
+    return {
         "peft_type": "LORA",
-        "task_type": _task_of(module),
-        "r": (rank := ranks.pop()),
-        "lora_alpha": alpha if isclose(alpha / rank, scale := next(iter(adapted.values())).scale) else scale * rank,
+        "r": rank,
+        "lora_alpha": alpha,
         "lora_dropout": 0.0,
         "bias": "none",
         "target_modules": [*(short if is_enough else adapted)],
-        "modules_to_save": [*saved] or None,
         "fan_in_fan_out": any(type(layers[name]).__name__.endswith("Conv1D") for name in adapted),
         "inference_mode": True,
     }
-    return config, {PREFIX + name: tensor.detach().float().contiguous().clone() for name, tensor in tensors.items()}
+
+
+def _with_saved_modules(
+    module: Pretrained, config: dict[str, Json], tensors: Tensors, adapted: Collection[str], trained: Collection[str]
+) -> tuple[dict[str, Json], Tensors]:
+    """Complete an adapter by its task, and by the whole layers that are trained beside it."""
+    layers = dict(module.model.named_modules())
+    saved = _saved_modules(layers, adapted, [name.removeprefix("model.") for name in trained])
+    for name in saved:
+        tensors = tensors | {f"{name}.{key}": value for key, value in layers[name].state_dict().items()}
+    return config | {"task_type": _task_of(module), "modules_to_save": [*saved] or None}, _as_stored(tensors)
+
+
+def _as_stored(tensors: Tensors) -> Tensors:
+    return {PREFIX + name: tensor.detach().float().contiguous().clone() for name, tensor in tensors.items()}
 
 
 def _saved_modules(layers: dict[str, nn.Module], adapted: Collection[str], trained: Collection[str]) -> list[str]:

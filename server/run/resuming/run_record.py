@@ -79,6 +79,7 @@ from fedgen.settings.experiment import (
 )
 from fedgen.settings.identity import stored_identities
 from fedgen.settings.old_keys import to_current_key
+from fedgen.training.schedules import is_stretched
 from fedgen.training.server_optimizers import ScheduledOptimizer
 from fedgen.version import __version__
 
@@ -158,6 +159,7 @@ class Recorded:
                 f"--rounds {experiment.federation.rounds}: this run is planned for {planned.federation.rounds} rounds; "
                 "give a larger number, or start a new run"
             )
+        experiment = _with_earlier_rounds(experiment, planned.federation.rounds)
         experiment = with_head_as_begun(StoredRun(self.folder), self._as_begun(experiment))
         return with_reading_day(experiment, old_formats.reading_day_of(self.environment))
 
@@ -248,9 +250,9 @@ class Recorded:
         if isinstance(optimizer, ScheduledOptimizer) and optimizer.schedule is not None:
             schedules["federation.server_optimizer.schedule"] = Choice.model_validate(optimizer.schedule)
         for key, choice in schedules.items():
+            round = max(round, *experiment.federation.earlier_rounds or (0,))
             before, now = (
-                build_nested("schedule", choice, planned_rounds=span).factor(max(round, 0))
-                for span in (planned, rounds)
+                build_nested("schedule", choice, planned_rounds=span).factor(round) for span in (planned, rounds)
             )
             if before != now:
                 return (
@@ -544,3 +546,11 @@ def tries_before(folder: Path, round: int) -> int:
     except SettingError:
         return 1  # it is written in one step, so somebody has changed it
     return int(begun["tries"]) if isinstance(begun, dict) and begun.get("round") == round else 0
+
+
+def _with_earlier_rounds(experiment: Experiment, planned_rounds: int) -> Experiment:
+    """Record that a run gets more rounds, if a longer schedule would replay its log at other learning rates."""
+    federation, schedule = experiment.federation, experiment.training.schedule
+    if not experiment.relays_messages or not is_stretched(schedule, planned_rounds, federation.rounds):
+        return experiment
+    return with_values(experiment, federation={"earlier_rounds": (*(federation.earlier_rounds or ()), planned_rounds)})

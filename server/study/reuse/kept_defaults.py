@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from fedgen.basics.json_types import Table
 from fedgen.basics.notes import Topic, WarningNote
+from fedgen.custom.origin import names_custom_code
 from fedgen.federation.defaults.model_objects import load_custom_module, pretrained_models_in
 from fedgen.server.compare.differences import as_hashable, changed_settings, result_affecting_settings
 from fedgen.server.formatting import join_words
@@ -18,9 +19,11 @@ from fedgen.settings.experiment import Experiment
 
 OBJECT_DEFAULTS = {
     "training.auto_optimizer": ("training.optimizer", "sgd"),
+    "training.auto_schedule": ("training.schedule", "constant"),
+    "training.method.limit_adapters": ("training.method.limit_adapters", True),
     "model.legacy_object": ("model.legacy_object", True),
 }
-"""Keys that matter only if a custom model holds a pretrained one -> the setting that gives their earlier default."""
+"""Keys that matter only if the model holds a pretrained one -> the setting that gives their earlier default."""
 
 
 def kept_default_warnings(
@@ -34,7 +37,8 @@ def kept_default_warnings(
         of_objects = dict(OBJECT_DEFAULTS[key] for key in kept if key in OBJECT_DEFAULTS)
         model = matched_run.experiment.model
         if of_objects and model.name not in is_pretrained:
-            is_pretrained[model.name] = bool(pretrained_models_in(load_custom_module(model)))
+            is_named = not names_custom_code(model.name)
+            is_pretrained[model.name] = is_named or bool(pretrained_models_in(load_custom_module(model)))
         kept = {key: value for key, value in kept.items() if key not in OBJECT_DEFAULTS}
         kept |= of_objects if is_pretrained.get(model.name) else {}
         counts.update(f"{key} = {format_value(value)}" for key, value in kept.items())

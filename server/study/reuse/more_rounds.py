@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,9 +25,10 @@ from fedgen.server.store import file_names
 from fedgen.server.store.stored_run import StoredRun
 from fedgen.server.study.planning.plan import PlannedRun
 from fedgen.server.study.reuse.earlier_runs import RERUN_CHANGED, USE_ANOTHER_FOLDER, read_rounds, with_rounds
-from fedgen.settings.choice import Choice, build_nested
+from fedgen.settings.choice import Choice
 from fedgen.settings.conditions import derives_f
 from fedgen.settings.experiment import Experiment
+from fedgen.training.schedules import is_stretched
 
 
 def restart_if_needed(folder: Path, runs: Sequence[PlannedRun]) -> tuple[list[PlannedRun], list[str]]:
@@ -153,7 +153,7 @@ def _dependencies_on_length(experiment: Experiment, earlier_rounds: int) -> Iter
     for key, schedule in paths(experiment.model_dump(), is_value=lambda key, _: key.endswith("schedule")):
         if key.endswith("schedule") and isinstance(schedule, str | Mapping):
             choice = Choice.model_validate(schedule)
-            if _is_stretched(choice, earlier_rounds, experiment.federation.rounds):
+            if is_stretched(choice, earlier_rounds, experiment.federation.rounds):
                 yield f"{key} {choice.name!r} spans the whole run"
     training = experiment.training
     measures_lr = training.optimizer.params.get("lr") == "auto" and training.method.params.get("measure_lr")
@@ -168,13 +168,6 @@ def _dependencies_on_length(experiment: Experiment, earlier_rounds: int) -> Iter
     for function in find_reach(import_all(CustomCode.of(experiment).components).values()).functions:
         if any({"rounds", "planned_rounds"} & {*code.co_names} for code in walk_code(function.__code__)):
             yield f"{function.__qualname__} may read the number of rounds"
-
-
-def _is_stretched(choice: Choice, earlier_rounds: int, rounds: int) -> bool:
-    with suppress(SettingError):  # it is a parameter of a custom component, and no learning-rate schedule
-        short, long = (build_nested("schedule", choice, planned_rounds=span) for span in (earlier_rounds, rounds))
-        return short != long and any(short.factor(round) != long.factor(round) for round in range(earlier_rounds))
-    return False
 
 
 def _derives_settings_from_later_rounds(experiment: Experiment, earlier_rounds: int) -> bool:

@@ -9,7 +9,7 @@ from language_models import CHAT, save_language_models
 from paths import ROOT
 from released_code import call, extract_code
 
-from fedgen import Experiment, run
+from fedgen import Experiment, replay, run
 
 pytest.importorskip("peft", reason='pip install "fedgen[hub]" runs this test')
 
@@ -50,6 +50,10 @@ runs = {
     "lora": experiment(texts, {"name": llama, "trained": "lora"}, compute_loss=compute_loss),
 }
 studies = {"function": experiment(chat | {"tokenizer": "./gpt"}, {"name": load}), "plain": experiment("digits", plain)}
+studies["spsa name"] = experiment(chat, {"name": "./llama", "trained": "lora"}, method="spsa")
+studies["spsa function"] = experiment(chat | {"tokenizer": "./gpt"}, {"name": load}, method="spsa")
+studies["spsa plain"] = experiment("digits", plain, method="spsa")
+runs["spsa"] = studies["spsa name"]
 report = {}
 for out, size in json.loads(sys.argv[1]).items():
     for name, each in runs.items():
@@ -96,8 +100,8 @@ def test_a_run_without_the_new_keys_resumes_with_sgd_and_dropout(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_stored_runs_resume_and_studies_get_seeds_with_the_earlier_defaults(tmp_path, tmp_path_factory):
-    save_language_models(tmp_path)
+def test_stored_runs_resume_and_studies_get_seeds_with_the_earlier_defaults(tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.chdir(save_language_models(tmp_path))
     (tmp_path / "script.py").write_text(SCRIPT)
 
     def run_script(code, **sizes):
@@ -108,8 +112,11 @@ def test_stored_runs_resume_and_studies_get_seeds_with_the_earlier_defaults(tmp_
 
     released = run_script(extract_code("ab23f343", tmp_path_factory), begun=1, whole=2)
     current = run_script(ROOT, begun=2, new=2)
-    for name in ("peft", "lora", "function"):
+    for name in ("peft", "lora", "function", "spsa name", "spsa function"):
         assert current[f"begun {name}"] == released[f"whole {name}"] != current[f"new {name}"]
     assert any('training.optimizer = "sgd"' in warning for warning in current["begun function warnings"])
-    assert current["begun plain"] == released["whole plain"] == current["new plain"]
-    assert current["begun plain warnings"] == current["new plain warnings"]
+    assert any("limit_adapters = true" in warning for warning in current["begun spsa name warnings"])
+    assert replay(tmp_path / "begun" / "spsa").sha256 == current["begun spsa"] != current["new spsa"]
+    for name in ("plain", "spsa plain"):
+        assert current[f"begun {name}"] == released[f"whole {name}"] == current[f"new {name}"]
+        assert current[f"begun {name} warnings"] == current[f"new {name} warnings"]
