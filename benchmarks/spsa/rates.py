@@ -10,25 +10,19 @@ from math import inf, isfinite, log2
 from pathlib import Path
 from statistics import mean, median
 from typing import Any
-from unittest.mock import patch
 
 from benchmarks.helpers.harness import ROOT, table
 from benchmarks.spsa import rate_tasks
 from benchmarks.spsa.rate_tasks import Task
 from fedgen import RunFailed, run
 from fedgen.server.store.logs import read_events
-from fedgen.spsa.default_rate import TRANSFORMER_RATE
 
 TASKS: dict[str, Task] = {
     "new CNN, USPS": rate_tasks.new_cnn,
     "converged MLP, USPS": rate_tasks.converged_mlp,
     "new MLP, Adult": rate_tasks.census_mlp,
     "linear head, non-IID Office-Caltech": rate_tasks.non_iid_head,
-    "LoRA on MiniLM, Banking77": rate_tasks.minilm_lora,
-    "LoRA on DistilGPT2, SST-2": rate_tasks.distilgpt2_lora,
 }
-PRETRAINED = (rate_tasks.minilm_lora, rate_tasks.distilgpt2_lora)
-"""The tasks that are too slow to be tuned for each seed. They take the best rate of the first."""
 
 RULE: dict[str, Any] = {}
 FORMULA = {"method": {"name": "spsa", "measure_lr": False}}
@@ -66,9 +60,8 @@ class Runs:
         return Score(**scores[key])
 
     def _train(self, seed: int, training: dict[str, Any], rounds: int) -> Score:
-        limit = inf if training is RULE else TRANSFORMER_RATE  # under this limit, the rule would equal the formula
-        with tempfile.TemporaryDirectory() as folder, patch("fedgen.spsa.default_rate.TRANSFORMER_RATE", limit):
-            experiment = self.task(seed, Path(folder)).replace(training=training, federation={"rounds": rounds})
+        with tempfile.TemporaryDirectory() as folder:
+            experiment = self.task(seed).replace(training=training, federation={"rounds": rounds})
             try:
                 result = run(experiment, Path(folder) / "run", progress=False)
             except RunFailed:
@@ -99,12 +92,11 @@ def rates(seeds: list[int], tiny: bool) -> str:
     rows = []
     rule_shares: list[float] = []
     formula_shares: list[float] = []
-    default_shares = []
     with tempfile.TemporaryDirectory() as scratch:
         home = Path(scratch) if tiny else ROOT / "runs" / "spsa-rates"
         for name, task in ({"new linear model, digits": rate_tasks.tiny} if tiny else TASKS).items():
             runs = Runs(task, home, rounds=5 if tiny else rate_tasks.ROUNDS)
-            rate_by_seed = {seed: runs.tune(seeds[0] if task in PRETRAINED else seed) for seed in seeds}
+            rate_by_seed = {seed: runs.tune(seed) for seed in seeds}
             tuned = [runs.score(seed, {"optimizer": {"lr": lr}}).test_loss for seed, lr in rate_by_seed.items()]
             before, formula, rule = (
                 [runs.score(seed, training).test_loss for seed in seeds] for training in (STANDSTILL, FORMULA, RULE)
@@ -115,8 +107,6 @@ def rates(seeds: list[int], tiny: bool) -> str:
                 shares = [100 * reduction / (mean(before) - mean(tuned)) for reduction in reductions]
                 all_shares.append(mean(shares))
                 cells.append(f"{mean(losses):.3f} ({', '.join(f'{share:.0f}' for share in shares)})")
-            default_shares.append(formula_shares[-1] if task in PRETRAINED else rule_shares[-1])
             rows.append([name, f"{mean(before):.3f}", f"{mean(tuned):.3f}", *cells])
     rows.append(["median share", "", "", f"{median(formula_shares):.0f}", f"{median(rule_shares):.0f}"])
-    summary = f"With the formula's rate for transformers, as by default, the median is {median(default_shares):.0f} %."
-    return f"{table(('task', 'before', 'tuned', 'formula', 'rule'), rows)}\n\n{summary}"
+    return table(("task", "before", "tuned", "formula", "rule"), rows)

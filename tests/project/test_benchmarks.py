@@ -73,8 +73,8 @@ from paths import ROOT
         ),
         pytest.param(
             "spsa",
-            ("numba, 8", "int8", "audit every 8", "16, ring"),
-            marks=pytest.mark.slow,
+            ("numba, 8", "int8", "audit every 8", "16, ring", "shifts, default", "median, attacked", "tiny |"),
+            marks=[pytest.mark.slow, pytest.mark.transformers],
         ),
     ],
 )
