@@ -10,6 +10,7 @@ import shutil
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import fedgen
 from fedgen.errors import SettingError
@@ -95,12 +96,13 @@ def write_sites(folder: Path) -> None:
     transport = sites.MemoryTransport(
         {name: sites.site(home, name, data="../data/patients.csv") for name in sites.NAMES}
     )
-    participation.open_transport = lambda file: transport
     file = sites.sites_file(home)
     test = 'test = {name = "table", path = "../data/patients.csv", schema = "../data/patients.schema.toml"}'
     sites.write(file, file.read_text().replace('test = "digits"', test))
     tables = {**KINDS["samples"], "training": {"method": "ditto"}}
-    fedgen.run(experiment_of(folder, tables, sites=str(file)), folder / "sites")
+    # The run would record an assignment as a patch of the user's, and refuse to resume without this script.
+    with patch.object(participation, "open_transport", return_value=transport):
+        fedgen.run(experiment_of(folder, tables, sites=str(file)), folder / "sites")
     for name in sites.NAMES[1:]:
         shutil.rmtree(home / f"{name}.state")
 
