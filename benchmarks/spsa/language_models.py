@@ -104,9 +104,9 @@ def language_attacked(seeds: list[int], tiny: bool) -> str:
     """The first task with default shifts, four shared directions and the first seed. One client may flip its signs."""
     attack = {"clients": 1, "attack": {"name": "sign_flip", "scale": 4.0}}
     cases = {
-        "median, no attack": ("median", {}),
         "median, attacked": ("median", attack),
         "mean, attacked": ("mean", attack),
+        "median, no attack": ("median", {}),
     }
     rows = []
     with _open_home(tiny) as home:

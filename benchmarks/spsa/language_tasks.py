@@ -51,16 +51,16 @@ def prompted_intents(folder: Path) -> Experiment:
 
 def word_problems(folder: Path) -> Experiment:
     """DistilGPT2 models the solutions of GSM8K, in sequences of 64 tokens."""
-    train, test = _read_solutions("train", 60), _read_solutions("test", 15)
+    train, test = _read_solutions("train", 36), _read_solutions("test", 10)
     dataset = {"name": "corpus", "length": 64, **_write_splits(folder, train, test)}
-    return build_experiment({"dataset": dataset}, {"name": "distilbert/distilgpt2"}, batch_size=1, rounds=40)
+    return build_experiment({"dataset": dataset}, {"name": "distilbert/distilgpt2"}, batch_size=1, rounds=20)
 
 
 def finetuned_sentiment(folder: Path) -> Experiment:
     """A DistilBERT that was fine-tuned on SST-2 trains on sentences that it has not seen."""
-    dataset = _write_labelled(folder, _read_sentences("test"), _read_sentences("dev"))
+    dataset = _write_labelled(folder, _read_sentences("test", longest=50), _read_sentences("dev", longest=50))
     model = {"name": "distilbert/distilbert-base-uncased-finetuned-sst-2-english"}
-    return build_experiment({"dataset": dataset}, model, batch_size=2)
+    return build_experiment({"dataset": dataset}, model, batch_size=2, rounds=40)
 
 
 def new_head(folder: Path) -> Experiment:
