@@ -1,9 +1,13 @@
 """Computes the frozen lower blocks of a model once per batch, instead of once for every perturbed loss.
 
-The first loss of a batch records the output of the last frozen block. In later ones, each frozen block returns that
-output at once. This gives the same bits if the blocks run once and before any trained layer, the loss draws no random
-numbers, and nothing else reads the blocks. Every batch checks the first conditions, and one trial compares the bits.
-After any failure, all losses are computed in full.
+The first loss of a batch records the output of the last frozen block. In later ones, that block returns it at once,
+and the blocks below return NaN. This gives the same bits if
+
+- the blocks run once, on the same inputs and before any trained layer,
+- the loss draws no random numbers, which `training.compute_loss` always does for its seed, and
+- nothing else reads the blocks.
+
+Every batch checks these conditions, and one trial compares the bits. After a failure, all losses are computed in full.
 """
 
 from __future__ import annotations
@@ -12,7 +16,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import takewhile
-from typing import Any
+from math import nan
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -23,7 +28,7 @@ from fedgen.custom.bugs import suppress_unless_bug
 from fedgen.machine.random_generator import generator_state
 
 LARGEST_RECORD_BYTES = 64 << 20
-"""Once the recorded outputs have this size, further micro-batches are computed in full."""
+"""Once the records have this size, further micro-batches are computed in full."""
 
 
 def find_lower_blocks(module: nn.Module) -> list[nn.Module]:
@@ -40,8 +45,16 @@ def find_lower_blocks(module: nn.Module) -> list[nn.Module]:
     return blocks if count_weights(blocks) else []
 
 
+class RecordedPass(NamedTuple):
+    """The tensors that the first block got in a whole forward pass, the output of the last block, and the loss."""
+
+    inputs: list[Tensor]
+    output: Any
+    loss: Tensor
+
+
 class LowerBlocks:
-    """The frozen lower blocks of a module, with their recorded output for each micro-batch of the current batch."""
+    """The frozen lower blocks of a module, with a recorded pass for each micro-batch of the current batch."""
 
     def __init__(self, module: nn.Module, device: torch.device) -> None:
         self._blocks = find_lower_blocks(module)
@@ -52,75 +65,88 @@ class LowerBlocks:
         ]
         self._device = device
         self._has_passed_trial = False
-        self._outputs: dict[int, Any] = {}
+        self._passes: dict[int, RecordedPass] = {}
 
     @property
     def recorded_bytes(self) -> int:
-        return sum(tensor.numel() * tensor.element_size() for tensor in _list_tensors(self._outputs))
+        return sum(tensor.numel() * tensor.element_size() for tensor in _list_tensors(self._passes))
 
     def forget_batch(self) -> None:
-        self._outputs.clear()
+        self._passes.clear()
 
     def compute_loss(self, micro_batch: int, compute: Callable[[], Tensor]) -> Tensor:
         """Return `compute()`, the loss of a micro-batch at the current weights."""
         if not self._blocks:
             return compute()
-        if micro_batch not in self._outputs:
+        if micro_batch not in self._passes:
             if self.recorded_bytes >= LARGEST_RECORD_BYTES:
                 return compute()
-            loss, self._outputs[micro_batch] = self._record(compute)
-            return loss
-        recorded_output = self._outputs[micro_batch]
-        loss_if_skipped = self._skip(compute, recorded_output)
+            recorded = self._record(compute)
+            if self._blocks:
+                self._passes[micro_batch] = recorded
+            return recorded.loss
+        first = self._passes[micro_batch]
+        loss_if_skipped = self._skip(compute, first)
         if loss_if_skipped is not None and self._has_passed_trial:
             return loss_if_skipped
-        loss, output = self._record(compute)  # at other weights than the first pass
-        if loss_if_skipped is not None and _are_equal((loss, output), (loss_if_skipped, recorded_output)):
-            self._has_passed_trial = True
-        else:
+        whole = self._record(compute)
+        if loss_if_skipped is not None and _are_equal((whole.loss, whole.output), (loss_if_skipped, first.output)):
+            # A change of the weights that was rounded away shows nothing.
+            self._has_passed_trial = not torch.equal(whole.loss, first.loss)
+        elif whole.loss.isfinite():  # an overflow is no fault of the blocks
             self._blocks = []
-        return loss
+        return whole.loss
 
-    def _record(self, compute: Callable[[], Tensor]) -> tuple[Tensor, Any]:
-        """Return the loss and the output of the last frozen block, and give up if that may not be reused."""
-        last_block = self._blocks[-1]
+    def _record(self, compute: Callable[[], Tensor]) -> RecordedPass:
+        """Compute a whole pass, and give up if it may not be reused."""
+        first_block, last_block = self._blocks[0], self._blocks[-1]
         called: list[nn.Module] = []
+        recorded_inputs: list[Tensor] = []
         recorded_output = None
 
-        def watch(layer: nn.Module, forward: Callable[..., Any], *inputs: object, **named: object) -> Any:
-            nonlocal recorded_output
+        def watch(layer: nn.Module, forward: Callable[..., Any], /, *inputs: object, **named: object) -> Any:
+            nonlocal recorded_inputs, recorded_output
             called.append(layer)
+            if layer is first_block:
+                recorded_inputs = _copy(_list_tensors((inputs, named)))
             output = forward(*inputs, **named)
             if layer is last_block:
                 recorded_output = _copy(output)
             return output
 
         random_state = generator_state(self._device)
-        watched = (last_block, *self._trained_layers)
+        outer_blocks = [*dict.fromkeys((first_block, last_block))]
+        watched = (*outer_blocks, *self._trained_layers)
         with _replacing_forward({layer: partial(watch, layer, layer.forward) for layer in watched}):
             loss = compute()
-        runs_first_and_once = called[:1] == [last_block] and called.count(last_block) == 1
-        is_dense = not any(tensor.is_nested or tensor.is_sparse for tensor in _list_tensors(recorded_output))
-        if runs_first_and_once and is_dense and generator_state(self._device) == random_state:
-            return loss, recorded_output
-        self._blocks = []
-        return loss, None
+        runs_first_and_once = called[: len(outer_blocks)] == outer_blocks and called.count(last_block) == 1
+        recorded = RecordedPass(recorded_inputs, recorded_output, loss)
+        is_dense = not any(tensor.is_nested or tensor.is_sparse for tensor in _list_tensors(recorded))
+        if not (runs_first_and_once and is_dense and generator_state(self._device) == random_state):
+            self._blocks = []
+        return recorded
 
-    def _skip(self, compute: Callable[[], Tensor], recorded_output: Any) -> Tensor | None:
-        """Return the loss without computing the blocks; None if it fails, or does not call each of them once."""
-        called = []
-        placeholder = _copy(recorded_output)
+    def _skip(self, compute: Callable[[], Tensor], recorded: RecordedPass) -> Tensor | None:
+        """Return the loss without computing the blocks; None if it fails or is NaN, or if they are called otherwise."""
+        called: list[nn.Module] = []
+        checks: list[Tensor] = []  # they stay on the device, so that a GPU is waited for only once
+        placeholder = tree_map_only(Tensor, _fill_with_nan, recorded.output)
 
-        def return_output(block: nn.Module, *inputs: object, **named: object) -> Any:
+        def return_output(block: nn.Module, /, *inputs: object, **named: object) -> Any:
+            if not called:
+                pairs = zip(_list_tensors((inputs, named)), recorded.inputs, strict=True)
+                checks.extend((new == old).all().to(self._device) for new, old in pairs)
             called.append(block)
             # The module may change an output in place.
-            return _copy(recorded_output) if block is self._blocks[-1] else placeholder
+            return _copy(recorded.output) if block is self._blocks[-1] else placeholder
 
         loss = None
         forwards = {block: partial(return_output, block) for block in self._blocks}
         with _replacing_forward(forwards), suppress_unless_bug():
             loss = compute()
-        return loss if called == self._blocks else None
+        if loss is None or called != self._blocks:
+            return None
+        return loss if torch.stack([*checks, ~loss.isnan().to(self._device)]).all() else None
 
 
 @contextmanager
@@ -140,6 +166,10 @@ def _replacing_forward(forwards: Mapping[nn.Module, Callable[..., Any]]) -> Iter
 
 def _copy(output: Any) -> Any:
     return tree_map_only(Tensor, Tensor.clone, output)
+
+
+def _fill_with_nan(tensor: Tensor) -> Tensor:
+    return torch.full_like(tensor, nan) if tensor.is_floating_point() else tensor.clone()
 
 
 def _list_tensors(values: object) -> list[Tensor]:

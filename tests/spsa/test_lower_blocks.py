@@ -69,6 +69,54 @@ def test_losses_have_the_bits_of_whole_forward_passes(quirk):
     assert calls == (plain_calls if quirk else 3)  # once per batch, and once for the trial
 
 
+class OccasionalTower(Tower):
+    """Its quirk shows only in a batch of two samples, or once the weights have moved."""
+
+    def forward(self, x):
+        is_rare_batch = len(x) == 2
+        bias = self.blocks[2].bias
+        if is_rare_batch and self.quirk == "trained weight below":
+            x = x + bias
+        first_state = self.blocks[0](x)
+        x = first_state + bias if self.quirk == "trained weight between" else first_state
+        x = self.blocks[2](self.blocks[1](x))
+        return x + first_state if is_rare_batch and self.quirk == "skip connection" else x
+
+
+@pytest.mark.parametrize(
+    ("quirk", "first_step"), [("trained weight below", 0.1), ("skip connection", 0.1), ("trained weight between", 0.0)]
+)
+@torch.no_grad()
+def test_a_quirk_that_the_first_batch_hides_changes_no_loss(quirk, first_step):
+    """The measurement of the rate begins with a perturbation so small that 16 bits round it away."""
+    module = OccasionalTower(quirk)
+    blocks = LowerBlocks(module, torch.device("cpu"))
+    for x, step in ((torch.ones(3, 4), first_step), (torch.ones(2, 4), 0.1)):
+        blocks.forget_batch()
+        for _ in range(3):
+            module.blocks[2].bias.add_(step)
+            assert blocks.compute_loss(0, lambda x=x: module(x).square().mean()) == module(x).square().mean()
+
+
+def test_a_custom_loss_is_called_once_for_each_loss(tmp_path, monkeypatch):
+    """It may have a state or draw random numbers, so neither a trial nor a second attempt may call it."""
+    monkeypatch.setattr(LowerBlocks, "_skip", lambda *arguments: pytest.fail("the blocks were skipped"))
+    samples = TensorDataset(torch.eye(4), torch.arange(4))
+    experiment = fedgen.Experiment(
+        data={"train": [samples, samples], "test": samples},
+        model=Tower(),
+        training={"method": "spsa", "optimizer": {"lr": 0.01}, "compute_loss": compute_mean_square},
+        federation={"rounds": 1},
+        runtime={"backend": "serial"},
+        tracking={"report": False},
+    )
+    fedgen.run(experiment, tmp_path / "run")
+
+
+def compute_mean_square(model, batch):
+    return model(batch[0]).square().mean()
+
+
 @pytest.mark.parametrize("micro_batch_size", [None, 2])
 def test_a_run_has_the_hash_of_one_without_reuse(micro_batch_size, tmp_path, monkeypatch):
     x = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
