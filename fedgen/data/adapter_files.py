@@ -101,7 +101,11 @@ def _check_plain_lora(config: dict[str, Any], name: str) -> None:
     if str(config.get("init_lora_weights") or False).lower() not in PLAIN_INITIALISATIONS:
         unsupported.append("init_lora_weights")
     if unsupported:
+        for_shifts = (
+            "; for an export of shifts, name the model.safetensors of its run" if config.get("lora_bias") else ""
+        )
         raise SettingError(
             f"model.weights = {name!r} has {unsupported[0]} = {config[unsupported[0]]!r:.60}, and only plain LoRA is "
             "supported; merge it with peft's merge_and_unload(), save that model, and name its folder in model.name"
+            f"{for_shifts}"
         )

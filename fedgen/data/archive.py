@@ -152,7 +152,7 @@ def weights_file(name: str) -> Path:
 
 def _is_adapter(key: str) -> bool:
     """Whether a tensor is one of an adapter, which only a file of `model.save_trained_only` has."""
-    return "parametrizations." in key and key.endswith((".a", ".b", ".coordinates"))
+    return "parametrizations." in key and key.endswith((".a", ".b", ".coordinates", ".shift"))
 
 
 def load_weights(module: nn.Module, name: str, fit: Callable[[Tensors], Tensors] = dict) -> None:

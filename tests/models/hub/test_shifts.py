@@ -131,11 +131,19 @@ def test_an_object_in_4_bits_learns_and_gives_an_adapter(folder, tmp_path):
     torch.testing.assert_close(compute_logits(adapted), compute_logits(result.model()), atol=0.1, rtol=0.05)
 
 
-@pytest.mark.parametrize("name", ["llama", "gpt"])
-def test_a_run_starts_from_the_shifts_of_another(folder, name, tmp_path):
-    first = fedgen.run(build(folder, name), tmp_path / "first")
+@pytest.mark.parametrize(("name", "is_trained_only"), [("llama", False), ("gpt", False), ("llama", True)])
+def test_a_run_starts_from_the_shifts_of_another(folder, name, is_trained_only, tmp_path):
+    first = fedgen.run(build(folder, name, save_trained_only=is_trained_only), tmp_path / "first")
     second = fedgen.run(build(folder, name, weights=str(first.folder / "model.safetensors")), tmp_path / "second")
     assert second.initial_metrics["loss"] == pytest.approx(first.metrics["loss"], rel=1e-4)
+
+
+def test_an_export_as_start_weights_is_refused_with_a_remedy_for_shifts(folder, tmp_path):
+    """peft cannot merge the adapter into layers without biases."""
+    result = fedgen.run(build(folder, "llama").replace(training={"optimizer": {"lr": 0.1}}), tmp_path / "run")
+    adapter = fedgen.export(result.folder, tmp_path / "adapter", adapter=True)
+    with pytest.raises(SettingError, match=r"shifts, name the model\.safetensors of its run"):
+        Federation(build(folder, "llama", weights=str(adapter)))
 
 
 def test_gradients_train_shifts_too(folder, tmp_path):
