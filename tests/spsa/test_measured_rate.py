@@ -283,3 +283,9 @@ def test_a_run_that_gets_more_rounds_replays_its_earlier_cosine(build, mode, lr,
     assert len({first.sha256, second.sha256, third.sha256}) == 3
     assert fedgen.replay(first.folder).sha256 == third.sha256
     assert fedgen.run(longest, first.folder, resume=True).sha256 == third.sha256
+
+
+def test_a_resume_cannot_change_the_earlier_rounds_on_which_the_log_depends(build, tmp_path):
+    result = fedgen.run(build(training={"schedule": "cosine"}, federation={"rounds": 4}), tmp_path / "run")
+    with pytest.raises(fedgen.SettingError, match=r"federation\.earlier_rounds"):
+        fedgen.resume(result.folder, rounds=6, overrides={"federation.earlier_rounds": [2]})

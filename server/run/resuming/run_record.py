@@ -165,6 +165,11 @@ class Recorded:
 
     def _check_changes(self, planned: Experiment, experiment: Experiment, changes: Mapping[str, object]) -> None:
         """Raise SettingError if the changes affect the result, other than by the settings that may be adjusted."""
+        if experiment.federation.earlier_rounds != planned.federation.earlier_rounds:  # it is no part of the identity
+            raise SettingError(
+                f"{self.folder} cannot continue with other federation.earlier_rounds, as its log would no longer "
+                "replay; leave that key out"
+            )
         if experiment.identity == planned.identity:
             return
         now, before = experiment.decisive, planned.decisive
