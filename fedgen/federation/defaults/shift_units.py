@@ -30,7 +30,10 @@ def with_shift_units(experiment: Experiment, example_data: Dataset, on_host: boo
     device = device_of(experiment.training.device) if is_on_gpu else HOST
     with cuda_as_host(not is_on_gpu), isolated_rng():
         model = model_without_measures(experiment, example_data, Streams(experiment.experiment.seed))
-        module = model.replace(device=device).load()
+        model = model.replace(device=device)
+        module = model.load()
         with nullcontext() if model.frozen_dtype == torch.float32 else autocast_to(model.frozen_dtype, device):
             units = calibrate_units(module)
+    del module
+    model.release()  # before the run loads the weights again
     return with_values(experiment, model={"trained": {**trained.model_dump(), "units": units}})

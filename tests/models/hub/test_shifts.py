@@ -1,6 +1,8 @@
 """`model.trained = "shifts"`: its layers and units, its runs with SPSA, and its exports."""
 
+import gc
 import tomllib
+import weakref
 
 import pytest
 import torch
@@ -121,6 +123,26 @@ def test_a_name_and_an_object_get_the_same_units(folder):
     by_name, by_object = (Federation(build(folder, model)).experiment.model.trained for model in ("llama", module))
     assert by_name == by_object
     assert not shifted_layers(module)
+
+
+def test_the_calibrated_module_is_freed_before_the_run_loads_its_own(folder, monkeypatch):
+    weights = []
+
+    def calibrate(module):
+        weights.extend(map(weakref.ref, module.parameters()))
+        return calibrate_units(module)
+
+    federation = Federation(build(folder, "llama"))
+    uncalibrated = federation.experiment.replace(model={"trained": "shifts"})
+    monkeypatch.setattr(shift_units, "calibrate_units", calibrate)
+    gc.disable()  # layers with shifts are in reference cycles
+    try:
+        shift_units.with_shift_units(uncalibrated, federation.dataset, on_host=True)
+    finally:
+        survivors = [weight for weight in weights if weight() is not None]
+        gc.enable()
+    assert weights
+    assert not survivors
 
 
 def test_an_object_in_4_bits_learns_and_gives_an_adapter(folder, tmp_path):
