@@ -19,6 +19,8 @@ from fedgen.server.exports.export_model import open_model
 
 pytestmark = [pytest.mark.usefixtures("one_gpu")]
 
+LORA = {"name": "lora", "target_modules": ["q_proj", "v_proj"]}
+
 
 @pytest.fixture(scope="module", autouse=True)
 def kernels():
@@ -76,20 +78,21 @@ def test_a_peft_model_needs_little_more_than_a_plain_loop(folder, tmp_path, kind
 
 
 @pytest.mark.parametrize(
-    ("quantisation", "method"),
+    ("quantisation", "method", "trained"),
     [
-        ("nf4", "spsa"),
-        pytest.param("nf4", "sgd", marks=pytest.mark.slow),
-        pytest.param(None, "sgd", marks=pytest.mark.slow),
-        pytest.param(None, "spsa", marks=pytest.mark.slow),
+        ("nf4", "spsa", LORA),
+        pytest.param("nf4", "sgd", LORA, marks=pytest.mark.slow),
+        pytest.param(None, "sgd", LORA, marks=pytest.mark.slow),
+        pytest.param(None, "spsa", LORA, marks=pytest.mark.slow),
+        pytest.param("nf4", "spsa", "shifts", marks=pytest.mark.slow),  # with calibration, and a reused lower block
     ],
+    ids=["nf4-spsa", "nf4-sgd", "None-sgd", "None-spsa", "nf4-spsa-shifts"],
 )
-def test_the_plan_covers_a_whole_run_with_its_final_scoring(folder, tmp_path, quantisation, method):
+def test_the_plan_covers_a_whole_run_with_its_final_scoring(folder, tmp_path, quantisation, method, trained):
     for name, count in (("train", 4), ("test", 2)):
         lines = (" ".join(WORDS[(row + count * column) % 11] for column in range(64)) for row in range(count))
         (tmp_path / f"{name}.csv").write_text("\n".join(["text", *lines]))
     dataset = {"name": "corpus", "train": "train.csv", "test": "test.csv", "length": 32}
-    trained = {"name": "lora", "target_modules": ["q_proj", "v_proj"]}
     training = {"steps": 1, "checkpoint_activations": True} if method == "sgd" else {}
     if method == "spsa" and quantisation:  # measuring the rate takes a minute, so only the slow case does it
         training = {"optimizer": {"lr": 2.5e-5}}
