@@ -18,8 +18,10 @@ from torch.nn.utils.parametrize import is_parametrized, register_parametrization
 from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.errors import SettingError
+from fedgen.models.hub.task_modules import Pretrained
+from fedgen.models.inspection.last_layer import FindLastLayer, made_last
 from fedgen.models.lora import WeightUpdate, is_transposed
-from fedgen.models.trained_subsets import Subset, reinitialised_parameters, train_only
+from fedgen.models.trained_subsets import Subset, reinitialised_parameters, train_only, vocabulary_parameters
 from fedgen.registry import register
 
 Units = Annotated[tuple[Annotated[float, Field(ge=0, allow_inf_nan=False)], ...], Field(strict=False)]
@@ -50,6 +52,8 @@ class Shifts(Subset):
         Literal["auto"] | Units, Field(description="unit of each layer's shift; auto: calibrated before the run")
     ] = "auto"
 
+    find_last_layer: FindLastLayer = made_last
+
     def choose(self, module: nn.Module) -> None:
         base = find_language_model(module)
         blocks = find_blocks(base)
@@ -62,12 +66,20 @@ class Shifts(Subset):
                 f"model.trained.units has {len(units)} values, and the model has {len(layers)} layers to shift; leave "
                 "units out to calibrate them"
             )
-        train_only(module, reinitialised_parameters(module))
+        train_only(module, self._find_new_head(module, base))
         for layer, unit in zip(layers, units, strict=True):
             if layer.bias is None:
                 _add_bias(layer, base.get_input_embeddings().weight)
             shift = Shift(len(layer.bias), unit).to(layer.bias.device if not layer.bias.is_meta else "cpu")
             register_parametrization(layer, "bias", shift, unsafe=True)  # its checks would refuse a bias of 16 bits
+
+    def _find_new_head(self, module: nn.Module, base: nn.Module) -> Collection[str]:
+        """An object does not tell which weights are new, so its last layer counts, unless that predicts tokens."""
+        if isinstance(module, Pretrained) and not module.is_custom:
+            return reinitialised_parameters(module)
+        in_base = {*map(id, base.parameters())}
+        on_top = {name for name, weight in module.named_parameters() if id(weight) not in in_base}
+        return (on_top & self.find_last_layer(module)) - vocabulary_parameters(module)
 
 
 def refuse_shifts(reason: str) -> NoReturn:

@@ -145,6 +145,14 @@ def test_the_calibrated_module_is_freed_before_the_run_loads_its_own(folder, mon
     assert not survivors
 
 
+def test_the_head_of_a_classifier_object_is_trained_as_it_may_be_new(folder, tmp_path):
+    module = transformers.AutoModelForSequenceClassification.from_pretrained(folder / "sentiment")
+    result = fedgen.run(build(folder, module, TEXTS), tmp_path / "run")
+    (weight,) = (each for name, each in result.model().named_parameters() if name.endswith("classifier.weight"))
+    assert not torch.allclose(weight, module.classifier.weight, atol=1e-4)
+    assert fedgen.export(result.folder, tmp_path / "adapter", adapter=True).exists()  # which verifies the logits
+
+
 def test_an_object_in_4_bits_learns_and_gives_an_adapter(folder, tmp_path):
     result = fedgen.run(build(folder, load_base(folder / "llama", "4-bit")), tmp_path / "run")
     assert result.metrics["loss"] < result.initial_metrics["loss"]
