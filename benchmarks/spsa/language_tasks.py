@@ -71,16 +71,21 @@ def new_head(folder: Path) -> Experiment:
     return build_experiment({"dataset": dataset}, model, batch_size=4)
 
 
-def tiny(folder: Path) -> Experiment:
-    """A random DistilBERT of two small blocks, for the tests."""
+def build_tiny_model() -> Any:
+    """Return a random DistilBERT of two small blocks, for the tests."""
     import transformers
 
     torch.manual_seed(0)
     config = transformers.DistilBertConfig(vocab_size=8, dim=8, n_layers=2, n_heads=1, hidden_dim=8)
+    return transformers.DistilBertForSequenceClassification(config)
+
+
+def tiny(folder: Path) -> Experiment:
+    model = build_tiny_model()
     tokens = torch.randint(1, 8, (40, 4))
     samples = TensorDataset(tokens, tokens[:, 0] % 2)
     data = {"dataset": {"train": samples, "test": samples}, "clients": 4}
-    return build_experiment(data, {"name": transformers.DistilBertForSequenceClassification(config)}, 2, rounds=2)
+    return build_experiment(data, {"name": model}, 2, rounds=2)
 
 
 def _read_queries(split: str, longest: int = 60) -> Rows:

@@ -5,29 +5,31 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Callable
+from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import TensorDataset
 
 from benchmarks.helpers.harness import table
 from benchmarks.spsa import language_tasks
 from fedgen import Experiment, Observer, RoundRecord, run
-from fedgen.federation import Federation
+from fedgen.models.shifts import Shifts
 
 DIRECTIONS = 8
+TOKENS = 32
 EPS = 1e-3
 
+LANGUAGE_MODEL = {"loss": "token_cross_entropy", "metrics": []}
 
-def smollm2(folder: Path) -> Experiment:
-    return language_tasks.word_problems(folder).replace(model={"name": "HuggingFaceTB/SmolLM2-135M-Instruct"})
-
-
-TASKS: dict[str, Callable[[Path], Experiment]] = {
-    "DistilBERT": language_tasks.finetuned_sentiment,
-    "SmolLM2": smollm2,
-    "DistilGPT2": language_tasks.word_problems,
+MODELS = {
+    "DistilBERT": ("distilbert/distilbert-base-uncased-finetuned-sst-2-english", "AutoModelForSequenceClassification"),
+    "SmolLM2": ("HuggingFaceTB/SmolLM2-135M-Instruct", "AutoModelForCausalLM"),
+    "DistilGPT2": ("distilbert/distilgpt2", "AutoModelForCausalLM"),
 }
 
 
@@ -53,47 +55,55 @@ def take_mezo_step(module: nn.Module, compute_loss: Callable[[], Tensor], lr: fl
 
 
 class InterleavedMezo(Observer):
-    """Takes a step of MeZO after each round, on the same module and batch, and records the CPU time of both."""
+    """Takes a step of MeZO on a module of transformers after each round, and records the CPU time of both."""
 
-    def __init__(self, experiment: Experiment) -> None:
-        federation = Federation(experiment)
-        self.model = federation.learner.model
-        self.module = self.model.load().eval()
-        size = experiment.training.batch_size
-        self.batch = federation.dataset.x[:size], federation.dataset.y[:size]
+    def __init__(self, module: nn.Module, tokens: Tensor, labels: Tensor) -> None:
+        Shifts().choose(module.eval())
+        self._take_step = partial(take_mezo_step, module, lambda: module(input_ids=tokens, labels=labels).loss)
+        self._round_start = time.process_time()
         self.round_seconds: list[float] = []
         self.mezo_seconds: list[float] = []
-        self._round_start = time.process_time()
 
     def round(self, record: RoundRecord) -> None:
         start = time.process_time()
         self.round_seconds.append(start - self._round_start)
-        take_mezo_step(self.module, lambda: self.model.batch_loss(self.module, *self.batch))
+        self._take_step()
         self._round_start = time.process_time()
         self.mezo_seconds.append(self._round_start - start)
 
 
-def _with_one_batch(task: Experiment) -> Experiment:
-    """Give one client the first batch of a task."""
-    partition = {"name": "indices", "lists": [[*range(task.training.batch_size)]]}
-    return task.replace(
-        data={"partition": partition, "validation": 0.0},
-        model={"trained": "shifts"},
-        training={"method": {"name": "spsa", "samples": DIRECTIONS}, "optimizer": {"lr": 1e-3}},
+def time_steps(module: Any) -> InterleavedMezo:
+    """Time one client. It has so many samples that it hardly repeats one, whose lower blocks might be cached."""
+    tokens = torch.randint(1, module.config.vocab_size, (1000, TOKENS), generator=torch.Generator().manual_seed(0))
+    labels = tokens.roll(-1, 1) if module.can_generate() else tokens[:, 0] % 2
+    train, test = TensorDataset(tokens[2:], labels[2:]), TensorDataset(tokens[:2], labels[:2])
+    experiment = Experiment(
+        data={"train": [train], "test": test, "validation": 0.0},
+        model={"name": module, "trained": "shifts", **(LANGUAGE_MODEL if module.can_generate() else {})},
+        training={"method": {"name": "spsa", "samples": DIRECTIONS}, "optimizer": {"lr": 1e-6}, "batch_size": 1},
         federation={"rounds": 7, "evaluate_every": 7},
-        runtime={"checkpoint_every": 7},
+        runtime={"backend": "serial", "checkpoint_every": 7},
+        tracking={"report": False},
     )
+    timer = InterleavedMezo(deepcopy(module), tokens[:1], labels[:1])
+    with tempfile.TemporaryDirectory() as folder:
+        run(experiment, Path(folder) / "run", observers=[timer], progress=False)
+    return timer
 
 
 def lower_blocks(seeds: list[int], tiny: bool) -> str:
-    """CPU seconds of a step along eight directions: medians of five, and the range of their ratios."""
+    """CPU seconds of a step along eight directions on 32 tokens: medians of five, and the range of their ratios."""
+    import transformers
+
     torch.set_num_threads(1)
     rows = []
-    for name, build_task in ({"tiny": language_tasks.tiny} if tiny else TASKS).items():
-        with tempfile.TemporaryDirectory() as folder:
-            experiment = _with_one_batch(build_task(Path(folder)))
-            timer = InterleavedMezo(experiment)
-            run(experiment, Path(folder) / "run", observers=[timer], progress=False)
+    for name in ["tiny"] if tiny else MODELS:
+        if tiny:
+            module = language_tasks.build_tiny_model()
+        else:
+            hub_name, auto_class = MODELS[name]
+            module = getattr(transformers, auto_class).from_pretrained(hub_name, dtype=torch.float32)
+        timer = time_steps(module)
         # The first round includes the set-up, and the last one the evaluation.
         rounds, steps = timer.round_seconds[1:-1], timer.mezo_seconds[1:-1]
         ratios = [seconds / plain for seconds, plain in zip(rounds, steps, strict=True)]
