@@ -27,7 +27,7 @@ TASKS: dict[str, Callable[[Path], Experiment]] = {
 }
 
 LEAST_GAIN = 0.001
-"""The search for a rate ends once the validation loss falls by less than this share."""
+"""The search for a lower rate ends once the validation loss falls by less than this share."""
 
 
 @dataclass(frozen=True)
@@ -71,9 +71,10 @@ class Runs:
         best = round(2 * log10(first_lr))
         while validate(best) == inf:
             best -= 1
-        for direction in (-1, 1):
-            while validate(best + direction) < (1 - LEAST_GAIN) * validate(best):
-                best += direction
+        while validate(best + 1) < validate(best):
+            best += 1
+        while validate(best - 1) < (1 - LEAST_GAIN) * validate(best):
+            best -= 1
         return [self.run(at_rate(best), seed) for seed in self.seeds]
 
 
