@@ -25,7 +25,7 @@ from fedgen.server.rounds.session import Session
 from fedgen.spsa.default_rate import MeasuredRate, count_directions, find_fixed_radius, find_rate_limit
 from fedgen.spsa.method import Spsa, unwrap_spsa
 from fedgen.spsa.rate_measurement import RadiusRequest, report_radius
-from fedgen.spsa.trained_parts import trains_only_classifier_head
+from fedgen.spsa.trained_parts import trains_only_classifier_head, trains_only_lora
 
 BATCHES = 8
 """The batches that the clients measure together. So many clients report, unless they are fewer or f requires more."""
@@ -134,4 +134,8 @@ def _apply_rule(federation: Federation, method: Spsa, radius: float, loss: float
     model = federation.learner.model
     has_own_rate = fixed_radius < inf or trains_only_classifier_head(model, federation.run_info.targets.kind)
     limit = inf if has_own_rate else find_rate_limit(model.skeleton, directions)
-    return MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, limit, fixed_radius)
+    rate = MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, limit, fixed_radius)
+    if fixed_radius < inf and trains_only_lora(model.skeleton):
+        # Both factors of LoRA are perturbed, so the loss rises much faster than the curvature at the start implies.
+        return replace(rate, lr=rate.lr * AMPLE_FACTOR**2)
+    return rate

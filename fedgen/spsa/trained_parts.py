@@ -34,6 +34,11 @@ def trains_adapters_under_new_head(module: nn.Module) -> bool:
     return bool(reinitialised_parameters(module)) and find_adapter_radius(module) is not None
 
 
+def trains_only_lora(module: nn.Module) -> bool:
+    adapters = filter(find_lora_gain, module.modules())
+    return _find_trained(module) <= {identity for layer in adapters for identity in _find_trained(layer)}
+
+
 def trains_only_classifier_head(model: Model, target_kind: str) -> bool:
     """Return whether only the last layer, new layers and those on top of a transformer's base model are trained.
 

@@ -270,7 +270,7 @@ def test_predictions_keep_the_base_packed_and_equal_the_merged_model(folder, tmp
 
 
 def test_spsa_computes_in_float16_and_gradients_are_refused(folder, tmp_path):
-    experiment = tiny_7b_example(folder, "cpu")
+    experiment = tiny_7b_example(folder, "cpu").replace(training={"optimizer": {"lr": 1e-3}})
     half = experiment.replace(model={"frozen_dtype": "float16"})
     assert Federation(half).learner.model.module.model.get_input_embeddings().weight.dtype == torch.float16
     exact = fedgen.run(experiment.replace(model={"frozen_dtype": "float32"}), tmp_path / "exact").metrics["loss"]

@@ -62,7 +62,8 @@ def test_adapters_take_their_fixed_radius_and_a_decay(folder, trained, radius, t
     result = fedgen.run(experiment, tmp_path / "run")
     rate = read_rate(result)
     assert rate["max_step"] == pytest.approx(radius / sqrt(ROUNDS), rel=0.05)
-    assert rate["lr"] > 10 * 3 * TRANSFORMER_RATE
+    first_term = 3 * rate["radius"] ** 2 / (4 * rate["loss"])
+    assert rate["lr"] == pytest.approx(first_term * (1 if trained == "shifts" else 16), rel=0.15)
     assert read_schedule(result) == "cosine"
 
 
