@@ -138,7 +138,7 @@ def test_log_axes_have_plain_tick_labels(tmp_path: Path) -> None:
     for values, marks in {
         (0.001, 1.0): ["0.001", "0.01", "0.1", "1"],
         (0.017, 0.042): ["0.02", "0.03", "0.04"],
-        (1e-6, 1.0): ["1e−6", "1e−5", "0.0001", "0.001", "0.01", "0.1", "1"],
+        (1e-6, 1.0): ["1e−6", "1e−5", "1e−4", "1e−3", "1e−2", "1e−1", "1e0"],
     }.items():
         drawn = by_round({"weight": ([0, 1], values)}, "variance", log=True)
         assert texts(drawn, "end") == marks
