@@ -102,23 +102,18 @@ def language_models(seeds: list[int], tiny: bool) -> str:
 
 
 def language_attacked(seeds: list[int], tiny: bool) -> str:
-    """The first task with default shifts, four shared directions and the first seed. One client may flip its signs."""
+    """The first task with default shifts, four shared directions and the first seed. One client flips its signs."""
     attack = {"clients": 1, "attack": {"name": "sign_flip", "scale": 4.0}}
-    cases = {
-        "median, attacked": ("median", attack),
-        "mean, attacked": ("mean", attack),
-        "median, no attack": ("median", {}),
-    }
     rows = []
     with _open_home(tiny) as home:
         build_task = language_tasks.tiny if tiny else language_tasks.prompted_intents
         task = build_task(home / build_task.__name__).replace(
             model={"trained": "shifts"}, training={"method": {"name": "spsa", "shared": True, "samples": 4}}
         )
-        for name, (rule, byzantine) in cases.items():
-            experiment = task.replace(aggregation={"rule": rule}, byzantine=byzantine)
+        for rule in ("median", "mean"):
+            experiment = task.replace(aggregation={"rule": rule}, byzantine=attack)
             result = Runs(task, home, seeds).run(experiment, seeds[0])
-            rows.append([name, _format_scores([result.initial_metrics or {}]), _format_scores([result.metrics])])
+            rows.append([rule, _format_scores([result.initial_metrics or {}]), _format_scores([result.metrics])])
     return table(("rule", "before", "after"), rows)
 
 

@@ -73,7 +73,7 @@ from paths import ROOT
         ),
         pytest.param(
             "spsa",
-            ("numba, 8", "int8", "audit every 8", "16, ring", "shifts, default", "median, attacked", "tiny |"),
+            ("numba, 8", "int8", "audit every 8", "16, ring", "shifts, default", "median |", "tiny |"),
             marks=[pytest.mark.slow, pytest.mark.transformers],
         ),
     ],

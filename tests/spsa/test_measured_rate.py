@@ -215,7 +215,7 @@ def run_with_faulty_rate(experiment, folder, monkeypatch):
         for module in (rate_exchange, rate_revision):
             patch.setattr(module, "is_rate_of_signs", lambda method, rate: False)
             patch.setattr(module, "normalises_samples", lambda federation: False)
-        patch.setattr(rate_exchange, "RadiusRequest", lambda start, count, broadcast: RadiusRequest(start, count))
+        patch.setattr(rate_exchange, "RadiusRequest", lambda start, count, *others: RadiusRequest(start, count))
         patch.setattr(corrections, "CORRECTIONS", ())
         return fedgen.run(experiment, folder)
 
