@@ -71,10 +71,10 @@ class Runs:
         best = round(2 * log10(first_lr))
         while validate(best) == inf:
             best -= 1
-        while validate(best + 1) < validate(best):
-            best += 1
         while validate(best - 1) < (1 - LEAST_GAIN) * validate(best):
             best -= 1
+        while validate(best + 1) < validate(best):
+            best += 1
         return [self.run(at_rate(best), seed) for seed in self.seeds]
 
 

@@ -92,14 +92,16 @@ def test_shifts_of_size_one_move_the_last_hidden_state_by_its_deviation(folder, 
 def test_a_run_learns_and_is_replayed_resumed_and_exported_with_its_stored_units(
     folder, name, data, model, tmp_path, monkeypatch
 ):
-    result = fedgen.run(build(folder, name, data, **model), tmp_path / "run")
+    rounds = 30 if data is TEXTS and not model else 6  # a new head learns more slowly
+    experiment = build(folder, name, data, **model).replace(federation={"rounds": rounds, "evaluate_every": rounds})
+    result = fedgen.run(experiment, tmp_path / "run")
     assert result.metrics["loss"] < result.initial_metrics["loss"]
     assert all(unit > 0 for unit in read_resolved(result)["model"]["trained"]["units"])
 
     monkeypatch.setattr(shift_units, "calibrate_units", lambda module: pytest.fail("the units are stored"))
     assert fedgen.replay(result.folder).sha256 == result.sha256
     assert (fedgen.export(result.folder, tmp_path / "export") / "README.md").exists()  # which verifies the logits
-    fedgen.resume(result.folder, rounds=7)
+    fedgen.resume(result.folder, rounds=rounds + 1)
     assert fedgen.replay(result.folder).confirmed
 
 
