@@ -9,8 +9,8 @@ L / r^2 is that trace, measured over the distance that training covers. With T p
 G is the running root mean square of the derivatives. A step is nearly all noise, so the second term lets T steps add up
 to one radius. It normalises like FZOO (arXiv 2506.09034).
 
-LoRA and shifts in a Hugging Face model are *adapters*. Their loss rises too slowly to show how far they should move, so
-the second term takes their fixed radius (`trained_parts.py`) if that is smaller, and the rate decays.
+LoRA and shifts in a Hugging Face model are *adapters*. Their rate decays, and the second term takes their fixed radius
+(`trained_parts.py`) if that is smaller than r. LoRA without a head has a larger first term (`rate_exchange.py`).
 
 The formula reads no data, and takes the trace to grow with the square root of the number of trained weights d. The
 constants of both are empirical; docs/benchmarks/spsa.md compares them.

@@ -33,6 +33,9 @@ BATCHES = 8
 AMPLE_FACTOR = 4
 """Beyond this multiple of a fixed radius, the measured one hardly matters, so clients search no further."""
 
+LORA_RATE_FACTOR = 16
+"""Raises the first term for LoRA alone. Both of its matrices are perturbed, so the radius overstates the curvature."""
+
 REPORT_LAYOUT = Layout({"numbers": (2,)})
 
 
@@ -64,7 +67,7 @@ def measure_rate(session: Session, start: Tensor) -> tuple[MeasuredRate, Array]:
     if len(valid) and 2 * len(valid) >= len(received):
         loss, radius = np.median(valid, axis=0).tolist()
         rate = _apply_rule(federation, method, radius, loss, fixed_radius)
-        extent = "within" if radius < AMPLE_FACTOR * fixed_radius * 0.99 else "only beyond"
+        extent = "within" if radius < 0.99 * request.ample_radius else "only beyond"  # reports are rounded
         reason = Note(
             f"SPSA's learning rate is at most {rate.lr:g}, and a step moves a weight by at most about "
             f"{rate.max_step:g}: {len(valid)} of {len(reporters)} clients measured a median loss of {rate.loss:g}, "
@@ -136,6 +139,5 @@ def _apply_rule(federation: Federation, method: Spsa, radius: float, loss: float
     limit = inf if has_own_rate else find_rate_limit(model.skeleton, directions)
     rate = MeasuredRate.from_radius(radius, loss, directions, federation.run_info.rounds, limit, fixed_radius)
     if fixed_radius < inf and trains_only_lora(model.skeleton):
-        # Both factors of LoRA are perturbed, so the loss rises much faster than the curvature at the start implies.
-        return replace(rate, lr=rate.lr * AMPLE_FACTOR**2)
+        return replace(rate, lr=rate.lr * LORA_RATE_FACTOR)
     return rate

@@ -556,6 +556,7 @@ def tries_before(folder: Path, round: int) -> int:
 def _with_earlier_rounds(experiment: Experiment, planned_rounds: int) -> Experiment:
     """Record that a run gets more rounds, if a longer schedule would replay its log at other learning rates."""
     federation, schedule = experiment.federation, experiment.training.schedule
-    if not experiment.relays_messages or not is_stretched(schedule, planned_rounds, federation.rounds):
+    extends_log = experiment.relays_messages and federation.rounds > planned_rounds
+    if not extends_log or not is_stretched(schedule, planned_rounds, federation.rounds):
         return experiment
     return with_values(experiment, federation={"earlier_rounds": (*(federation.earlier_rounds or ()), planned_rounds)})
