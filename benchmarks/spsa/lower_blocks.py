@@ -72,15 +72,16 @@ class InterleavedMezo(Observer):
         self.mezo_seconds.append(self._round_start - start)
 
 
-def time_steps(module: Any) -> InterleavedMezo:
+def time_steps(module: Any, one_sided: bool) -> InterleavedMezo:
     """Time one client. It has so many samples that it hardly repeats one, whose lower blocks might be cached."""
     tokens = torch.randint(1, module.config.vocab_size, (1000, TOKENS), generator=torch.Generator().manual_seed(0))
     labels = tokens.roll(-1, 1) if module.can_generate() else tokens[:, 0] % 2
     train, test = TensorDataset(tokens[2:], labels[2:]), TensorDataset(tokens[:2], labels[:2])
+    method = {"name": "spsa", "samples": DIRECTIONS, "one_sided": one_sided}
     experiment = Experiment(
         data={"train": [train], "test": test, "validation": 0.0},
         model={"name": module, "trained": "shifts", **(LANGUAGE_MODEL if module.can_generate() else {})},
-        training={"method": {"name": "spsa", "samples": DIRECTIONS}, "optimizer": {"lr": 1e-6}, "batch_size": 1},
+        training={"method": method, "optimizer": {"lr": 1e-6}, "batch_size": 1},
         federation={"rounds": 7, "evaluate_every": 7},
         runtime={"backend": "serial", "checkpoint_every": 7},
         tracking={"report": False},
@@ -103,10 +104,11 @@ def lower_blocks(seeds: list[int], tiny: bool) -> str:
         else:
             hub_name, auto_class = MODELS[name]
             module = getattr(transformers, auto_class).from_pretrained(hub_name, dtype=torch.float32)
-        timer = time_steps(module)
-        # The first round includes the set-up, and the last one the evaluation.
-        rounds, steps = timer.round_seconds[1:-1], timer.mezo_seconds[1:-1]
-        ratios = [seconds / plain for seconds, plain in zip(rounds, steps, strict=True)]
-        ratio = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        rows.append([name, f"{median(steps):.2f}", f"{median(rounds):.2f}", ratio])
-    return table(("model", "MeZO", "fedgen", "ratio"), rows)
+        for one_sided in (False, True):
+            timer = time_steps(module, one_sided)
+            # The first round includes the set-up, and the last one the evaluation.
+            rounds, steps = timer.round_seconds[1:-1], timer.mezo_seconds[1:-1]
+            ratios = [seconds / plain for seconds, plain in zip(rounds, steps, strict=True)]
+            ratio = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+            rows.append([name, one_sided, f"{median(steps):.2f}", f"{median(rounds):.2f}", ratio])
+    return table(("model", "one-sided", "MeZO", "fedgen", "ratio"), rows)

@@ -350,7 +350,7 @@ TABLE: Mapping[str, PolicyRow] = {
         "method",
         "spsa",
         "shared code eps slope directions samples group clip audit_every bounded pool hash_every commutative limit "
-        "measure_lr limit_adapters",
+        "measure_lr limit_adapters one_sided",
         PolicyRow(epsilon=NO_NOISE, secure=SINGLE, local=NO_NOISE),
         eps_schedule=PolicyRow(kind="schedule"),
     ),

@@ -80,6 +80,8 @@ class Spsa(SpsaParameters):
     Every client generates every direction z_k itself. lr and weight decay are those of training.optimizer; a round is
     one step, on training.batch_size samples of each client. By default, lr is measured (fedgen/spsa/default_rate.py).
 
+    With `one_sided`, the derivative is (loss_k(w + eps z_k) - loss_k(w)) / eps, and all directions share loss_k(w).
+
     With `shared`, all clients measure the same `samples` directions. aggregation.rule combines their derivatives, and
     the aggregate replaces the mean above (as in CyBeR-0, arXiv 2502.00193).
 
@@ -235,7 +237,7 @@ class Spsa(SpsaParameters):
         model = self.learner.model
         assert isinstance(model, TaskModel)
         directions = self.recipe.choose_directions(block.round, [int(block.clients[index])])
-        loss_count = 2 * directions.size  # at w + eps z and at w - eps z
+        loss_count = directions.size + 1 if self.one_sided else 2 * directions.size
         request = next(model.task.requests_of_calls(batches, model.seed))
         return repeat(request, loss_count)
 

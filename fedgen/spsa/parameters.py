@@ -82,6 +82,11 @@ class SpsaParameters(Method):
         Field(description="distribution of the perturbation: signs (Rademacher, +1 or -1) or standard normal"),
     ] = "signs"
     samples: Annotated[int, Field(ge=1, description="number of directions per client and round")] = 1
+    one_sided: Annotated[
+        bool,
+        Field(description="forward differences, which take samples + 1 losses instead of 2 samples; needs a small eps"),
+        Since("0.7", before=False),
+    ] = False
     group: Annotated[
         int,
         Field(
@@ -197,6 +202,7 @@ class SpsaParameters(Method):
             typical=self.slope,
             distribution=self.directions,
             samples=self.samples,
+            one_sided=self.one_sided,
             weight_decay=self.weight_decay,
             group=self.group,
             clip=self.clip,

@@ -1,7 +1,8 @@
 """The probes, which compute the perturbed losses of a block's clients: one by one, or at once for small models.
 
-Each of n clients measures s directions z, and needs two losses for each: at w + eps z and at w - eps z. A row is a flat
-model of d values. These probes are unrelated to the trial of the model before a run, which has the same name.
+Each of n clients measures s directions z, and needs two losses for each: at w + eps z, and at w - eps z or, if
+one-sided, at w. A row is a flat model of d values. These probes are unrelated to the trial of the model before a run,
+which has the same name.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ def find_radius(compute_loss: Callable[[float], float], ample_radius: float = in
 
 def _measure_loss(method: Spsa, block: Block, batch_count: int, size: float) -> float:
     """Return the mean loss of a block's one client at w + size z and w - size z. The weights w stay as they are."""
-    recipe = replace(method.recipe, code=CODES["float32"], eps=lambda step: size, distribution="signs")
+    recipe = replace(method.recipe, code=CODES["float32"], eps=lambda step: size, distribution="signs", one_sided=False)
     recipe = replace(recipe, samples=1, shared=False, group=1, audit_every=0, pool=0)  # a direction of its own
     start = block.start[0]
     total_loss = 0.0

@@ -43,6 +43,7 @@ class Recipe:
         typical: The expected magnitude of the first derivatives, from which the code's scale starts.
         distribution: That of a direction's entries.
         samples: s, the number of directions per client and step.
+        one_sided: Whether a derivative is the forward difference from w, instead of the central difference.
         weight_decay: As for SGD.
         group: The number of consecutive clients that measure the same directions.
         clip: The largest derivative that counts in full, in multiples of the step's median magnitude.
@@ -75,6 +76,7 @@ class Recipe:
     shared: bool = False
     schedule: Callable[[int], float] = lambda step: 1.0
     rate: MeasuredRate | None = None
+    one_sided: bool = False
 
     def with_rate(self, rate: MeasuredRate) -> Recipe:
         """Return the recipe with a measured learning rate."""

@@ -106,40 +106,47 @@ class Replica:
     def measure(self, step: int, client: int, compute_loss: Callable[[], float | Tensor]) -> tuple[Array, float]:
         """Return the numbers[s] that the client sends, and its mean loss. The weights are restored bit for bit."""
         eps = self._round_eps(step)
+        unperturbed_loss = compute_loss() if self.recipe.one_sided else None
         losses = []
         for direction in self.recipe.choose_directions(step, [client])[0].tolist():
             self._perturb(self.weights, step, direction, eps, times=1)
             losses.append(compute_loss())
-            self._perturb(self.weights, step, direction, eps, times=-2)
-            losses.append(compute_loss())
-            self._perturb(self.weights, step, direction, eps, times=1)
+            if unperturbed_loss is None:
+                self._perturb(self.weights, step, direction, eps, times=-2)
+                losses.append(compute_loss())
+                self._perturb(self.weights, step, direction, eps, times=1)
+            else:
+                self._perturb(self.weights, step, direction, eps, times=-1)
+                losses.append(unperturbed_loss)
         all_losses = torch.stack([torch.as_tensor(loss, dtype=torch.float64) for loss in losses])
         loss_pairs = on_host(all_losses).numpy().reshape(-1, 2)  # the only wait for a GPU
         return self.quantise_derivatives(step, loss_pairs), float(loss_pairs.mean())
 
     def copy_perturbed(self, step: int, clients: Array) -> Tensor:
-        """Return [n, s, 2, d], the weights perturbed both ways along each direction of clients[n]."""
+        """Return [n, s, 2, d], the weights at both ends of the difference along each direction of clients[n]."""
         eps = self._round_eps(step)
         directions = self.recipe.choose_directions(step, clients)
         copies = self.weights[..., None, None, :].expand(*directions.shape, 2, -1).clone()
         for direction, (plus, minus) in zip(directions.reshape(-1).tolist(), copies.flatten(0, 1), strict=True):
             self._perturb(plus, step, direction, eps, times=1)
-            self._perturb(minus, step, direction, eps, times=-1)
+            if not self.recipe.one_sided:
+                self._perturb(minus, step, direction, eps, times=-1)
         return copies
 
     def build_perturbations(self, step: int, directions: Array) -> Tensor:
-        """Return [s, 2, d], the changes of the weights in both ways along directions[s]. Adding them is exact."""
+        """Return [s, 2, d], the changes to both ends of the difference along directions[s]. Adding them is exact."""
         eps = self._round_eps(step)
         changes = self.weights.new_zeros(len(directions), self.weights.shape[-1])
         for direction, row in zip(directions.tolist(), changes, strict=True):
             self._perturb(row, step, direction, eps, times=1)
-        return torch.stack([changes, -changes], dim=1)
+        return torch.stack([changes, torch.zeros_like(changes) if self.recipe.one_sided else -changes], dim=1)
 
     def quantise_derivatives(self, step: int, losses: Array) -> Array:
-        """Quantise (loss(w + eps z) - loss(w - eps z)) / (2 eps) from losses[..., 2]; 0 if a loss is not finite."""
+        """Quantise the difference quotients of losses[..., 2]; 0 if a loss is not finite."""
         is_finite = np.all(np.isfinite(losses), axis=-1, keepdims=True)
         losses = np.where(is_finite, losses, 0.0)
-        derivatives = (losses[..., 0] - losses[..., 1]) / (2 * self._round_eps(step))
+        distance = self._round_eps(step) * (1 if self.recipe.one_sided else 2)
+        derivatives = (losses[..., 0] - losses[..., 1]) / distance
         return self.recipe.code.encode(derivatives, self.level)
 
     def _round_eps(self, step: int) -> float:

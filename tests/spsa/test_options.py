@@ -4,8 +4,11 @@ import numpy as np
 import pytest
 import torch
 
+import fedgen
 from fedgen.federation import Federation
+from fedgen.server.store.logs import read_events
 from fedgen.spsa.gossip.network import FloodingNetwork
+from fedgen.spsa.perturbed_losses import GroupedProbe, ModuleProbe, StackedProbe
 from fedgen.spsa.replica import Replica, SpsaMessages
 
 pytestmark = pytest.mark.quick
@@ -46,6 +49,53 @@ def test_a_derivative_is_the_central_difference_at_the_scheduled_eps(tiny):
     expected = (np.exp(weights + 0.25 * direction).sum() - np.exp(weights - 0.25 * direction).sum()) / 0.5
     derivatives, _ = replica.measure(1, 4, lambda: replica.weights.double().exp().sum())
     assert derivatives.item() == pytest.approx(expected, rel=1e-5)
+
+
+def test_one_sided_directions_share_the_unperturbed_loss(tiny):
+    federation, replica = build_replica(tiny, eps=0.25, samples=3, one_sided=True)
+    weights = replica.weights.double().numpy()
+    directions = np.stack([signs(federation, 1, 3 * 4 + sample) for sample in range(3)])
+    expected = (np.exp(weights + 0.25 * directions).sum(1) - np.exp(weights).sum()) / 0.25
+    losses = []
+
+    def compute_loss():
+        losses.append(replica.weights.double().exp().sum())
+        return losses[-1]
+
+    derivatives, _ = replica.measure(1, 4, compute_loss)
+    np.testing.assert_allclose(derivatives, expected, rtol=1e-5)
+    np.testing.assert_array_equal(replica.weights, weights)
+    assert len(losses) == 4
+
+
+@pytest.mark.parametrize("probe_class", [StackedProbe, GroupedProbe])
+def test_all_probes_measure_the_same_one_sided_differences(tiny, probe_class):
+    def measure(build_probe, one_sided):
+        federation, _ = build_replica(tiny, eps=0.1, samples=3, one_sided=one_sided)
+        method, probe = federation.method, build_probe(federation.learner)
+        start = method.initial_state(0)["model"]
+        block = federation.block(torch.tensor([0, 1]), start, {}, 0)
+        replica = Replica.from_initial(method.recipe, probe.load(start))
+        return probe.measure(replica, block, method.draw_batches(block), lambda client: None)[0]
+
+    expected = measure(lambda learner: ModuleProbe(learner.trainer), one_sided=True)
+    np.testing.assert_allclose(measure(lambda learner: probe_class(learner.model), True), expected, atol=1e-4)
+    assert not np.allclose(measure(lambda learner: probe_class(learner.model), False), expected, atol=1e-2)
+
+
+def test_one_sided_differences_measure_the_same_rate_and_replay(tiny, tmp_path):
+    def run_with(one_sided):
+        training = {"method": {"name": "spsa", "samples": 4, "one_sided": one_sided}, "steps": None}
+        experiment = tiny(training={**training, "optimizer": {"lr": "auto"}})
+        result = fedgen.run(experiment, tmp_path / str(one_sided))
+        (rate,) = (event["rate"] for event in read_events(result.folder) if "rate" in event)
+        return result, rate
+
+    (central, central_rate), (one_sided, one_sided_rate) = run_with(False), run_with(True)
+    assert one_sided_rate == central_rate
+    assert one_sided.sha256 != central.sha256
+    assert one_sided.metrics["loss"] == pytest.approx(central.metrics["loss"], rel=0.02)
+    assert fedgen.replay(one_sided.folder).confirmed
 
 
 def test_an_absent_peer_neither_forwards_nor_receives_messages(tiny):
