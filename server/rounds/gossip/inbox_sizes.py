@@ -31,9 +31,10 @@ def check_inbox_sizes(federation: Federation) -> None:
         if largest >= quorum.needed:
             return
         shortage = f"no peer merges more than {largest} in the first {format_count(rounds, 'round')}"
-    fixes = "lower aggregation.f or give gossip.topology more edges"
+    lower_need = "lower aggregation.f" if quorum.f else "choose another rule"
+    fixes = f"{lower_need} or give gossip.topology more edges"
     if experiment.virtual_time.inbox < 1:
-        fixes = "lower aggregation.f, give gossip.topology more edges or raise virtual_time.inbox"
+        fixes = f"{lower_need}, give gossip.topology more edges or raise virtual_time.inbox"
     raise SettingError(
         f"aggregation.rule {name_with_wrappers(experiment.aggregation.rule, experiment.aggregation.wrappers)} needs "
         f"{quorum.needed} messages in an inbox to tolerate aggregation.f = {quorum.f}, but {shortage}; {fixes}"

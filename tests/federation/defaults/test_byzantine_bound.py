@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+import fedgen
 from fedgen import Experiment, registry
 from fedgen.aggregation.rule_traits import is_mean_without_f
 from fedgen.errors import SettingError
@@ -193,3 +194,22 @@ def test_a_buffered_server_is_advised_a_larger_buffer(tiny):
 
     buffer, f = map(int, re.search(r"federation.buffer = (\d+) with aggregation.f = (\d+)", warn(2)).groups())
     assert not warn(buffer, f=f)
+
+
+@pytest.mark.parametrize(
+    ("mode", "method"),
+    [("star", "sgd"), ("gossip", "sgd"), ("gossip", {"name": "spsa", "shared": True})],
+    ids=["star", "gossip", "flooding"],
+)
+@pytest.mark.parametrize("f", [0, 1])
+def test_a_refusal_advises_a_lower_bound_only_if_there_is_one(mode, method, f):
+    experiment = Experiment(
+        data={"clients": 2 + f},
+        training={"method": method},
+        federation={"mode": mode, "cohort": 1.0},
+        gossip={"topology": "complete"} if mode == "gossip" else {},
+        aggregation={"rule": "krum", "f": f},
+    )
+    with pytest.raises(SettingError, match="to tolerate") as refusal:
+        fedgen.check(experiment)
+    assert ("lower aggregation.f" in str(refusal.value)) == (f > 0)
