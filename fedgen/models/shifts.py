@@ -18,6 +18,7 @@ from torch.nn.utils.parametrize import is_parametrized, register_parametrization
 from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.errors import SettingError
+from fedgen.models.hub.prompt import Prompted
 from fedgen.models.hub.task_modules import Pretrained
 from fedgen.models.inspection.last_layer import FindLastLayer, made_last
 from fedgen.models.lora import WeightUpdate, is_transposed
@@ -75,7 +76,7 @@ class Shifts(Subset):
 
     def _find_new_head(self, module: nn.Module, base: nn.Module) -> Collection[str]:
         """An object does not tell which weights are new, so its last layer counts, unless that predicts tokens."""
-        if isinstance(module, Pretrained) and not module.is_custom:
+        if isinstance(module, Prompted) or (isinstance(module, Pretrained) and not module.is_custom):
             return reinitialised_parameters(module)
         in_base = {*map(id, base.parameters())}
         on_top = {name for name, weight in module.named_parameters() if id(weight) not in in_base}

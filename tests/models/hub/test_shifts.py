@@ -92,7 +92,7 @@ def test_shifts_of_size_one_move_the_last_hidden_state_by_its_deviation(folder, 
 def test_a_run_learns_and_is_replayed_resumed_and_exported_with_its_stored_units(
     folder, name, data, model, tmp_path, monkeypatch
 ):
-    rounds = 30 if data is TEXTS and not model else 6  # a new head learns more slowly
+    rounds = 30 if data is TEXTS else 6  # classifiers learn more slowly
     experiment = build(folder, name, data, **model).replace(federation={"rounds": rounds, "evaluate_every": rounds})
     result = fedgen.run(experiment, tmp_path / "run")
     assert result.metrics["loss"] < result.initial_metrics["loss"]
@@ -118,6 +118,12 @@ def test_both_exports_load_with_the_logits_of_the_run(folder, name, route, tmp_p
     adapted = peft.PeftModel.from_pretrained(load(folder / name), adapter)
     torch.testing.assert_close(compute_logits(whole), logits, atol=1e-4, rtol=1e-4)
     torch.testing.assert_close(compute_logits(adapted), logits, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.parametrize("name", ["masked", "llama"])
+def test_the_label_words_of_a_prompt_are_no_new_head(folder, name):
+    trained = Federation(build(folder, name, TEXTS, **PROMPT)).learner.model.parameters.shapes
+    assert {name.rpartition(".")[2] for name in trained} == {"shift"}
 
 
 def test_a_name_and_an_object_get_the_same_units(folder):
