@@ -710,7 +710,8 @@ class AggregationSection(Section):
     f: Annotated[BoundOrAuto, DefaultChanged("0.5", before=0, where=conditions.derives_f)] = Field(
         "auto",
         validate_default=True,
-        description="number of Byzantine updates to tolerate in each cohort or inbox; auto: the declared attackers",
+        description="number of Byzantine updates to tolerate per cohort or inbox; auto: the declared attackers, "
+        "or the rule auto's choice",
     )
     weights: Literal["samples", "equal"] | None = Field(
         None,
