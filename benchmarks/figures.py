@@ -28,7 +28,7 @@ def stored(result: str, row: str, column: str = "accuracy") -> Measured:
 
 def fedsyn_panel() -> Panel:
     bars = [
-        Bar("FedSyn", stored("cifar-synthetic", "FedAvg, half synthetic"), METHOD),
+        Bar("FedSyn, fedgen's form", stored("cifar-synthetic", "FedAvg, half synthetic"), METHOD),
         Bar("FedAvg, equal rounds", stored("cifar-synthetic", "FedAvg")),
         Bar("FedAvg, equal CPU time", stored("cifar-equal_time", "FedAvg, equal CPU time")),
     ]
