@@ -12,8 +12,8 @@ from fedgen.models.shifts import Shift
 from fedgen.models.trained_subsets import reinitialised_parameters, vocabulary_parameters
 from fedgen.spsa.default_eps import find_lora_gain
 
-SHIFT_RADIUS = 4.0
-"""The radius of shifts, in their calibrated units. It binds in classifiers; causal models measure about half of it."""
+SHIFT_RADIUS = 2.0
+"""The radius of shifts, in their calibrated units."""
 
 LORA_OUTPUT_CHANGE = 0.23
 """The radius of LoRA times its gain (`default_eps.py`). With the default rank and alpha, the radius is 0.1."""

@@ -54,7 +54,7 @@ def load_with_peft(folder, **settings):
 
 @pytest.mark.parametrize(
     ("trained", "radius"),
-    [("shifts", 4.0), ("lora", 0.1), ({"name": "lora", "alpha": 32.0}, 0.025), ("peft", 0.1)],
+    [("shifts", 2.0), ("lora", 0.1), ({"name": "lora", "alpha": 32.0}, 0.025), ("peft", 0.1)],
     ids=["shifts", "lora", "larger-alpha", "peft"],
 )
 def test_adapters_take_their_fixed_radius_and_a_decay(folder, trained, radius, tmp_path):
