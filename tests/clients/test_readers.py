@@ -30,6 +30,7 @@ from fedgen.clients.request_loader import RequestLoader
 from fedgen.data.torch_sets import scan
 from fedgen.data.torch_sets.custom_samples import IDENTIFYING
 from fedgen.data.torch_sets.read_effects import Snapshot
+from fedgen.federation import Federation
 from fedgen.machine.linux import running_processes
 from fedgen.server.pools.on_ray.ray_workers import WorkerPlaces
 from fedgen.server.pools.pool import SHARE
@@ -139,6 +140,15 @@ def test_readers_read_all_samples_for_the_same_result(case, tmp_path, run_in):
     assert len(pids) == 2
     assert not are_alive(pids)
     assert "loader_workers" not in notes_of(result)
+
+
+@pytest.mark.parametrize(("one_sided", "losses"), [(False, 6), (True, 4)])
+def test_spsa_announces_one_read_for_each_custom_loss(one_sided, losses, tmp_path):
+    training = {"method": {"name": "spsa", "samples": 3, "one_sided": one_sided}, **CUSTOM}
+    federation = Federation(experiment(tmp_path, 0, training=training))
+    method = federation.method
+    block = federation.block(torch.tensor([0]), method.initial_state(0)["model"], {}, 0)
+    assert len([*method._list_custom_requests(block, 0, [torch.arange(BATCH)])]) == losses
 
 
 @pytest.mark.parametrize("case", ["sequential", "compute_loss", "fit", "fit and compute_loss", "gossip"])
