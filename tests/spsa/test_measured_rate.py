@@ -13,6 +13,7 @@ from fedgen.federation import Federation
 from fedgen.server.store import corrections
 from fedgen.server.store.logs import read_events, read_rounds
 from fedgen.spsa import rate_exchange, rate_revision
+from fedgen.spsa.byte_codes import CODES
 from fedgen.spsa.default_rate import TRANSFORMER_RATE, MeasuredRate
 from fedgen.spsa.gossip.commutative_step import normalise
 from fedgen.spsa.rate_measurement import RadiusRequest, find_radius, report_radius
@@ -200,13 +201,19 @@ def build_classification(scale, method=None, wrappers=(), rounds=30, **tables):
 
 
 NORMALISING = [{"name": "ggeur", "normalise": True, "start": "none"}]
+CODES_AND_WRAPPERS = {
+    **{code: {"method": {"code": code}} for code in CODES},
+    "ggeur": {"wrappers": [{"name": "ggeur", "start": "none"}]},
+    "normalising ggeur": {"wrappers": NORMALISING},
+}
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("scale", [0.01, 100.0])
-@pytest.mark.parametrize("options", [{"method": {"code": "sign"}}, {"wrappers": NORMALISING}], ids=["sign", "ggeur"])
-def test_signs_and_normalised_embeddings_learn_at_any_scale(options, scale, tmp_path):
-    assert fedgen.run(build_classification(scale, **options), tmp_path / "run").metrics["accuracy"] > 0.85
+@pytest.mark.parametrize("scale", [0.01, 1.0, 100.0])
+@pytest.mark.parametrize("case", CODES_AND_WRAPPERS)
+def test_every_code_and_wrapper_learns_at_any_scale(case, scale, tmp_path):
+    experiment = build_classification(scale, **CODES_AND_WRAPPERS[case])
+    assert fedgen.run(experiment, tmp_path / "run").metrics["accuracy"] > 0.85
 
 
 def run_with_faulty_rate(experiment, folder, monkeypatch):
