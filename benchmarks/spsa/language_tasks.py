@@ -1,4 +1,4 @@
-"""The four tasks of `language_models.py`. The radii of SPSA's defaults were chosen on other tasks."""
+"""The four tasks of `language_models.py`."""
 
 from __future__ import annotations
 
