@@ -97,6 +97,7 @@ CASES = {
     "sample-level privacy": case(PRIVATE, privacy={"unit": "sample"}),
     "power_sgd": case(training={"compression": "power_sgd"}),
     "top_k in gossip": case(GOSSIP, training={"compression": "top_k"}),
+    "exact diffusion": case(GOSSIP, training={"method": "exact_diffusion"}),
     "table": case(
         data={"dataset": patients(client="hospital"), "partition": "natural", "clients": 6, "standardise": True},
         model={"name": "logistic", "metrics": ["accuracy", "auc", "balanced_accuracy"]},
