@@ -60,7 +60,9 @@ def test_no_method_bypasses_the_noise(
         for name in ("central", "local")
         for multiplier in (0.0, 1e3)
     }
-    assert len(hashes) == 3, "without noise both are the same"
+    # Without noise, both are the same, except in servergen: `local` must clip the discriminators that clients send,
+    # whereas `central` clips the gradients that the server derives from them.
+    assert len(hashes) == (4 if method == "servergen" else 3)
 
 
 @pytest.mark.extra
