@@ -2,9 +2,9 @@
 
 python -m benchmarks.spsa [--tiny] [SEED ...] [PART ...]
 
-Parts: kernel, memory, codes, byzantine, flooding (writes docs/images/spsa-flooding.svg), defences (needs MNIST and
-USPS), rates (needs USPS, Adult and Office-Caltech), and language_models, language_attacked and lower_blocks (these need
-Banking77, SST-2, GSM8K and the extra `hub`).
+Parts: kernel, memory, codes, byzantine, flooding (writes docs/images/spsa-flooding.svg), adaptation and defences (these
+two need MNIST and USPS), rates (needs USPS, Adult and Office-Caltech), and language_models, language_attacked and
+lower_blocks (these need Banking77, SST-2, GSM8K and the extra `hub`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from benchmarks.helpers.harness import run_benchmark
-from benchmarks.spsa.adaptation import defences
+from benchmarks.spsa.adaptation import adaptation, defences
 from benchmarks.spsa.digits import byzantine, codes
 from benchmarks.spsa.flooding import flooding
 from benchmarks.spsa.kernel import kernel
@@ -31,6 +31,7 @@ PARTS: dict[str, Callable[[list[int], bool], str]] = {
     "language_attacked": language_attacked,
     "byzantine": byzantine,
     "flooding": flooding,
+    "adaptation": adaptation,
     "defences": defences,
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import mean
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -36,6 +37,14 @@ class OwnDirections(Spsa):
 
 
 OWN = {"name": f"{__name__}:OwnDirections", "slope": 2.0}
+LAST_LAYER: Changes = {
+    "data.dataset.images": 1600,
+    "data.synthetic": {},
+    "model.trained": "head",
+    "aggregation.wrappers": [],
+    "federation.rounds": 16,
+}
+LAST_LAYER_RATES = (0.15, 0.3, 0.6, 1.2)
 
 SERVER: Changes = {"federation.mode": "star", "federation.cohort": 1.0, "federation.rounds": 60, "gossip": {}}
 DEFENCES: dict[str, tuple[Changes, Changes, float]] = {
@@ -64,14 +73,37 @@ def classifier(seed: int, tiny: bool) -> Result:
     return stage("2-classifier.toml", seed, domain | {"data.synthetic.generator": str(generator.folder)}, tiny)
 
 
-def adapted(seed: int, changes: Changes, tiny: bool) -> Result:
-    """Return the result of stage 3."""
+def adapted(seed: int, changes: Changes, tiny: bool, file: str = "3-adaptation.toml") -> Result:
+    """Return the result of stage 3, or of another file on its data."""
     start = {"data.dataset.domain": "slanted" if tiny else "usps", "model.weights": str(classifier(seed, tiny).folder)}
-    return stage("3-adaptation.toml", seed, {**start, "federation.evaluate_every": 1000, **changes}, tiny)
+    return stage(file, seed, {**start, "federation.evaluate_every": 1000, **changes}, tiny)
 
 
 def accuracy(results: list[Result]) -> str:
     return spread([100 * (result.metrics["accuracy"] or 0) for result in results])
+
+
+def adaptation(seeds: list[int], tiny: bool) -> str:
+    """Test accuracy (%) on USPS after stage 3 without a server. The last layer's learning rate is tuned on seed 0."""
+
+    def last_layer(lr: float) -> Changes:
+        return {**LAST_LAYER, "training.optimizer.lr": lr}
+
+    def validated(lr: float) -> float:
+        return adapted(0, last_layer(lr), tiny, "2-classifier.toml").metrics["validation_accuracy"] or 0
+
+    best = max(LAST_LAYER_RATES[: 1 if tiny else None], key=validated)
+    variants = {
+        "48 shared directions, weighted Flag": ("3-adaptation.toml", {}),
+        f"gradients of the last layer, lr {best}": ("2-classifier.toml", last_layer(best)),
+    }
+    rows = []
+    for name, (file, changes) in variants.items():
+        runs = [adapted(seed, changes, tiny, file) for seed in seeds]
+        before = spread([100 * ((result.initial_metrics or {})["accuracy"] or 0) for result in runs])
+        sent = mean(sum(record.bytes.up for record in result.records) for result in runs) / 16
+        rows.append([name, before, accuracy(runs), f"{sent / 1000:.0f}"])
+    return table(("stage 3", "before", "after", "kB sent per peer"), rows)
 
 
 def defended(name: str) -> Changes:

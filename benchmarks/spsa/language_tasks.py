@@ -1,4 +1,4 @@
-"""The four tasks of `language_models.py`."""
+"""The four tasks of `language_models.py`. The radii of SPSA's defaults were chosen on other tasks."""
 
 from __future__ import annotations
 
