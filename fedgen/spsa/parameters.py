@@ -84,7 +84,7 @@ class SpsaParameters(Method):
     samples: Annotated[int, Field(ge=1, description="number of directions per client and round")] = 1
     one_sided: Annotated[
         bool,
-        Field(description="forward differences, which take samples + 1 losses instead of 2 samples; needs a small eps"),
+        Field(description="forward differences, in which directions share the unperturbed loss; needs a small eps"),
         Since("0.7", before=False),
     ] = False
     group: Annotated[

@@ -34,11 +34,11 @@ def check_quorum(components: Components) -> None:
     section = components.experiment.aggregation
     needed = components.quorum(rows=0).needed
     if peers - section.f < needed:
-        lower_bound = "lower aggregation.f, " if section.f else ""
+        advice_on_f = "lower aggregation.f, " if section.f else ""
         raise SettingError(
             f"aggregation.rule {name_with_wrappers(section.rule, section.wrappers)} needs {needed} messages "
             f"of a round to tolerate aggregation.f = {section.f}, but only {max(0, peers - section.f)} of the "
-            f"{peers} peers are sure to send one; {lower_bound}choose another rule or raise data.clients"
+            f"{peers} peers are sure to send one; {advice_on_f}choose another rule or raise data.clients"
         )
 
 

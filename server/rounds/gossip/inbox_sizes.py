@@ -31,10 +31,10 @@ def check_inbox_sizes(federation: Federation) -> None:
         if largest >= quorum.needed:
             return
         shortage = f"no peer merges more than {largest} in the first {format_count(rounds, 'round')}"
-    lower_need = "lower aggregation.f" if quorum.f else "choose another rule"
-    fixes = f"{lower_need} or give gossip.topology more edges"
+    first_fix = "lower aggregation.f" if quorum.f else "choose another rule"
+    fixes = f"{first_fix} or give gossip.topology more edges"
     if experiment.virtual_time.inbox < 1:
-        fixes = f"{lower_need}, give gossip.topology more edges or raise virtual_time.inbox"
+        fixes = f"{first_fix}, give gossip.topology more edges or raise virtual_time.inbox"
     raise SettingError(
         f"aggregation.rule {name_with_wrappers(experiment.aggregation.rule, experiment.aggregation.wrappers)} needs "
         f"{quorum.needed} messages in an inbox to tolerate aggregation.f = {quorum.f}, but {shortage}; {fixes}"

@@ -56,10 +56,10 @@ class StarLoop(Loop):
         if not quorum.met:
             key = "buffer" if experiment.federation.buffer else "cohort"
             rule_and_wrappers = name_with_wrappers(experiment.aggregation.rule, experiment.aggregation.wrappers)
-            lower_bound = "lower aggregation.f, " if quorum.f else ""
+            advice_on_f = "lower aggregation.f, " if quorum.f else ""
             raise SettingError(
                 f"aggregation.rule = {rule_and_wrappers} needs at least {quorum.needed} updates to "
-                f"tolerate aggregation.f = {quorum.f}, but federation.{key} gives {quorum.rows}; {lower_bound}"
+                f"tolerate aggregation.f = {quorum.f}, but federation.{key} gives {quorum.rows}; {advice_on_f}"
                 f"change the parameters of the rule or raise the {key}"
             )
 

@@ -202,7 +202,7 @@ def test_a_buffered_server_is_advised_a_larger_buffer(tiny):
     ids=["star", "gossip", "flooding"],
 )
 @pytest.mark.parametrize("f", [0, 1])
-def test_a_refusal_advises_a_lower_bound_only_if_there_is_one(mode, method, f):
+def test_a_refusal_advises_lowering_f_only_if_it_is_positive(mode, method, f):
     experiment = Experiment(
         data={"clients": 2 + f},
         training={"method": method},
