@@ -36,13 +36,13 @@ def fedsyn_panel() -> Panel:
 
 
 def ggeur_panel() -> Panel:
-    column = "Dirichlet 0.01"
+    default_form, column = "fedgen's form, minimum_count 8, tuned", "Dirichlet 0.01"
     bars = [
-        Bar("GGEUR, fedgen's form", stored("papers-ggeur", "fedgen's form, tuned", column), METHOD),
+        Bar("GGEUR, fedgen's form", stored("papers-ggeur", default_form, column), METHOD),
         Bar("GGEUR, as in the paper", stored("papers-ggeur", "GGEUR, tuned", column), METHOD),
         Bar("FedAvg", stored("papers-ggeur", "FedAvg, tuned", column)),
     ]
-    return Panel("GGEUR", ["CIFAR-100 (JPEG copy),", "minimum_count = 1", ACCURACY], bars)
+    return Panel("GGEUR", ["CIFAR-100 (JPEG copy),", column, ACCURACY], bars)
 
 
 def variance_correction_panel() -> Panel:
@@ -57,9 +57,9 @@ def variance_correction_panel() -> Panel:
 
 def flag_panel() -> Panel:
     bars = [
-        Bar("weighted Flag, attacked", stored("gossip-rules", "weighted Flag", "ipm"), METHOD),
-        Bar("mean, attacked", stored("gossip-rules", "plain mean", "ipm")),
-        Bar("mean, no attack", stored("gossip-rules", "plain mean", "none")),
+        Bar("weighted Flag", stored("gossip-rules", "weighted Flag", "ipm"), METHOD),
+        Bar("plain mean", stored("gossip-rules", "plain mean", "ipm")),
+        Bar("recommended rule", stored("gossip-rules", "`auto`", "ipm")),
     ]
     return Panel("Flag Aggregator", ["digits, 2 of 16 peers", "run the attack IPM", ACCURACY], bars)
 
@@ -78,7 +78,7 @@ def draw_figures() -> list[Figure]:
     methods = [fedsyn_panel(), ggeur_panel(), variance_correction_panel(), flag_panel(), spsa_panel()]
     ggeur = ggeur_panel()._replace(
         title="Test accuracy (%) of a tuned linear head",
-        lines=["CIFAR-100 (JPEG copy), Dirichlet 0.01, minimum_count = 1"],
+        lines=["CIFAR-100 (JPEG copy), Dirichlet 0.01"],
     )
     return [
         Figure("methods", draw_panels(methods, README_WIDTH), "each of the five methods beside its baselines"),
