@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from fedgen.server.store.checkpoint import load_newest
 from fedgen.server.store.logs import read_lines
 from fedgen.tracking.observer import Observer
 from fedgen.tracking.record import RoundRecord
@@ -75,3 +76,13 @@ def killed_run(tables: Mapping[str, Mapping[str, Any]], folder: Path, after: int
     resolved = folder / "resolved.toml"  # nobody waits for 100,000 rounds
     resolved.write_text(resolved.read_text().replace(f"rounds = {ENDLESS}", f"rounds = {rounds}"))
     return rounds
+
+
+def rewind_to_half(folder, rounds):
+    """Leave the folder as a run does that is killed before its last checkpoint. Return the state that remains."""
+    (folder / "result.json").unlink()
+    (folder / "clients.csv").unlink(missing_ok=True)
+    max((folder / "checkpoints").glob("round-*.safetensors")).unlink()
+    run_state, *_ = load_newest(folder)
+    assert run_state.round == rounds // 2
+    return run_state

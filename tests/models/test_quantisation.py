@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 import torch
+from killed import rewind_to_half
 from language_models import CHAT, CORPUS, TEXTS, WORDS, finetuning, save_language_models, word_tokenizer
 from messages import missing
 from safetensors.torch import load_file
@@ -109,10 +110,13 @@ def test_the_saved_model_and_the_exports_compute_what_was_trained(folder, tmp_pa
 )
 def test_a_resumed_run_has_the_same_hash(folder, tmp_path, tables):
     experiment = finetuning(folder, "llama", **QLORA).replace(data={"clients": 3}, federation={"cohort": 1.0})
-    experiment = experiment.replace(**tables)
+    experiment = experiment.replace(**tables, runtime={"checkpoint_every": 1})
     whole = fedgen.run(experiment, tmp_path / "whole")
     assert whole.metrics["loss"] != whole.initial_metrics["loss"]
-    if "privacy" not in tables:  # whose noise depends on the planned rounds
+    rewind_to_half(whole.folder, rounds=2)
+    assert fedgen.resume(whole.folder).sha256 == whole.sha256
+    # The privacy noise and SPSA's measured rate depend on the planned rounds.
+    if "privacy" not in tables and experiment.training.method.name != "spsa":
         fedgen.run(experiment.replace(federation={"rounds": 1}), tmp_path / "part")
         assert fedgen.resume(tmp_path / "part", rounds=2).sha256 == whole.sha256
 

@@ -9,13 +9,13 @@ from unittest.mock import patch
 
 import pytest
 from hash_cases import CASES, RULES
+from killed import rewind_to_half
 from paths import ROOT
 from toy_app_folder import write_app
 
 from fedgen import resume, run
 from fedgen.federation import Federation
 from fedgen.server.experiment_file import load_experiment
-from fedgen.server.store.checkpoint import load_newest
 
 QUICK = {
     ("ditto", "serial"),
@@ -64,16 +64,6 @@ def outcome(result):
     return result.state, result.sha256, result.client_sha256, rounds, clients.exists() and clients.read_text()
 
 
-def interrupt(folder, rounds):
-    """Leave the folder as a run does that is killed before its last checkpoint. Return the state that remains."""
-    (folder / "result.json").unlink()
-    (folder / "clients.csv").unlink(missing_ok=True)
-    max((folder / "checkpoints").glob("round-*.safetensors")).unlink()
-    run_state, *_ = load_newest(folder)
-    assert run_state.round == rounds // 2
-    return run_state
-
-
 @pytest.mark.parametrize(("name", "backend"), list(parameters()))
 def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, reference, tmp_path):
     expected, experiment, folder = reference(name), CASES[name].experiment(), tmp_path / "run"
@@ -85,7 +75,7 @@ def test_a_run_and_its_resumed_half_equal_the_serial_run(name, backend, referenc
         runtime = {"backend": "ray", "transport": backend} if backend == "collective" else {"backend": backend}
         there = run(experiment.replace(runtime={**runtime, "workers": 2}), folder, search_path=HELPERS)
         assert outcome(there) == outcome(expected)
-    run_state = interrupt(folder, experiment.federation.rounds)
+    run_state = rewind_to_half(folder, experiment.federation.rounds)
     if name.startswith("ticks"):
         assert len(run_state.loop_state["deliveries"]), "messages are in flight"
     assert outcome(resume(folder)) == outcome(expected)
@@ -112,7 +102,7 @@ def test_the_number_of_workers_may_change_with_a_resume(name, reference, tmp_pat
     with patch("fedgen.server.pools.on_ray.ray_supervisor.end_idle_workers"):
         there = run(experiment.replace(runtime={"backend": "ray", "workers": 1}), tmp_path / "run", search_path=HELPERS)
     assert outcome(there) == expected
-    interrupt(tmp_path / "run", experiment.federation.rounds)
+    rewind_to_half(tmp_path / "run", experiment.federation.rounds)
     assert outcome(resume(tmp_path / "run", overrides={"runtime.workers": 4})) == expected
 
 
