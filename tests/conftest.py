@@ -52,7 +52,7 @@ settings.register_profile("release", settings.get_profile("slow"), max_examples=
 LARGE_PRODUCT = 20
 """The number of cases from which the release test runs only a covering set of a cross product."""
 
-LONG_MARKERS = ("cluster", "container", "install", "participants", "ray", "slurm")
+LONG_MARKERS = ("cluster", "container", "install", "long", "participants", "ray", "slurm", "triton")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

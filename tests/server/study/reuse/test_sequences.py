@@ -9,6 +9,7 @@ from paths import ROOT
 
 
 @pytest.mark.extra
+@pytest.mark.long
 @pytest.mark.parametrize(
     "seeds", [(0, 1), pytest.param(range(2, 12), marks=[pytest.mark.slow, pytest.mark.exhaustive])]
 )
