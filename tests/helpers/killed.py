@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from fedgen.server.store.checkpoint import load_newest
+from fedgen.server.store.checkpoint import RunState, load_newest
 from fedgen.server.store.logs import read_lines
 from fedgen.tracking.observer import Observer
 from fedgen.tracking.record import RoundRecord
@@ -78,7 +78,7 @@ def killed_run(tables: Mapping[str, Mapping[str, Any]], folder: Path, after: int
     return rounds
 
 
-def rewind_to_half(folder, rounds):
+def rewind_to_half(folder: Path, rounds: int) -> RunState:
     """Leave the folder as a run does that is killed before its last checkpoint. Return the state that remains."""
     (folder / "result.json").unlink()
     (folder / "clients.csv").unlink(missing_ok=True)
