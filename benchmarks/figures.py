@@ -59,7 +59,7 @@ def flag_panel() -> Panel:
     bars = [
         Bar("weighted Flag", stored("gossip-rules", "weighted Flag", "ipm"), METHOD),
         Bar("plain mean", stored("gossip-rules", "plain mean", "ipm")),
-        Bar("recommended rule", stored("gossip-rules", "`auto`", "ipm")),
+        Bar("recommended rule, auto", stored("gossip-rules", "`auto`", "ipm")),
     ]
     return Panel("Flag Aggregator", ["digits, 2 of 16 peers", "run the attack IPM", ACCURACY], bars)
 
