@@ -36,9 +36,9 @@ def fedsyn_panel() -> Panel:
 
 
 def ggeur_panel() -> Panel:
-    default_form, column = "fedgen's form, minimum_count 8, tuned", "Dirichlet 0.01"
+    own_form, column = "fedgen's form, minimum_count 8, tuned", "Dirichlet 0.01"
     bars = [
-        Bar("GGEUR, fedgen's form", stored("papers-ggeur", default_form, column), METHOD),
+        Bar("GGEUR, fedgen's form", stored("papers-ggeur", own_form, column), METHOD),
         Bar("GGEUR, as in the paper", stored("papers-ggeur", "GGEUR, tuned", column), METHOD),
         Bar("FedAvg", stored("papers-ggeur", "FedAvg, tuned", column)),
     ]
