@@ -57,7 +57,7 @@ def variance_correction_panel() -> Panel:
 
 def flag_panel() -> Panel:
     bars = [
-        Bar("weighted Flag", stored("gossip-rules", "weighted Flag", "ipm"), METHOD),
+        Bar("Flag, fedgen's form", stored("gossip-rules", "weighted Flag", "ipm"), METHOD),
         Bar("plain mean", stored("gossip-rules", "plain mean", "ipm")),
         Bar("recommended rule, auto", stored("gossip-rules", "`auto`", "ipm")),
     ]
@@ -71,7 +71,7 @@ def spsa_panel() -> Panel:
         Bar("FedAvg, 123 kB", stored(result, "FedAvg, 20 rounds")),
         Bar("before training", stored(result, "before training")),
     ]
-    return Panel("One-byte SPSA", ["SST-2, RoBERTa's head,", "upload per client", ACCURACY], bars)
+    return Panel("One-byte SPSA", ["SST-2, RoBERTa's head", "(with upload per client)", ACCURACY], bars)
 
 
 def draw_figures() -> list[Figure]:
