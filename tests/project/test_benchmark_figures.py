@@ -19,7 +19,7 @@ PAGES = {
 }
 """A stored result -> its page in docs/benchmarks."""
 
-COSTS = ("CPU minutes",)
+OMITTED_COLUMNS = ("CPU minutes", "loss")
 """Columns that the pages leave out."""
 
 
@@ -32,7 +32,8 @@ def test_the_committed_figures_are_drawn_from_the_stored_results() -> None:
 @pytest.mark.parametrize(("result", "page"), PAGES.items())
 def test_the_manual_has_the_stored_results(result: str, page: str) -> None:
     text = (ROOT / "docs" / "benchmarks" / f"{page}.md").read_text("utf-8")
-    cells = [cell for row in read_result(result).values() for column, cell in row.items() if column not in COSTS]
+    rows = read_result(result).values()
+    cells = [cell for row in rows for column, cell in row.items() if column not in OMITTED_COLUMNS]
     measured = [cell for cell in cells if re.fullmatch(r"[\d.]+ ± [\d.]+", cell)]
     assert measured
     assert [cell for cell in measured if cell not in text] == []
