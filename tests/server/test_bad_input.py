@@ -14,11 +14,14 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 from messages import missing
+from paths import ROOT
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.data.digits import Digits
 from fedgen.server import cli
 from fedgen.server.store.logs import read_lines
+
+SOURCE_FOLDERS = [ROOT / name for name in ("fedgen", "clients", "server")]
 
 TINY = """
 [data]
@@ -90,7 +93,8 @@ def assert_refused(ended: Ended, *fragments: str) -> None:
     assert ended.code == 2, ended
     assert ended.out == ""
     assert re.match(r"(Traceback .*\n)?fedgen: ", ended.err, re.DOTALL)
-    assert not re.search(r'File ".*/fedgen/', ended.err)
+    frames = [Path(file).resolve() for file in re.findall(r'File "(.*)", line', ended.err)]
+    assert [frame for frame in frames if any(map(frame.is_relative_to, SOURCE_FOLDERS))] == []
     assert "\n\n" not in ended.err.strip()
     assert [fragment for fragment in fragments if fragment not in ended.err] == [], ended.err
 
