@@ -19,8 +19,8 @@ PAGES = {
 }
 """A stored result -> its page in docs/benchmarks."""
 
-OMITTED_COLUMNS = ("CPU minutes", "loss")
-"""Columns that the pages leave out."""
+OMITTED_COLUMN = {"cifar-equal_time": "CPU minutes", "language-prompted": "loss"}
+"""A stored result -> the column that its page leaves out."""
 
 
 def test_the_committed_figures_are_drawn_from_the_stored_results() -> None:
@@ -33,7 +33,7 @@ def test_the_committed_figures_are_drawn_from_the_stored_results() -> None:
 def test_the_manual_has_the_stored_results(result: str, page: str) -> None:
     text = (ROOT / "docs" / "benchmarks" / f"{page}.md").read_text("utf-8")
     rows = read_result(result).values()
-    cells = [cell for row in rows for column, cell in row.items() if column not in OMITTED_COLUMNS]
+    cells = [cell for row in rows for column, cell in row.items() if column != OMITTED_COLUMN.get(result)]
     measured = [cell for cell in cells if re.fullmatch(r"[\d.]+ ± [\d.]+", cell)]
     assert measured
     assert [cell for cell in measured if cell not in text] == []
