@@ -60,7 +60,7 @@ def _is_storable_partial(value: object) -> bool:
     """Return whether a value is a partial of a class that binds only keywords, with values that TOML can store."""
     if not isinstance(value, partial) or value.args or not isinstance(value.func, type):
         return False
-    return is_json(value.keywords) and None not in value.keywords.values()
+    return is_json(value.keywords) and None not in value.keywords.values() and "name" not in value.keywords
 
 
 def is_json(value: object) -> bool:

@@ -200,7 +200,8 @@ class PartKind:
             raise PydanticCustomError("parameters", "{part}", {"part": wrong}) from error
         if info and info.context:
             return choice  # whose parameters have no defaults here
-        params = checked.model_dump()
+        own_keys = type(choice).model_fields.keys() - {"params"}  # which a default such as name="wide" must not replace
+        params = checked.model_dump(exclude=own_keys - choice.params.keys())
         params = {key: value for key, value in params.items() if key in choice.params or not isinstance(value, Path)}
         if ":" in choice.name:  # a default such as a layer class stays in the user's code
             params = {key: value for key, value in params.items() if key in choice.params or is_json(value)}
