@@ -267,9 +267,11 @@ class Experiment(SettingsInUse, Section):
         if self.federation.has_default_cohort:
             vars(self.federation)["cohort"] = AutomaticShare(resolve_cohort(self).cohort)
 
-    def __getstate__(self) -> dict[Any, Any]:
-        """Leave out the tables as they were written, which would change the hash of a pickled experiment."""
-        return super().__getstate__() | {"__dict__": {k: value for k, value in vars(self).items() if k != "_written"}}
+    def _fedgen_hashed_form(self) -> Self:
+        """Return a copy without the tables as they were written, which the hashes of stored runs do not cover."""
+        copy = self.model_copy()
+        vars(copy).pop("_written", None)
+        return copy
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """Return a copy, without validation.
@@ -430,7 +432,7 @@ class Experiment(SettingsInUse, Section):
 
         If the changed arguments are invalid, a preset stands for its settings, so "fedavg" can get a proximal term.
         Failing that, the derived values stay. So does the number of clients, if another `data.dataset` has too few
-        samples for the default. An experiment that was loaded from a run, or unpickled, keeps its values.
+        samples for the default. An experiment that was loaded from a run keeps its values.
 
         Args:
             **tables: For each table to change, a mapping of its new keys.
@@ -551,13 +553,13 @@ def _as_tables(arguments: Table) -> Table:
 
 
 def given_tables(experiment: Experiment) -> Table:
-    """Return the arguments of an experiment, which may be sections; none if it was unpickled or resolved."""
+    """Return the arguments of an experiment, which may be sections; none if it was resolved."""
     written: _Written | None = vars(experiment).get("_written")
     return written.tables if written else {}
 
 
 def written_by_user(experiment: Experiment) -> Table:
-    """Return the tables from which an experiment was created, without defaults; none if it was unpickled or resolved.
+    """Return the tables from which an experiment was created, without defaults; none if it was resolved.
 
     A section that was given as an object gets no derived defaults, so its table also has the values that they would
     change.

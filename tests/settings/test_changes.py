@@ -2,7 +2,7 @@
 
 import pickle
 import random
-from copy import deepcopy
+from copy import copy, deepcopy
 
 import pytest
 import torch
@@ -10,6 +10,7 @@ from torch.utils.data import TensorDataset
 
 from fedgen import Experiment, SettingError, load_experiment, sweep
 from fedgen.custom import objects
+from fedgen.custom.analysis.fingerprint import fingerprint
 from fedgen.files.toml_json import toml_value
 from fedgen.server.experiment_file import dump, pair
 from fedgen.server.study.planning.plan import plan_runs
@@ -238,17 +239,37 @@ def test_sections_keep_their_values_and_derive_the_others():
     assert changed.data.partition == experiment.data.partition
 
 
-@pytest.mark.parametrize("route", ["file", "pickle", "resolved", "update"])
+@pytest.mark.parametrize("route", ["file", "resolved", "pickled_resolved", "update"])
 def test_a_stored_experiment_keeps_its_values(route, tmp_path):
     experiment = Experiment(training={"method": "fedadam"}, model={"name": "some/model"})
     (tmp_path / "resolved.toml").write_text(dump(experiment))
     stored = {
         "file": load_experiment(tmp_path / "resolved.toml"),
-        "pickle": pickle.loads(pickle.dumps(experiment)),
+        "pickled_resolved": pickle.loads(pickle.dumps(with_values(experiment, training={"block": 1}))),
         "resolved": with_values(experiment, training={"block": 1}),
         "update": experiment.model_copy(update={"data": DataSection(clients=20)}),
     }[route]
     changed = stored.replace(training={"method": "scaffold"}, model={"name": "mlp"})
     assert changed.federation.server_optimizer.name == "adam"
     assert (changed.training.optimizer, changed.data) == (experiment.training.optimizer, stored.data)
-    assert deepcopy(experiment).replace(training={"method": "scaffold"}).federation.server_optimizer.name == "sgd"
+
+
+@pytest.mark.parametrize("duplicate", [copy, deepcopy, lambda experiment: pickle.loads(pickle.dumps(experiment))])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"model": {"name": "some/model"}},
+        {"model": {"name": "gan"}, "training": {"method": "fedsyn"}},
+        {"training": {"method": "spsa"}},
+        {"data": {"train": [A, B, C]}},
+    ],
+)
+def test_a_copied_experiment_changes_like_its_original(duplicate, change):
+    original = Experiment(data={"train": [A, B], "test": TEST}, training={"method": "fedadam"})
+    assert duplicate(original).replace(**change).model_dump() == original.replace(**change).model_dump()
+
+
+def test_the_hash_of_an_experiment_ignores_how_it_was_written():
+    assert fingerprint(Experiment(training={"method": "sgd"})) == fingerprint(
+        Experiment(training={"method": {"name": "sgd"}})
+    )

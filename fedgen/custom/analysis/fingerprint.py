@@ -194,9 +194,11 @@ class Hasher:
             return self._data_set_parts(value)
         return self._pickled_parts(value)
 
-    def _pickled_parts(self, value: object) -> Iterable[object]:
+    def _pickled_parts(self, value: Any) -> Iterable[object]:
         """Return what pickle would store: the name of a global, or a constructor with its arguments and state."""
         try:
+            if hasattr(type(value), "_fedgen_hashed_form"):  # an `Experiment`, which this package cannot import
+                value = value._fedgen_hashed_form()
             reduced = self._reduce(value)
         except Exception:
             raise_if_bug()

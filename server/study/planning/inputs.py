@@ -64,7 +64,7 @@ def _explicit_tables(experiment: Experiment) -> Table:
 def written_tables(experiment: Experiment, fallback: Table) -> Table:
     """Return the tables as the user wrote them, so that defaults follow the swept settings as they do in a file.
 
-    Return the `fallback` if these are unknown, as for an unpickled experiment, or do not give the experiment.
+    Return the `fallback` if these are unknown, as for a resolved experiment, or do not give the experiment.
     """
     return _if_equivalent(written_by_user(experiment), experiment, fallback)
 
