@@ -27,7 +27,8 @@ def finished_result(experiment: Experiment, folder: Path) -> Result | None:
     Raises SettingError if it has other settings or, once it has finished, other code, data or initial weights.
     """
     recorded, run = Recorded.read(folder), StoredRun(folder)
-    changes = changes_in(experiment, recorded, substitutes_for(experiment, recorded))
+    with recorded.explaining_other_clients():
+        changes = changes_in(experiment, recorded, substitutes_for(experiment, recorded))
     for key in ADJUSTABLE:
         if key in changes:
             raise SettingError(
@@ -55,7 +56,8 @@ def _check_code_and_data(recorded: Recorded, experiment: Experiment) -> list[str
     """Raise SettingError if they have changed, and describe what cannot be compared."""
     _, changes = recorded.compare_code(experiment, accept=False)
     if loop_of(experiment).resumable and not experiment.cross_silo:  # apps and sites load their own data
-        federation = deployment_of(experiment).rebuild(recorded.folder, experiment)
+        with recorded.explaining_other_clients():
+            federation = deployment_of(experiment).rebuild(recorded.folder, experiment)
         recorded.check(federation)
         changes |= compare_samples(recorded.environment["data"], federation.dataset)
     return [changes.warn_of_unknown()] if changes.unknown else []

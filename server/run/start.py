@@ -257,7 +257,7 @@ def resume(
     recorded = Recorded.read(Path(folder))
     registry.search_in(recorded.search_path)
     substitutes = {} if experiment is None else substitutes_for(experiment, recorded)
-    with initial_weights.standing_in(substitutes, recorded.folder):
+    with initial_weights.standing_in(substitutes, recorded.folder), recorded.explaining_other_clients():
         new_settings = {} if experiment is None else changes_in(experiment, recorded, substitutes)
         new_settings.update(overrides or {})
         if rounds is not None:

@@ -32,8 +32,10 @@ from fedgen.errors import FedgenError, SettingError
 from fedgen.evaluation.units import IN_PER_CENT
 from fedgen.federation import Federation
 from fedgen.federation.components import Components
+from fedgen.federation.data.client_split import divide_dataset
 from fedgen.federation.data.partitioning import check_order_unchanged
 from fedgen.federation.defaults.hub_revisions import list_hub_models, pretrained_record
+from fedgen.federation.samples import load_dataset
 from fedgen.files.atomic import write_json
 from fedgen.files.folders import data_folder
 from fedgen.files.keys import get
@@ -50,6 +52,7 @@ from fedgen.server.run.loop_choice import deployment_of
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE, differs, why_fixed, with_fitting_engine
 from fedgen.server.run.resuming.code_changes import (
     CurrentCode,
+    CustomCode,
     all_samples_record,
     changes_of_model,
     compare_samples,
@@ -330,6 +333,30 @@ class Recorded:
         check_situation(experiment, uses_model=True)
         self.check_code(experiment)
         return deployment_of(experiment).rebuild(self.folder, experiment)
+
+    @contextmanager
+    def explaining_other_clients(self) -> Iterator[None]:
+        """Replace an error about `data.clients` if its cause is a change of the data, which no setting can undo."""
+        try:
+            yield
+        except SettingError as error:
+            if "data.clients" in str(error) and self._has_other_samples():
+                raise SettingError(
+                    f"the files or samples of data.dataset {self.environment['data']['dataset']!r} have changed since "
+                    f"{self.folder} began; restore them, or start a new run"
+                ) from error
+            raise
+
+    def _has_other_samples(self) -> bool:
+        """Return whether the stored settings now give other samples, or such that they cannot be partitioned."""
+        try:
+            experiment = self.experiment({})
+            if experiment.cross_silo or CustomCode.of(experiment).app:  # sites and apps load their own data
+                return False
+            dataset, _ = divide_dataset(experiment, load_dataset(experiment).dataset)
+        except SettingError as error:
+            return "data.clients" in str(error)
+        return bool(dataset.sha256 != self.environment["data"]["sha256"])
 
     def _is_encoded_again(self, federation: Federation) -> bool:
         """Return whether the data are as many embeddings as before, but from a device that rounds differently."""

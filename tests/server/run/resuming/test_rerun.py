@@ -144,3 +144,25 @@ def test_an_unseeded_gan_with_spectral_normalisation_continues(tiny, tmp_path):
 
     stop(gan(), tmp_path)
     assert fedgen.run(gan(), tmp_path, resume=True).rounds == 3
+
+
+@pytest.mark.parametrize("written", [{}, {"clients": 3}])
+def test_a_further_file_of_a_client_is_reported_as_a_change_of_the_files(tmp_path, written):
+    def add_client(number):
+        rows = (f"{number + row / 7},{row % 5 / 3},{'yes' if row % 2 else 'no'}" for row in range(20))
+        (tmp_path / f"ward_{number}.csv").write_text("\n".join(["a,b,ill", *rows]))
+
+    def run(rounds, **keys):
+        data = {"dataset": {"name": "table", "path": str(tmp_path / "ward_*.csv")}, **written, **keys}
+        tables = {"federation": {"rounds": rounds}, "runtime": {"backend": "serial"}, "tracking": {"report": False}}
+        return fedgen.run(fedgen.Experiment(data=data, **tables), tmp_path / "run", resume=True)
+
+    for number in range(3):
+        add_client(number)
+    run(1)
+    with pytest.raises(SettingError, match=r"write data\.clients = 3"):
+        run(2, clients=4)
+    add_client(3)
+    for start in (lambda: run(1), lambda: run(2), lambda: fedgen.resume(tmp_path / "run", rounds=2)):
+        with pytest.raises(SettingError, match=r"files .* have changed"):
+            start()
