@@ -155,13 +155,16 @@ define TEST_WITH
 	$(BIN)/uv venv -q --clear --seed --python '$(1)' .venv/$@
 	$(BIN)/uv pip install -q --python .venv/$@ --resolution $(2) -e '.[dev]'
 	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST) $(3)
+	$(BIN)/uv pip install -q --python .venv/$@ --resolution $(2) -e '.[dev,hub]'
+	$(FOLDERS) PATH="$$PWD/.venv/$@/bin:$$PATH" .venv/$@/bin/python $(PYTEST) $(3) \
+	  -m 'transformers and not (cluster or container or gpu or install or slurm)' --short
 endef
 
 # Ray 2.52 does not wait for the processes that it ends.
-oldesttest: setup ## run the quick tests with Python 3.11 and the lowest versions that pyproject.toml allows
+oldesttest: setup ## run the quick tests and those of the extra hub with Python 3.11 and the lowest versions that pyproject.toml allows
 	$(call TEST_WITH,3.11,lowest-direct,-W ignore:subprocess:ResourceWarning)
 
-newesttest: setup ## run the quick tests with the newest versions, and the Python that NEWEST names
+newesttest: setup ## run the quick tests and those of the extra hub with the newest versions, and the Python that NEWEST names
 	$(call TEST_WITH,$(NEWEST),highest)
 
 tiers: setup ## move cases between make test and make extratest, by the times of at least two runs

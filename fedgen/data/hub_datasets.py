@@ -26,6 +26,7 @@ def dataset_revision(name: str, revision: str | None) -> str:
     try:
         return _commit_of(name, revision)
     except SettingError as error:
+        package("datasets")  # a connection would not help without it
         if revision:
             raise
         advice = registry.advice_for_folder(name)

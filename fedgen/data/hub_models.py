@@ -24,6 +24,7 @@ from fedgen.basics.json_types import Json
 from fedgen.custom.bugs import raise_if_bug, suppress_unless_bug
 from fedgen.errors import SettingError
 from fedgen.files.progress import say
+from fedgen.machine.transformers_version import warn_if_too_old
 
 FILES = ("*.json", "*.txt", "*.model", "*.safetensors", "*.jinja", "README.md")
 """The files of a local model that its hash covers."""
@@ -44,6 +45,8 @@ PACKAGES = ("transformers", "huggingface_hub", "sentence-transformers", "timm")
 def package(name: str, extra: str = "hub") -> Any:
     """Import a package of an optional extra, or raise SettingError with the install command."""
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # else it warns of every worker that is forked
+    if name in ("transformers", "sentence_transformers", "peft"):
+        warn_if_too_old()
     try:
         return import_module(name)
     except (ImportError, RuntimeError) as error:  # the latter: a torchvision that was built for another torch
@@ -118,6 +121,11 @@ class HubSnapshot:
             folder, digest = local
             return cls(name, digest, folder)
         return _of_hub(name, revision, weights or not is_planning())
+
+    @classmethod
+    def completed(cls, name: str, commit: str) -> HubSnapshot:
+        """Return a commit whose weights are cached, after fetching its tokenizer and settings if that is possible."""
+        return _fetch(name, commit, weights=False)
 
     def record(self) -> dict[str, Json]:
         """Return the model's name, revision, licence and weight hashes."""
@@ -231,11 +239,18 @@ def _of_hub(name: str, revision: str | None, weights: bool) -> HubSnapshot:
             folder, _ = _download(name, revision, weights=True, is_local=True)
             if _is_complete(folder):
                 return HubSnapshot(name, folder.name, folder)
+    return _fetch(name, revision, weights)
+
+
+def _fetch(name: str, revision: str | None, weights: bool) -> HubSnapshot:
+    """Download a model, or take it from the cache if that fails."""
     try:
         folder, weights = _download(name, revision, weights)
     except Exception as error:  # from the hub, the network or the disk
         raise_if_bug()
         if (cached := _find_cached(name, revision)) is None:
+            for needed in ("transformers", "huggingface_hub"):  # a connection would not help without them
+                package(needed)
             raise SettingError(f"{name!r} {explain_failure(error, name, revision)}") from error
         folder = cached
     if weights and not _is_complete(folder):

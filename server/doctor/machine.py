@@ -22,7 +22,7 @@ from fedgen.basics.amounts import human_bytes
 from fedgen.custom.bugs import raise_if_bug
 from fedgen.errors import FedgenError
 from fedgen.files.folders import files_below
-from fedgen.machine import linux
+from fedgen.machine import linux, transformers_version
 from fedgen.server.store.run_folder import ray_parent
 
 State = Literal["ok", "warning", "problem"]
@@ -86,6 +86,9 @@ def _packages() -> Iterator[Finding]:
             yield Finding(name, "ok", metadata.version(name))
         except metadata.PackageNotFoundError:
             yield Finding(name, "problem", "not installed", f"pip install {name}, or `make setup`")
+    if version := transformers_version.installed_version():
+        fix = f"pretrained models need {transformers_version.LOWEST_VERSION} or later; {transformers_version.UPGRADE}"
+        yield _finding("transformers", version, fix if transformers_version.is_too_old(version) else "", "warning")
 
 
 def _processor() -> Iterator[Finding]:

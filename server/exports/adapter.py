@@ -14,10 +14,12 @@ from torch import Tensor
 
 from fedgen import registry
 from fedgen.basics.json_types import Json
+from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import converted_weights
 from fedgen.data.adapter_files import ADAPTER_CONFIG
 from fedgen.data.archive import ADAPTER_WEIGHTS
 from fedgen.data.hub_models import COMMIT, display_name
+from fedgen.data.loaded_revision import loaded_commit
 from fedgen.data.preparation import Preparation
 from fedgen.errors import SettingError
 from fedgen.federation.model.module_factory import build_module_factory
@@ -137,6 +139,8 @@ def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Mo
     exact = model.replace(frozen_dtype=torch.float32, changes_only_weights=False)
     initial = exact.fresh()
     untrained = without_wrapper(initial)
+    commit = loaded_commit(untrained) if is_pretrained_model(untrained) else None
+    config["revision"] = commit or config.get("revision")
     # Rounding and quantising the base again, perhaps on another device, need not give the same bits.
     is_rounded = any(weight.element_size() < 4 for weight in untrained.parameters())
     # A copy of the parameters, because `in_float32` would change the shared ones.
@@ -151,7 +155,7 @@ def _of_custom_model(experiment: Experiment, preparation: Preparation, model: Mo
         files,
         usage=custom_usage(config),
         classes=[],
-        load_base=lambda: reload_base(untrained) or _rebuild_base(experiment, preparation, model.seed),
+        load_base=lambda: reload_base(untrained, commit) or _rebuild_base(experiment, preparation, model.seed),
         compare=lambda _, loaded: expected.compare(loaded),
         unchecked=UNKNOWN_INPUTS if expected.inputs is None else "",
     )

@@ -46,7 +46,7 @@ def _base_of(model: Any) -> Any:
     return model.get_base_model() if is_from_package("peft", model) else model
 
 
-def reload_base(model: Any) -> nn.Module | None:
+def reload_base(model: Any, revision: str | None) -> nn.Module | None:
     """Load the base of a custom model from its files, with its class, dtype and quantisation; None without files."""
     base = _base_of(model)
     if not is_from_package("transformers", base) or not base.config.name_or_path:
@@ -54,7 +54,7 @@ def reload_base(model: Any) -> nn.Module | None:
     config = deepcopy(base.config)
     settings = {
         "config": config,
-        "revision": getattr(config, "_commit_hash", None) or "main",
+        "revision": revision or "main",
         "dtype": base.dtype if base.dtype in HALF else config.dtype,
         "ignore_mismatched_sizes": True,  # the adapter holds a new head or resized embeddings
     }
@@ -127,8 +127,9 @@ class ExpectedResults:
             compare("the outputs of peft", _first_output(loaded, self.inputs), self.outputs, self.tolerance)
         except SettingError as error:
             raise SettingError(
-                f"{error}. The run's frozen weights may differ from the base model's files, as after PiSSA or with a "
-                "new layer that is not in modules_to_save; save result.model() whole, or export without --adapter"
+                f"{error}. The run's frozen weights may differ from the base model's files, as after PiSSA, with a "
+                "new layer that is not in modules_to_save, or if the Hub's cache lacks the revision that the run "
+                "loaded; save result.model() whole, or export without --adapter"
             ) from error
 
 

@@ -63,8 +63,9 @@ def _saved_by_peft(model: Any) -> tuple[dict[str, Json], Tensors]:
 
 
 def custom_usage(config: dict[str, Json]) -> list[str]:
+    revision = f" at the revision {config['revision']}" if config["revision"] else ""
     return [
-        f"An adapter for peft. Load its base model, {config['base_model_name_or_path']!r}, as the run did, with the "
-        "same class, dtype and quantisation. Then, in this folder:\n",
+        f"An adapter for peft. Load its base model, {config['base_model_name_or_path']!r}{revision}, as the run did, "
+        "with the same class, dtype and quantisation. Then, in this folder:\n",
         '```python\nfrom peft import PeftModel\n\nmodel = PeftModel.from_pretrained(base, ".")\n```\n',
     ]

@@ -12,6 +12,7 @@ from fedgen.basics.json_types import Table
 from fedgen.custom.origin import is_pretrained_model, names_custom_code
 from fedgen.data.embedded.embeddings import build_component
 from fedgen.data.hub_models import HubSnapshot, origin_of
+from fedgen.data.loaded_revision import loaded_snapshot
 from fedgen.data.own_images import OwnImages
 from fedgen.data.vision.hub_images import HubImages
 from fedgen.errors import SettingError
@@ -78,7 +79,10 @@ def _tokenizer_of_object(experiment: Experiment) -> Table:
     origin = origin_of(model.config) if is_pretrained_model(model) else ""
     if not origin:
         return {}
-    snapshot = HubSnapshot.of(origin, experiment.data.dataset.params["revision"], weights=False)
+    if revision := experiment.data.dataset.params["revision"]:
+        snapshot = HubSnapshot.of(origin, revision, weights=False)
+    else:
+        snapshot = loaded_snapshot(model, TOKENIZER_FILES, remedy="name the model's revision in data.dataset.revision")
     has_tokenizer = any((snapshot.folder / name).exists() for name in TOKENIZER_FILES)
     return {"tokenizer": origin, "revision": snapshot.revision} if has_tokenizer else {}
 

@@ -23,9 +23,11 @@ from fedgen.contracts.targets import Targets
 from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import has_custom_forward, is_from_package
 from fedgen.data.hub_models import HubSnapshot, origin_of
+from fedgen.data.loaded_revision import loaded_snapshot
 from fedgen.errors import SettingError
 from fedgen.federation.data.standardising import check_pixels
-from fedgen.models.hub.images import ImageFormat
+from fedgen.machine.transformers_version import warn_if_too_old
+from fedgen.models.hub.images import PREPROCESSOR, ImageFormat
 from fedgen.models.hub.model import ImageOutputs
 from fedgen.models.hub.pretrained import class_order, filler, from_folder
 from fedgen.models.hub.task_modules import LanguageModel, Outputs, Pretrained
@@ -63,6 +65,7 @@ class ModelUse:
 
 def prepare_module(use: ModelUse, module: Any) -> nn.Module:
     """Check a module, and wrap a model of transformers or peft if fedgen calls it on samples that it knows."""
+    warn_if_too_old()
     _prepare_quantised_layers(use.section, module)
     wrapper = _wrap(use, module) if is_pretrained_model(module) else None
     if wrapper is None:
@@ -79,10 +82,10 @@ def _wrap(use: ModelUse, model: Any) -> Pretrained | None:
         return None
     order = class_order(config.id2label, use.targets.names)
     if len(use.input_shape) == 3:
-        return ImageOutputs(model, config.name_or_path, _image_format(config, use.input_shape), (), order)
+        return ImageOutputs(model, config.name_or_path, _image_format(model, use.input_shape), (), order)
     if not use.has_token_inputs:
         return None
-    tokenizer = _load_tokenizer(use, config)
+    tokenizer = _load_tokenizer(use, model)
     padding = filler(config.get_text_config() if tokenizer is None else tokenizer)
     token_types = tokenizer is not None and "token_type_ids" in tokenizer.model_input_names
     return Outputs(model, config.name_or_path, padding, (), order, token_types)
@@ -102,28 +105,28 @@ def _wrap_language_model(use: ModelUse, model: Any) -> LanguageModel | None:
     return LanguageModel(model, model.config.name_or_path, padding=filler(model.config.get_text_config()))
 
 
-def _folder_of(name: str, revision: str | None) -> str:
-    return name if Path(name).is_dir() else str(HubSnapshot.of(name, revision, weights=False).folder)
-
-
-def _load_tokenizer(use: ModelUse, config: Any) -> Any:
+def _load_tokenizer(use: ModelUse, model: Any) -> Any:
     """Return the data set's pretrained tokenizer, or else the one beside the model's files, or None."""
     name, revision = (use.dataset.params.get(key) for key in ("tokenizer", "revision"))
-    if name is None:
-        name, revision = origin_of(config), getattr(config, "_commit_hash", None)
-    if is_pretrained(name):
-        with suppress(SettingError):
-            return from_folder("AutoTokenizer", _folder_of(name, revision))
+    source = origin_of(model.config) if name is None else name
+    if not is_pretrained(source):
+        return None
+    with suppress(SettingError):
+        if Path(source).is_dir():
+            return from_folder("AutoTokenizer", source)
+        snapshot = loaded_snapshot(model) if name is None else HubSnapshot.of(name, revision, weights=False)
+        return from_folder("AutoTokenizer", str(snapshot.folder))
     return None
 
 
-def _image_format(config: Any, shape: tuple[int, ...]) -> ImageFormat:
+def _image_format(model: Any, shape: tuple[int, ...]) -> ImageFormat:
     """Return the preprocessing that the model's files describe. Without such files, images stay as they are."""
-    if origin := origin_of(config):
-        folder = _folder_of(origin, getattr(config, "_commit_hash", None))
+    if origin := origin_of(model.config):
+        remedy = "load the model from the folder that huggingface_hub.snapshot_download returns for its revision"
+        folder = origin if Path(origin).is_dir() else str(loaded_snapshot(model, [PREPROCESSOR], remedy).folder)
         with suppress(SettingError):
             return ImageFormat.of(folder)
-    channels = getattr(config, "num_channels", shape[0])
+    channels = getattr(model.config, "num_channels", shape[0])
     return ImageFormat((shape[1], shape[2]), mean=(0.0,) * channels, deviation=(1.0,) * channels)
 
 

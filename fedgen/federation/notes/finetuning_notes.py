@@ -13,6 +13,7 @@ from fedgen.custom.origin import is_pretrained_model
 from fedgen.custom.weight_copies import has_layer_from_package
 from fedgen.data.adapter_files import read_adapter
 from fedgen.data.archive import read_weights, without_prefix
+from fedgen.data.loaded_revision import has_unknown_weights
 from fedgen.errors import SettingError
 from fedgen.federation.model.unprobed_model import is_pretrained
 from fedgen.federation.notes.peft_export import (
@@ -23,7 +24,7 @@ from fedgen.federation.notes.peft_export import (
 )
 from fedgen.models.hub.peft_adapters import head_order
 from fedgen.models.hub.pretrained import class_order, head_of
-from fedgen.models.hub.task_modules import LanguageModel, Pretrained
+from fedgen.models.hub.task_modules import LanguageModel, Pretrained, without_wrapper
 from fedgen.models.lora import ALL_LINEAR, is_named
 from fedgen.models.model import Model
 from fedgen.models.weight_files import find_mismatched_head
@@ -47,8 +48,20 @@ def finetuning_notes(section: ModelSection, model: Model, dataset: Dataset) -> I
         )
     if dataset.kind == "classes" and is_pretrained_model(module):  # which has no wrapper to order its outputs
         yield from _class_order_notes(module.config.id2label, dataset.classes)
+    loaded: Any = without_wrapper(module)
+    if not is_pretrained(section) and not section.weights and is_pretrained_model(loaded):
+        yield from _revision_notes(loaded)
     if section.trained.name == "lora":
         yield from _lora_notes(section, model, dataset)
+
+
+def _revision_notes(loaded: Any) -> Iterator[str]:
+    if has_unknown_weights(loaded):
+        yield (
+            f"no cached revision of {loaded.config.name_or_path!r} has the model's weights, so its revision is "
+            "unknown; if it needs another tokenizer or image processor than the latest, set data.dataset.revision, or "
+            "load the model from a folder with these files"
+        )
 
 
 def _class_order_notes(labels: Mapping[int, str], classes: Sequence[str]) -> Iterator[str]:
