@@ -6,7 +6,7 @@ import re
 import sys
 import tomllib
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, MappingView
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Protocol, Self
@@ -259,6 +259,10 @@ class Experiment(SettingsInUse, Section):
                 raise SettingError("\n".join(map(old.named, explain_errors(error, Experiment)))) from error
         if preset and (wrong := [*preset.conflicts(self.training, self.federation, self.privacy)]):
             raise SettingError("\n".join(wrong))
+        for name, table in written.items():  # a generator is now used up, and neither it nor `keys()` can be pickled
+            for key, value in table.items() if isinstance(table, dict) else ():
+                if isinstance(value, Iterator | MappingView):
+                    table[key] = getattr(getattr(self, name), key, value)
         vars(self)["_old"] = old
         vars(self)["_written"] = _Written(written, has_splits_as_keys=bool(splits_in(data)))
         vars(self)["_objects"] = find_held_objects(self.model_dump)

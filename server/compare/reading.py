@@ -238,4 +238,5 @@ def _merge_repeats(runs: Sequence[Run]) -> list[Run]:
 
 
 def _is_repeat(run: Run, other: Run) -> bool:
-    return not (run.code.changes_to(other.code).changed or run.has_other_inputs_than(other))
+    changes = run.code.changes_to(other.code)
+    return not (changes.changed or changes.guesses or run.has_other_inputs_than(other))

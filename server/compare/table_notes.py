@@ -164,9 +164,11 @@ def mixture_notes(table: RunTable) -> list[str]:
 def _mixture_with_details(row: Row) -> str:
     usable = [run for run in row.runs if run.is_usable]
     mixture = describe_mixture(usable)
+    changes = [usable[0].code.changes_to(run.code) for run in usable]
     if not mixture:
-        return ""
-    changed_names = {name for run in usable for name in usable[0].code.changes_to(run.code).changed}
+        guesses = clip_text(join_words(sorted({name for each in changes for name in each.guesses})))
+        return f"different versions of files that their code may read ({guesses})" if guesses else ""
+    changed_names = {name for each in changes for name in each.changed | each.guesses}
     details = clip_text(join_words(sorted(changed_names)))
     if not details and any(run.has_changed_code for run in usable):
         details = "it changed while a run was in progress"

@@ -52,7 +52,7 @@ def finished_result(experiment: Experiment, folder: Path) -> Result | None:
     return result
 
 
-def _check_code_and_data(recorded: Recorded, experiment: Experiment) -> list[str]:
+def _check_code_and_data(recorded: Recorded, experiment: Experiment) -> list[WarningNote]:
     """Raise SettingError if they have changed, and describe what cannot be compared."""
     _, changes = recorded.compare_code(experiment, accept=False)
     if loop_of(experiment).resumable and not experiment.cross_silo:  # apps and sites load their own data
@@ -60,4 +60,4 @@ def _check_code_and_data(recorded: Recorded, experiment: Experiment) -> list[str
             federation = deployment_of(experiment).rebuild(recorded.folder, experiment)
         recorded.check(federation)
         changes |= compare_samples(recorded.environment["data"], federation.dataset)
-    return [changes.warn_of_unknown()] if changes.unknown else []
+    return changes.warnings()

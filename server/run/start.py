@@ -47,8 +47,9 @@ from fedgen.server.run.resuming.allowed_changes import (
     with_settings_of,
 )
 from fedgen.server.run.resuming.code_changes import CurrentCode, compare_samples
-from fedgen.server.run.resuming.current_inputs import WrittenFiles
+from fedgen.server.run.resuming.current_inputs import UsedFiles
 from fedgen.server.run.resuming.given_objects import changes_in, register_objects, substitutes_for
+from fedgen.server.run.resuming.opened_files import OpenedFiles
 from fedgen.server.run.resuming.run_record import (
     Recorded,
     describe_environment,
@@ -186,8 +187,8 @@ def _run_in_new_folder(
     all_observers = build_observers(given_experiment, observers)
     # This call caches the hashes of the custom code's variables, before trial calls of that code can change them.
     current_code = CurrentCode()
-    current_code.identity(given_experiment, folder)
-    with show_progress(observers):
+    opened = OpenedFiles.among(current_code.identity(given_experiment, folder).found_files)
+    with show_progress(observers), opened.watching():
         deployment = deployment_of(given_experiment, begins=True)
         # Only a cross-silo run calls `check` here: it validates the experiment before it contacts the sites.
         experiment, build_federation = deployment.begin(given_experiment, check=_check_new_federation)
@@ -202,7 +203,7 @@ def _run_in_new_folder(
             environment["auto_rule"] = auto_rule
         if text is None:
             text = experiment_file.dump(experiment)
-        all_observers.add(WrittenFiles(folder, environment, code))
+        all_observers.add(UsedFiles(folder, environment, code, opened))
         _write_first_files(folder, federation, environment, text, deployment)
         runner = Runner(
             folder=folder,
@@ -215,7 +216,7 @@ def _run_in_new_folder(
         )
         for note in notes:
             runner.startup_events.add("note", note)
-        with runner.tracebacks.storing(), noting_unstable_variables(folder, experiment, environment):
+        with runner.tracebacks.storing(), noting_unstable_variables(folder, experiment, environment), opened.watching():
             result = runner.run(runner.recovery.initial_state())
     return replace(result, objects=experiment.objects)
 
@@ -258,7 +259,7 @@ def resume(
     registry.search_in(recorded.search_path)
     substitutes = {} if experiment is None else substitutes_for(experiment, recorded)
     with initial_weights.standing_in(substitutes, recorded.folder), recorded.explaining_other_clients():
-        new_settings = {} if experiment is None else changes_in(experiment, recorded, substitutes)
+        new_settings = {} if experiment is None else changes_in(experiment, recorded, substitutes, accept_code)
         new_settings.update(overrides or {})
         if rounds is not None:
             new_settings["federation.rounds"] = rounds
@@ -295,12 +296,19 @@ def _continue_run(
     check_situation(resumed_experiment, resumes=True)
     code, code_changes = recorded.compare_code(resumed_experiment, accept=accept_code)
     project = project_of_run(resumed_experiment, recorded.search_path, uses_cluster(resumed_experiment))
-    with run_folder.lock_folder(folder), project as project_notes, with_view(observers, progress) as observers:
+    opened = OpenedFiles.among(code.found_files)
+    with (
+        run_folder.lock_folder(folder),
+        project as project_notes,
+        with_view(observers, progress) as observers,
+        opened.watching(),
+    ):
         all_observers = build_observers(resumed_experiment, observers)
         # 2. The federation, the checkpoint, and notes on what has changed.
         with show_progress(observers):
             runner = _rebuild_runner(recorded, resumed_experiment, all_observers, interrupt, start_time)
-        if has_other_weights:
+        has_other_module = accept_code and initial_weights.has_other_module(resumed_experiment, recorded.environment)
+        if has_other_weights or has_other_module:
             initial_weights.check_frozen(runner.federation, folder, recorded.environment)
         run_state = runner.restore()
         if has_other_weights:
@@ -321,7 +329,7 @@ def _continue_run(
 
         # 3. The run folder, in the current format.
         environment = recorded.upgrade(resumed_experiment, code, code_changes, adjustment)
-        all_observers.add(WrittenFiles(folder, environment, code))
+        all_observers.add(UsedFiles(folder, environment, code, opened))
         if has_other_weights or environment != recorded.environment:
             write_json(folder / file_names.ENVIRONMENT, environment)
         _restore_missing_files(runner)
@@ -386,8 +394,8 @@ def _note_changed_code(
 ) -> None:
     """Note the code that has changed since the run began, and the code and samples that could not be compared."""
     all_changes = code_changes | compare_samples(recorded.environment["data"], runner.federation.dataset)
-    if all_changes.unknown and not is_accepted:
-        runner.startup_events.add("note", all_changes.warn_of_unknown())
+    for warning in () if is_accepted else all_changes.warnings():
+        runner.startup_events.add("note", warning)
     if code_changes.changed:
         files = sorted(code_changes.files or code_changes.changed)
         runner.startup_events.add("code_changed", code_changes.describe_changed("this run began"), files=files)

@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -64,14 +64,23 @@ ENVIRONMENT_VARIABLE = re.compile(r"os\.environ\['(.*)'\]")
 
 @dataclass(frozen=True)
 class CodeChanges:
-    """What has `changed`, the `files` that hold it, and what is `unknown`, as it cannot be compared."""
+    """What has `changed`, the `files` that hold it, and what is `unknown`, as it cannot be compared.
+
+    `guesses` are the changed files that the code names, but that the run was not seen to read (`named_inputs.py`).
+    """
 
     changed: frozenset[str] = frozenset()
     unknown: frozenset[str] = frozenset()
     files: frozenset[str] = frozenset()
+    guesses: frozenset[str] = frozenset()
 
     def __or__(self, other: CodeChanges) -> CodeChanges:
-        return CodeChanges(self.changed | other.changed, self.unknown | other.unknown, self.files | other.files)
+        return CodeChanges(
+            self.changed | other.changed,
+            self.unknown | other.unknown,
+            self.files | other.files,
+            self.guesses | other.guesses,
+        )
 
     def describe_changed(self, since: str) -> str:
         if not self.files:
@@ -83,8 +92,15 @@ class CodeChanges:
     def describe_unknown(self) -> str:
         return f"it cannot be checked whether all that your code reads is unchanged ({_listed(self.unknown)})"
 
-    def warn_of_unknown(self) -> WarningNote:
-        return Topic.UNCHECKED.warning(f"{self.describe_unknown()}; if it has changed, repeat the run in a new folder")
+    def describe_guesses(self, since: str) -> str:
+        return f"{_listed(self.guesses)}: named by your code, and new or changed since {since}"
+
+    def warnings(self) -> list[WarningNote]:
+        """Warn of the unknown and of the guesses, for a run that is continued or returned."""
+        unknown = f"{self.describe_unknown()}; if it has changed, repeat the run in a new folder"
+        guesses = f"{self.describe_guesses('this run began')}; if the run depends on that, repeat it in a new folder"
+        texts = {unknown: self.unknown, guesses: self.guesses}
+        return [Topic.UNCHECKED.warning(text) for text, names in texts.items() if names]
 
 
 def _listed(words: Iterable[str]) -> str:
@@ -106,6 +122,7 @@ class CodeIdentity:
         data_variables: One hash of the values that a custom data set reads, or "" if some cannot be hashed.
         imports_late: Whether a function imports one of the user's modules, so that a call may add variables.
         inputs: The files and environment variables that the code names; None in the records of versions up to 0.6.
+        object_values: {reference of a Python object: {name of a text or number in it: its hash}}, when the run began.
         packages: The versions of the installed packages that the code uses. A run stores them with the others.
         arguments: The command line without the program, which a run stores as its command.
 
@@ -128,6 +145,7 @@ class CodeIdentity:
     data_variables: str | None = None
     imports_late: bool = False
     inputs: NamedInputs | None = None
+    object_values: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     packages: Mapping[str, str | None] = field(default_factory=dict)
     arguments: tuple[str, ...] = ()
     began: float = 0
@@ -180,28 +198,26 @@ class CodeIdentity:
         """Compare the files and environment variables that the code names."""
         if other.inputs is None or 0 in (self.interrupted, other.interrupted):  # no round depends on them yet
             return CodeChanges()
+        times = other.found_files.times if other.found_files else {}
+        newer = {name for name, time in times.items() if time > self.began}
         if self.inputs is None:
             unrecorded = self._unrecorded_inputs(other, other.inputs)
-            return CodeChanges(unknown=frozenset(f"an earlier version did not record {name}" for name in unrecorded))
-        files, doubtful = self.inputs.changed_files(other.inputs)
+            unknown = frozenset(f"an earlier version did not record {name}" for name in unrecorded)
+            return CodeChanges(unknown=unknown, guesses=frozenset(newer))
+        files, guesses = self.inputs.changed_files(other.inputs)
         if self.interrupted is not None:  # it may have been killed before it could record what it wrote
-            older = {name for name, time in other._file_times().items() if time <= self.interrupted}
-            doubtful |= (files & older) | (files - self.inputs.files.keys())
-            files -= doubtful
+            guesses |= {name for name in files & times.keys() if times[name] <= self.interrupted}
+            files -= guesses
+        guesses |= newer - other.inputs.files.keys() - self.inputs.written.keys()  # named like credentials
         set_by_run = {name for each in (self, other) for name, value in each.variables.items() if not value}
-        variables = self.inputs.changed_environment(other.inputs) - set_by_run
-        unknown = frozenset(f"{name} has changed, but may be an output" for name in doubtful)
-        unhashed = other._file_times().keys() - other.inputs.files.keys() - self.inputs.written.keys()
-        newer = {name for name, time in other._file_times().items() if time > self.began}
-        unknown |= {f"{name} is newer than the run, but named like a credential" for name in unhashed & newer}
-        return CodeChanges(frozenset(files | variables), unknown, frozenset(files))
-
-    def _file_times(self) -> dict[str, float]:
-        return dict(self.found_files.times) if self.found_files else {}
+        variables = {name for name in self.inputs.changed_environment(other.inputs) if not _is_of_job(name)}
+        return CodeChanges(
+            frozenset(files | variables - set_by_run), files=frozenset(files), guesses=frozenset(guesses)
+        )
 
     def _unrecorded_inputs(self, current: CodeIdentity, inputs: NamedInputs) -> set[str]:
-        """Return what an earlier version did not record, except the files that are older than its run."""
-        times = current._file_times()
+        """Return the variables that an earlier version did not record, and such modules that are newer than its run."""
+        times = {}
         if self.definitions is not None:
             for module in current.files.keys() - self.files.keys() - {MAIN_MODULE}:
                 with suppress(OSError):
@@ -300,8 +316,7 @@ class CodeIdentity:
         """Return the hashes of each variable that may affect a result."""
         hashes = {}
         for name, value in self.variables.items():
-            environment_variable = ENVIRONMENT_VARIABLE.fullmatch(name)
-            if name not in (PYTHON, PLACE) and not (environment_variable and describes_job(environment_variable[1])):
+            if name not in (PYTHON, PLACE) and not _is_of_job(name):
                 hashes[name] = {value, self.portable_variables.get(name, value), *self.exact_variables.get(name, ())}
         return hashes
 
@@ -313,7 +328,13 @@ _USED_CODE_FIELDS = (
     "exact_variables",
     "data_variables",
     "imports_late",
+    "object_values",
 )
+
+
+def _is_of_job(name: str) -> bool:
+    environment_variable = ENVIRONMENT_VARIABLE.fullmatch(name)
+    return environment_variable is not None and describes_job(environment_variable[1])
 
 
 def _time_of_last_round(folder: Path) -> float:
@@ -334,6 +355,16 @@ def is_accepted(current: CodeIdentity, environment: Mapping[str, Any], folder: P
     """Return whether a study has accepted the current code for the run with this environment.json."""
     accepted = environment.get(ACCEPTED)
     return accepted is not None and not CodeIdentity.read(accepted, folder).changes_to(current).changed
+
+
+def without_accepted_guesses(
+    changes: CodeChanges, current: CodeIdentity, environment: Mapping[str, Any], folder: Path
+) -> CodeChanges:
+    """Leave out the guesses that are as they were when a study accepted the code for this run."""
+    if ACCEPTED not in environment:
+        return changes
+    since_then = CodeIdentity.read(environment[ACCEPTED], folder).changes_to(current)
+    return replace(changes, guesses=changes.guesses & (since_then.guesses | since_then.files))
 
 
 def _describe_name(module: str, name: str) -> str:

@@ -1,15 +1,15 @@
 """The record of the files and environment variables that a run's code names, and the comparison of two such records.
 
-Nothing shows whether code reads or writes a file that it names. So a file is an input unless a run has been seen to
-write it. If runs have written "ckpt_1.pt", then other files that the code names only as f"ckpt_{round}.pt" are
-doubtful: they may come and go, and a change of their contents is reported as unknown.
+A named file is an *input* if a run was seen to read it and did not write it. One that runs have written is ignored. Any
+other is a *guess*, whose change only gets a warning. If runs have written "ckpt_1.pt", then other files that the code
+names only as f"ckpt_{round}.pt" may come and go without one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import Protocol
 
 
@@ -17,10 +17,14 @@ class WatchedFiles(Protocol):
     """The files that the current code names, as they were before a run."""
 
     @property
+    def paths(self) -> Mapping[str, Path]:
+        """{file: where it is}."""
+
+    @property
     def times(self) -> Mapping[str, float]:
         """{file: when it was modified, in seconds since 1970}."""
 
-    def written_since(self) -> Mapping[str, str]:
+    def written_since(self, opened_to_write: Collection[str] = ()) -> Mapping[str, str]:
         """Return {file: its pattern} of those that a run has created, changed or deleted."""
 
 
@@ -33,19 +37,23 @@ class NamedInputs:
         patterns: {file: a pattern or its folder}, for those that are not named themselves.
         environment: {a name such as "os.environ['LR']": the hash of its value}.
         written: {file: its pattern, or ""}, for those that have changed while a run was in progress.
+        read: Those that the run was seen to read. Versions up to 0.7 recorded none.
     """
 
     files: Mapping[str, str] = field(default_factory=dict)
     patterns: Mapping[str, str] = field(default_factory=dict)
     environment: Mapping[str, str] = field(default_factory=dict)
     written: Mapping[str, str] = field(default_factory=dict)
+    read: Sequence[str] = ()
 
     def changed_files(self, other: NamedInputs) -> tuple[set[str], set[str]]:
-        """Return the input files that differ, and the doubtful ones."""
+        """Return the input files that differ, and the guesses that do."""
         written, patterns = {**self.written, **other.written}, {**self.patterns, **other.patterns}
         differing = _differing(self.files, other.files) - written.keys()
-        doubtful = {name for name in differing & patterns.keys() if _names_an_output(patterns[name], name, written)}
-        return differing - doubtful, doubtful & self.files.keys() & other.files.keys()
+        inputs = differing.intersection(self.read, other.read)
+        new_or_gone = (self.files.keys() ^ other.files.keys()) & patterns.keys()
+        outputs = {name for name in new_or_gone if _names_an_output(patterns[name], name, written)}
+        return inputs, differing - inputs - outputs
 
     def changed_environment(self, other: NamedInputs) -> set[str]:
         return _differing(self.environment, other.environment)

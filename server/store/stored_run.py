@@ -280,7 +280,7 @@ class Index:
         resets_parameters: Whether the study keeps the runs of a version in which swept components lost parameters.
         keeps_derived_values: Whether it keeps those of version 0.6, in which some defaults ignored swept settings.
         division: With `--part`, {key of a run: the number of its part} for the runs of all parts.
-        references: {reference of a Python object: the one under which an earlier version has stored it}.
+        references: {reference of a Python object: the one under which an earlier version or command has stored it}.
         warnings: What the last command warned of about the study itself, rather than about one of its runs.
     """
 

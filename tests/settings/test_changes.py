@@ -269,6 +269,11 @@ def test_a_copied_experiment_changes_like_its_original(duplicate, change):
     assert duplicate(original).replace(**change).model_dump() == original.replace(**change).model_dump()
 
 
+def test_an_experiment_with_metrics_from_a_generator_can_be_pickled():
+    experiment = Experiment(model={"metrics": (name for name in ["f1"])})
+    assert pickle.loads(pickle.dumps(experiment)).replace(data={"clients": 5}).model.metrics == ("f1",)
+
+
 def test_the_hash_of_an_experiment_ignores_how_it_was_written():
     assert fingerprint(Experiment(training={"method": "sgd"})) == fingerprint(
         Experiment(training={"method": {"name": "sgd"}})

@@ -12,7 +12,22 @@ from collections.abc import Iterable
 
 JOB_OR_HOST = r"\w*JOB_?ID|\w*HOSTNAME|HOST|\w*NODE_?(NAME|LIST|FILE)|\w+_(SUBMIT|O)_HOST|MASTER_(ADDR|PORT)"
 FOLDER = r"(\w+_)?TMPDIR|(LOCAL_?|SLURM_|JOB_|[LP])?SCRATCH(_?DIR)?|HOME|PWD|\w+_(SUBMIT_DIR|O_WORKDIR)|FEDGEN_DATA_DIR"
-PLACEMENT = r"SLURM_(STEP_?ID|TASK_PID|RESTART_COUNT|JOB_(START|END)_TIME)|\w+_VISIBLE_DEVICES"
+TRACKED_RUN = "WANDB_RUN_ID"
+
+OF_MACHINE = re.compile(
+    r"_|HOME|HOST|HOSTNAME|USER|LOGNAME|SHELL|SHLVL|PWD|OLDPWD|PATH|TERM|DISPLAY|LANG|TZ|TMPDIR|VIRTUAL_ENV"
+    r"|(LOCAL|GROUP|NODE)_RANK|(LOCAL_)?WORLD_SIZE|MASTER_(ADDR|PORT)|HF_HOME|HF_\w*CACHE|TORCH_HOME|MPLCONFIGDIR"
+    r"|\w+_VISIBLE_DEVICES|\w+_NUM_THREADS|(?i:\w+_proxy)|PYTHON[A-Z]+|CUDA_(HOME|PATH|DEVICE_ORDER)"
+    r"|(RAY|FEDGEN|NCCL|GLOO|NVIDIA|SLURM|PBS|OMPI|PMI|KUBERNETES|CONDA|LD|DYLD|XDG|LC|SSH)_\w+"
+)
+"""The variables that describe a machine or a job. Each node keeps its own."""
+
+MAY_AFFECT_RESULTS = re.compile(
+    r"ARRAY|RANK|(PROC|LOCAL|NODE|PMI_)ID|GTIDS|(NODE|TASK)NUM"  # indices
+    r"|_SIZE|N(TASKS|PROCS|NODES)|NUM_(TASKS|NODES)|TASKS_PER|PBS_NP"  # their counts
+    r"|PYTHONHASHSEED|^LANG$|^FEDGEN_(?!\w+_DIR$)"  # the last two may be options of a script
+)
+"""Finds those of `OF_MACHINE` that still belong to the identity of a run."""
 
 POSSIBLE_FOLDER = r"TEMP|TMP|\w*SCRATCH\w*"
 """The names that stand for a folder only if their value is an absolute path: TEMP may be a temperature."""
@@ -24,17 +39,19 @@ TEMPORARY_NAME = re.compile(r"(?<=/)tmp[a-z0-9_]{8}\b")
 def describes_job(name: str) -> bool:
     """Return whether an environment variable describes where a job runs.
 
-    >>> describes_job("SLURM_JOB_ID"), describes_job("SLURM_ARRAY_TASK_ID")
-    (True, False)
+    >>> describes_job("SLURM_JOB_ID"), describes_job("SLURM_CPUS_PER_TASK"), describes_job("SLURM_ARRAY_TASK_ID")
+    (True, True, False)
     """
-    return re.fullmatch(f"{JOB_OR_HOST}|{FOLDER}|{PLACEMENT}", name) is not None
+    if re.fullmatch(f"{JOB_OR_HOST}|{FOLDER}|{TRACKED_RUN}", name):
+        return True
+    return bool(OF_MACHINE.fullmatch(name)) and not MAY_AFFECT_RESULTS.search(name)
 
 
 class JobValues:
     """Replaces this job's id, host and folders by placeholders, so that values of different jobs become equal."""
 
-    def __init__(self, project_folders: Iterable[str]) -> None:
-        words = {platform.node()}
+    def __init__(self, project_folders: Iterable[str], further_ids: Iterable[str] = ()) -> None:
+        words = {platform.node(), *further_ids}
         folders = set(project_folders)
         for name, value in os.environ.items():
             if re.fullmatch(JOB_OR_HOST, name):

@@ -6,19 +6,12 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 
+from fedgen.custom.analysis.job_environment import OF_MACHINE
 from fedgen.server.pools.project import credentials
 
 READS_ENVIRONMENT = re.compile(r"environ|getenv|expandvars")
 NAME_IN_TEXT = re.compile(r"""["'$]\{?([A-Za-z_]\w*)""")
 INTERPOLATED = re.compile(r"(?:env:\s*|\$\{?)([A-Za-z_]\w*)")
-
-OF_MACHINE = re.compile(
-    r"_|HOME|HOST|HOSTNAME|USER|LOGNAME|SHELL|SHLVL|PWD|OLDPWD|PATH|TERM|DISPLAY|LANG|TZ|TMPDIR|VIRTUAL_ENV"
-    r"|(LOCAL|GROUP|NODE)_RANK|(LOCAL_)?WORLD_SIZE|MASTER_(ADDR|PORT)|HF_HOME|HF_\w*CACHE|TORCH_HOME|MPLCONFIGDIR"
-    r"|\w+_VISIBLE_DEVICES|\w+_NUM_THREADS|(?i:\w+_proxy)|PYTHON[A-Z]+|CUDA_(HOME|PATH|DEVICE_ORDER)"
-    r"|(RAY|FEDGEN|NCCL|GLOO|NVIDIA|SLURM|PBS|OMPI|PMI|KUBERNETES|CONDA|LD|DYLD|XDG|LC|SSH)_\w+"
-)
-"""The variables that describe a machine or a job. Each node keeps its own."""
 
 
 def _describes_machine(name: str, value: str) -> bool:

@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
 from fedgen.custom import objects
-from fedgen.custom.analysis.job_environment import JobValues
+from fedgen.custom.analysis.job_environment import TRACKED_RUN, JobValues
 from fedgen.custom.analysis.reachable_code import find_reach
 from fedgen.custom.analysis.variable_hashes import Variables, variables_read_by
 from fedgen.custom.bugs import suppress_unless_bug
@@ -33,6 +33,7 @@ from fedgen.server.pools.project import credentials
 from fedgen.server.pools.project.mentions import strings_in_settings
 from fedgen.server.run.resuming.code_mentions import CodeMentions
 from fedgen.server.run.resuming.current_inputs import CurrentInputs
+from fedgen.server.run.resuming.object_values import hash_values_in
 from fedgen.server.run.resuming.package_versions import package_versions
 from fedgen.server.store import own_sources
 from fedgen.server.store.code_identity import (
@@ -131,6 +132,7 @@ class CurrentCode:
         self._read_mentions = cache(lambda code: CodeMentions(import_all(code.components).values(), code.texts))
         self._read_inputs = cache(self._hash_inputs)
         self._read_versions = cache(package_versions)
+        self._read_values = cache(hash_values_in)
 
     def identity(self, experiment: Experiment, folder: Path, like: CodeIdentity | None = None) -> CodeIdentity:
         """Return the identity of the code for a run in this folder, without its input files.
@@ -141,8 +143,10 @@ class CurrentCode:
             return given
         code = CustomCode.of(experiment)
         sources, imported = self._read_sources(code, tuple(own_sources.named_in_main(experiment)))
+        references = filter(objects.is_reference, code.components)
         identity = replace(
             sources,
+            object_values=like.object_values if like else {name: self._read_values(name) for name in references},
             **self._variable_fields(code.components, folder, like),
             packages=self._read_versions(imported | own_sources.named_modules(experiment)),
         )
@@ -271,9 +275,8 @@ def _read_variables(names: tuple[str, ...], move: Move | None, hashed_whole: fro
     project_folders = {str(file.absolute().parent) for file in (*files.values(), script_file()) if file}
     moved_folder = (str(move.new), str(move.old)) if move else None
     modules = own_sources.ProjectModules()
-    return _without_credentials(
-        variables_read_by(roots, modules, moved_folder, hashed_whole, JobValues(project_folders))
-    )
+    job_values = JobValues(project_folders, further_ids=[os.environ.get(TRACKED_RUN, "")])
+    return _without_credentials(variables_read_by(roots, modules, moved_folder, hashed_whole, job_values))
 
 
 def _without_credentials(variables: Variables) -> Variables:

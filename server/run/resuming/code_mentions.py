@@ -1,7 +1,7 @@
 """Collects what the code of a run names: the strings in the functions that it can reach, and in the values they read.
 
-The snapshot of a project searches whole modules, as sending too much does no harm. Here, too much would repeat runs. So
-only the functions in use count, and of options such as `args` only the fields that the code names.
+The snapshot of a project searches whole modules, as sending too much does no harm. Here, too much gives false warnings.
+So only the functions in use count, and of options such as `args` only the fields that the code names.
 """
 
 from __future__ import annotations

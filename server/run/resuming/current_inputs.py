@@ -1,4 +1,4 @@
-"""Hashes the files and environment variables that the code of a run names, and notes which files the run writes."""
+"""Hashes the files and environment variables that the code of a run names, and notes which files the run uses."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from fedgen.server.pools.project.files import FEW_FILES, MAX_LIST_BYTES
 from fedgen.server.pools.project.layout import ProjectLayout
 from fedgen.server.run.resuming.code_mentions import CodeMentions
 from fedgen.server.run.resuming.named_files import FileSearch, FoundFiles
+from fedgen.server.run.resuming.opened_files import OpenedFiles
 from fedgen.server.store import file_names, own_sources
 from fedgen.server.store.code_identity import INPUTS, USED_CODE, CodeIdentity
 from fedgen.server.store.named_inputs import NamedInputs
@@ -84,12 +85,13 @@ class CurrentInputs:
         return {f"{pattern or 'it'} names more than {FEW_FILES} files" for pattern in crowded}
 
     def like(self, before: NamedInputs) -> NamedInputs:
-        """Add what a stored run has written, and those of its files that still exist but are no longer found."""
+        """Add what a stored run has read and written, and its files that still exist but are no longer found."""
         paths = {name: self.found.search.locate(name) for name in before.files.keys() - self.record.files.keys()}
         others = {name: _hash(path) for name, path in paths.items() if path}
         patterns = {name: pattern for name, pattern in before.patterns.items() if name in others}
         files = {**self.record.files, **others}
-        return replace(self.record, files=files, patterns={**self.record.patterns, **patterns}, written=before.written)
+        patterns = {**self.record.patterns, **patterns}
+        return replace(self.record, files=files, patterns=patterns, written=before.written, read=before.read)
 
 
 def _hash(path: Path) -> str:
@@ -99,15 +101,16 @@ def _hash(path: Path) -> str:
         return ""
 
 
-class WrittenFiles(Observer):
-    """Adds the files that a run writes to its `environment`. It does so early, as the run may be killed."""
+class UsedFiles(Observer):
+    """Adds the files that a run reads and writes to its `environment`. It does so early, as the run may be killed."""
 
-    def __init__(self, folder: Path, environment: dict[str, Any], code: CodeIdentity) -> None:
+    def __init__(self, folder: Path, environment: dict[str, Any], code: CodeIdentity, opened: OpenedFiles) -> None:
+        self._opened = opened
         self._folder = folder
         self._environment = environment
         self._found = code.found_files
         self._next_time = 0.0
-        self._update_environment()  # with what the trial calls have written
+        self._update_environment()  # with what the trial calls have used
 
     def round(self, record: RoundRecord) -> None:
         if monotonic() >= self._next_time:
@@ -117,13 +120,15 @@ class WrittenFiles(Observer):
         self._record()
 
     def _update_environment(self) -> bool:
-        """Return whether further files have been written."""
+        """Return whether further files have been read or written."""
         if self._found is None:
             return False
-        known = self._environment[USED_CODE][INPUTS]["written"]
-        further = {name: pattern for name, pattern in self._found.written_since().items() if name not in known}
-        known.update(further)
-        return bool(further)
+        known = self._environment[USED_CODE][INPUTS]
+        read = sorted(self._opened.read.union(known["read"]))
+        written = {**self._found.written_since(self._opened.write), **known["written"]}
+        has_changed = len(read) > len(known["read"]) or len(written) > len(known["written"])
+        known.update(read=read, written=written)
+        return has_changed
 
     def _record(self) -> None:
         began = monotonic()

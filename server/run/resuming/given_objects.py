@@ -13,6 +13,7 @@ from fedgen.files.keys import paths
 from fedgen.server import experiment_file
 from fedgen.server.run.resuming.allowed_changes import ADJUSTABLE
 from fedgen.server.run.resuming.initial_weights import find_substitutes, finished_error
+from fedgen.server.run.resuming.object_values import find_changed_objects
 from fedgen.server.run.resuming.restoring import describe_restoring
 from fedgen.server.run.resuming.run_record import Recorded
 from fedgen.server.store import file_names
@@ -52,8 +53,13 @@ def substitutes_for(given: Experiment, recorded: Recorded) -> dict[str, objects.
     return substitutes
 
 
-def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[str] = ()) -> Table:
-    """Return the dotted keys that `given` changes for a resumed run. Raises SettingError for another experiment."""
+def changes_in(
+    given: Experiment, recorded: Recorded, substituted: Collection[str] = (), accept_code: bool = False
+) -> Table:
+    """Return the dotted keys that `given` changes for a resumed run. Raises SettingError for another experiment.
+
+    With `accept_code`, an object that only holds other values takes the place of the stored one.
+    """
     objects.prefer(given.objects)
     stored = recorded.experiment({})
     path = recorded.folder / file_names.EXPERIMENT
@@ -63,6 +69,8 @@ def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[st
     as_written = parse_experiment(experiment_file.dump(given))  # which completes nested components as in the files
     now = _flat(as_written, defaults) | {key: resolved[key] for key in substituted}
     now = objects.rename_references(now, objects.earlier_references(now, stored=begun))
+    changed_objects = list(find_changed_objects(now, begun, recorded.code.object_values))
+    now = objects.rename_references(now, {each.current: each.stored for each in changed_objects})
     changes = {
         key: now.get(key) for key in now | begun if not any(_is_same(key, now, other) for other in (begun, resolved))
     }
@@ -71,6 +79,10 @@ def changes_in(given: Experiment, recorded: Recorded, substituted: Collection[st
     affecting = [key for key in changes if key != "federation.rounds" and not key.startswith(MAY_CHANGE)]
     refused = [key for key in affecting if key not in ADJUSTABLE]
     if not refused:
+        for each in changed_objects:
+            if not accept_code:
+                raise recorded.changed_code_error(each.describe("this run began"))
+            each.accept()
         return changes
     key, why = refused[0], ""
     if key == "data.partition.lists" and stored.data.legacy_order:

@@ -105,6 +105,13 @@ def find_substitutes(
     return substitutes
 
 
+def has_other_module(experiment: Experiment, environment: Mapping[str, Any]) -> bool:
+    """Return whether `accept_code` has let a module with other attributes take the place of a run's own."""
+    structures = get(environment, f"{GIVEN_MODULES}.structures", {})
+    modules = given_modules(experiment)
+    return any(structures.get(key) and structures[key] not in _hash_structure(modules[key].value) for key in modules)
+
+
 @contextmanager
 def standing_in(substitutes: Mapping[str, HeldObject], folder: Path) -> Iterator[None]:
     """Let the run's references mean the substitutes, for as long as its result exists, or until it is refused."""

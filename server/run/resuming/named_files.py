@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -172,15 +172,20 @@ class FoundFiles:
     dumps: bool
 
     @property
+    def paths(self) -> dict[str, Path]:
+        return {name: file.path for name, file in self.files.items() if not file.may_be_credential}
+
+    @property
     def times(self) -> dict[str, float]:
         return {name: file.modified_ns / 1e9 for name, file in self.files.items()}
 
-    def written_since(self) -> dict[str, str]:
+    def written_since(self, opened_to_write: Collection[str] = ()) -> dict[str, str]:
         """Return {file: its pattern} of those that are new, changed or gone, except those edited by hand."""
         now = self.search.find()
         written = {}
         for name, file in {**self.files, **now}.items():
-            is_edited = name in self.files and file.path.suffix in EDITED_BY_HAND and not self.dumps
+            may_be_edited = name in self.files and file.path.suffix in EDITED_BY_HAND
+            is_edited = may_be_edited and not self.dumps and name not in opened_to_write
             if not is_edited and (name not in self.files or _has_changed(self.files[name])):
                 written[name] = file.pattern
         return written

@@ -31,7 +31,7 @@ def names_only_written(code: Sequence[ast.AST], reach: Reach) -> set[str]:
             case ast.Constant(value=str(word)) | ast.Name(id=word) | ast.Attribute(attr=word):
                 (written if node in in_written_paths else others).add(word)
     written_values, other_values = set[str](), set[str]()
-    for key, value in _held_values(reach):
+    for key, value in held_values(reach):
         if isinstance(value, str | PurePath):
             name = str(key).strip(".[]'")  # the fields that are read of options have keys such as ".lr"
             (written_values if name in written and name not in others else other_values).add(str(value))
@@ -52,7 +52,7 @@ def _written_path(node: ast.AST) -> ast.expr | None:
     return None
 
 
-def _held_values(reach: Reach) -> Iterator[tuple[object, object]]:
+def held_values(reach: Reach) -> Iterator[tuple[object, object]]:
     """Yield the variables, attributes and items that the code can reach, each with its name or position."""
     for function in reach.functions:
         yield from (globals_read_by(function) | closure_and_defaults(function)).items()

@@ -61,7 +61,15 @@ from fedgen.server.run.resuming.code_changes import (
 from fedgen.server.run.resuming.initial_weights import OTHER_WEIGHTS, given_modules, modules_record
 from fedgen.server.run.resuming.stored_head import with_head_as_begun
 from fedgen.server.store import file_names, old_formats
-from fedgen.server.store.code_identity import ACCEPTED, CHANGED, VARIABLES, CodeChanges, CodeIdentity, is_accepted
+from fedgen.server.store.code_identity import (
+    ACCEPTED,
+    CHANGED,
+    VARIABLES,
+    CodeChanges,
+    CodeIdentity,
+    is_accepted,
+    without_accepted_guesses,
+)
 from fedgen.server.store.corrections import CORRECTED, correction_names, dataset_as_begun
 from fedgen.server.store.file_names import PRIVACY
 from fedgen.server.store.logs import remedy
@@ -300,18 +308,21 @@ class Recorded:
     def compare_code(self, experiment: Experiment, accept: bool) -> tuple[CodeIdentity, CodeChanges]:
         """Return the identity of the current code, and its changes, which are an error unless they are accepted."""
         now = self._current_code(experiment)
-        changes = self.code.changes_to(now)
+        changes = without_accepted_guesses(self.code.changes_to(now), now, self.environment, self.folder)
         if OTHER_WEIGHTS in self.environment:  # their structures have been compared instead
             modules = {held.reference.replace(":", ".") for held in given_modules(experiment).values()}
             changes = replace(changes, changed=changes.changed - modules)
         if changes.changed and not accept and not is_accepted(now, self.environment, self.folder):
-            command = shlex.join(["fedgen", "resume", str(self.folder), "--accept-code"])
-            advice = f"`{command}` (accept_code=True)"
-            if needs_script(self.folder):
-                advice = f"fedgen.resume({str(self.folder)!r}, experiment=experiment, accept_code=True)"
-            what = changes.describe_changed("this run began")
-            raise SettingError(f"{what}; restore it, or continue with the changed code: {advice}")
+            raise self.changed_code_error(changes.describe_changed("this run began"))
         return now, changes
+
+    def changed_code_error(self, what: str) -> SettingError:
+        """Return the refusal of a change, which says how to accept it."""
+        command = shlex.join(["fedgen", "resume", str(self.folder), "--accept-code"])
+        advice = f"`{command}` (accept_code=True)"
+        if needs_script(self.folder):
+            advice = f"fedgen.resume({str(self.folder)!r}, experiment=experiment, accept_code=True)"
+        return SettingError(f"{what}; restore it, or continue with the changed code: {advice}")
 
     def check_code(self, experiment: Experiment) -> None:
         """Raise SettingError if the user's source code or an input file has changed since the run began."""

@@ -1,7 +1,8 @@
 """Compares the stored runs of a study with the current code and data, and decides what happens to those that differ.
 
 A changed run is refused, unless `rerun_changed` repeats it or `accept_code` keeps it. What is *unknown*, because it
-cannot be hashed, only gets a note. Only the runs that the command plans are compared.
+cannot be hashed, only gets a note, as does a changed file that the run was not seen to read.
+Only the runs that the command plans are compared.
 """
 
 from __future__ import annotations
@@ -18,7 +19,14 @@ from fedgen.files.atomic import write_json
 from fedgen.server.formatting import format_count, join_words
 from fedgen.server.run.resuming.code_changes import CurrentCode
 from fedgen.server.store import file_names
-from fedgen.server.store.code_identity import ACCEPTED, OTHER_COMMAND_LINE, CodeChanges, CodeIdentity, is_accepted
+from fedgen.server.store.code_identity import (
+    ACCEPTED,
+    OTHER_COMMAND_LINE,
+    CodeChanges,
+    CodeIdentity,
+    is_accepted,
+    without_accepted_guesses,
+)
 from fedgen.server.store.run_folder import read_object
 from fedgen.server.store.stored_run import Index, StoredRun
 from fedgen.server.store.superseded import next_destination
@@ -37,6 +45,7 @@ class RunComparison:
         for_stored_run: The same in the form of each stored run's record.
         changed_code: What has changed in the code, variables and input files of a run.
         changed_data: What has changed in its samples, graph or pretrained weights.
+        guesses: The changed files that its code names, but that it was not seen to read.
         unknown: All that could not be compared.
         other_versions: The packages of which a run had another version.
         other_command_line: The runs whose code parses the command line, and that began with another one.
@@ -47,6 +56,7 @@ class RunComparison:
     for_stored_run: dict[str, CodeIdentity] = field(default_factory=dict)
     changed_code: dict[str, CodeChanges] = field(default_factory=dict)
     changed_data: dict[str, str] = field(default_factory=dict)
+    guesses: dict[str, frozenset[str]] = field(default_factory=dict)
     unknown: frozenset[str] = frozenset()
     other_versions: dict[str, set[str]] = field(default_factory=dict)
     other_command_line: list[str] = field(default_factory=list)
@@ -86,10 +96,12 @@ class RunComparison:
             before = replace(before, inputs=replace(before.inputs, written=written))
         now = current.with_input_files(current.identity(run.experiment, stored.folder, like=before), run.experiment)
         self.for_stored_run[run.name] = now
-        changes = before.changes_to(now)
+        changes = without_accepted_guesses(before.changes_to(now), now, stored.environment, stored.folder)
         self.unknown |= changes.unknown - {OTHER_COMMAND_LINE}
         if changes.changed and not is_accepted(now, stored.environment, stored.folder):
             self.changed_code[run.name] = changes
+        if changes.guesses:
+            self.guesses[run.name] = changes.guesses
         if versions := before.other_versions(now):
             self.other_versions[run.name] = versions
         if OTHER_COMMAND_LINE in changes.unknown:
@@ -133,8 +145,8 @@ class RunComparison:
         ]
 
     def record_acceptance(self) -> None:
-        """Note in each run with changed code that it also stands for the current code."""
-        for name in self.changed_code:
+        """Note in each run with changed code or guesses that it also stands for the current code."""
+        for name in self.changed_code.keys() | self.guesses.keys():
             path = self.folder / file_names.RUNS / name / file_names.ENVIRONMENT
             write_json(path, {**read_object(path), ACCEPTED: self.for_stored_run[name].record()})
 
@@ -147,9 +159,12 @@ class RunComparison:
         return [Topic.UNCHECKED.warning(text)]
 
     def kept_run_warnings(self, superseded: Collection[str]) -> list[WarningNote]:
-        """Warn of the changes that repeat no run: of the versions of packages, and of the command line."""
+        """Warn of the changes that repeat no run: of guessed files, the versions of packages and the command line."""
         warnings = []
         remedy = f"if that affects their results, {USE_ANOTHER_FOLDER}"
+        if kept := [name for name in self.guesses if name not in superseded]:
+            files = CodeChanges(guesses=frozenset(file for name in kept for file in self.guesses[name]))
+            warnings.append(f"{files.describe_guesses(self._since)}; {remedy} to repeat them")
         if kept := [name for name in self.other_versions if name not in superseded]:
             versions = join_words(sorted({each for name in kept for each in self.other_versions[name]}))
             warnings.append(f"the study keeps {_name_runs(kept)}, made with {versions}; {remedy}")

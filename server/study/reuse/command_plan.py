@@ -82,7 +82,7 @@ def plan_command(
     # 1. Give the runs the references, names and defaults of those that are stored.
     stored_index_bytes = read_index_bytes(folder)
     stored_runs = StoredRuns(folder)
-    earlier_references = stored_references(folder, tables)
+    earlier_references = stored_references(folder, tables, options)
     if references := collided_references(stored_runs.index, tables, first_experiment) | earlier_references:
         tables = rename_references(tables, references)
         sweep = parse_sweep(tables.get("sweep", {}), source)

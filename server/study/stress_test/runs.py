@@ -77,7 +77,7 @@ class CaseRunner:
         """Return the id that the study will give the case's run for each seed, by which that run is found later."""
         rule, _ = case
         where = self.source if rule == NO_RULE else f"{self.source}, rule {rule}"
-        references = stored_references(self.folder, [self.tables, settings])
+        references = stored_references(self.folder, [self.tables, settings], self.options)
         tables, settings = rename_references((self.tables, settings), references)
         ids = []
         for seed in self.seeds:

@@ -200,6 +200,7 @@ def test_a_change_is_named(identity_of):
     ("name", "values", "is_compared"),
     [
         ("SLURM_JOB_ID", ("90041", "90042"), False),
+        ("WANDB_RUN_ID", ("k3x9a1bc", "p07zq2mm"), False),
         ("SLURMD_NODENAME", ("gpu-01", "gpu-02"), False),
         ("SCRATCH", ("/scratch/90041", "/local/90042"), False),
         ("SLURM_ARRAY_TASK_ID", ("1", "2"), True),
@@ -217,6 +218,22 @@ def test_jobs_differ_only_by_indices_ranks_and_sizes(identity_of, monkeypatch, n
         monkeypatch.setenv(name, value)
         identities.append(identity_of({"lab.py": f"import os\n{source}".replace("NAME", name)}))
     assert bool(identities[0].changes_to(identities[1]).changed) == is_compared
+
+
+OF_ALLOCATION = ("SLURM_CPUS_PER_TASK", "SLURM_MEM_PER_NODE", "SLURM_JOB_PARTITION", "OMP_NUM_THREADS", "WANDB_RUN_ID")
+OF_RESULT = (
+    *("SLURM_ARRAY_TASK_COUNT", "SLURM_NTASKS", "SLURM_JOB_NUM_NODES", "SLURM_LOCALID", "PBS_ARRAY_INDEX", "PMI_SIZE"),
+    *("LOCAL_RANK", "LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "PYTHONHASHSEED", "LANG"),
+)
+
+
+@pytest.mark.parametrize("name", [*OF_ALLOCATION, *OF_RESULT])
+def test_another_allocation_changes_nothing(identity_of, monkeypatch, name):
+    identities = []
+    for value in ("4", "8"):
+        monkeypatch.setenv(name, value)
+        identities.append(identity_of({"lab.py": f"import os\n{RULE}print(os.environ.get({name!r}))"}))
+    assert bool(identities[0].changes_to(identities[1]).changed) == (name in OF_RESULT)
 
 
 def test_a_job_id_within_a_word_is_ignored(identity_of, monkeypatch):

@@ -10,12 +10,13 @@ from types import ModuleType
 from unittest.mock import patch
 
 import pytest
+from messages import missing
 from studies import SMALL, play_here
 
 from fedgen import Experiment, SettingError, resume, run, sweep
 from fedgen.server.run.resuming.code_changes import CurrentCode
 from fedgen.server.store import own_sources
-from fedgen.server.store.code_identity import CodeIdentity
+from fedgen.server.store.code_identity import CodeChanges, CodeIdentity
 
 IMPORTS = "import argparse, functools, glob, os, sys, threading\nfrom pathlib import Path\n"
 RULE = "def rule(updates):\n    return "
@@ -57,6 +58,10 @@ def identity(experiment):
 
 def stored(code):
     return replace(CodeIdentity.read(json.loads(json.dumps(code.record())), Path("runs", "a")), interrupted=None)
+
+
+def having_read(code, *files):
+    return replace(code, inputs=replace(code.inputs, read=files))
 
 
 def changes_by_edit(start, source, file, others=()):
@@ -129,15 +134,16 @@ UNREAD = {
 def test_a_change_of_what_the_code_reads_is_found(start, case):
     source, file = READ[case]
     changes = changes_by_edit(start, source, file)
-    assert [name for name in changes.files if name.endswith(file.removeprefix(".."))]
+    is_code = file.endswith(".py")
+    assert [name for name in (changes.files if is_code else changes.guesses) if name.endswith(file.removeprefix(".."))]
+    assert bool(changes.changed) == is_code
     assert not changes.unknown
 
 
 @pytest.mark.parametrize("case", UNREAD)
 def test_other_files_neither_count_nor_get_a_note(start, case):
     changes = changes_by_edit(start, *UNREAD[case], others={"weights/pre.pt": ""})
-    assert not changes.changed
-    assert not changes.unknown
+    assert changes == CodeChanges()
 
 
 @pytest.mark.parametrize(("file", "is_read"), [("pre.pt", True), ("table.csv", False)])
@@ -145,7 +151,7 @@ def test_configuration_files_and_imports_name_further_files(start, file, is_read
     helpers = "def read():\n    return parse('a.yaml')['init']"
     others = {"helpers.py": helpers, "a.yaml": "init: pre.pt\ntable: table.csv"}
     source = "def rule(updates):\n    import helpers\n    return helpers.read()"
-    assert changes_by_edit(start, source, file, others).changed == ({file} if is_read else set())
+    assert changes_by_edit(start, source, file, others).guesses == ({file} if is_read else set())
 
 
 @pytest.mark.parametrize(
@@ -177,7 +183,7 @@ def test_a_crowded_folder_is_named_and_hides_no_other_file(start, monkeypatch):
         monkeypatch.setattr(f"fedgen.server.run.resuming.{module}.FEW_FILES", 1)
     others = {f"many/{number}.pt": "1" for number in range(3)}
     changes = changes_by_edit(start, f"{RULE}os.listdir('many'), reader('pre.pt')", "pre.pt", others)
-    assert (changes.changed, changes.unknown) == ({"pre.pt"}, {"many/ names more than 1 files"})
+    assert (changes.guesses, changes.unknown) == ({"pre.pt"}, {"many/ names more than 1 files"})
 
 
 @pytest.mark.parametrize("file", ["api_key.txt", "token_weights.txt", "params.env", "secrets/a.json", "a/token.txt"])
@@ -191,11 +197,10 @@ def test_a_file_named_like_a_credential_is_compared_by_its_time_alone(start, fil
     assert first.record() == edited.record()
     assert file not in json.dumps(first.record())
     before = replace(stored(first), began=2)
-    assert not before.changes_to(first).unknown
-    changes = before.changes_to(edited)
-    assert (changes.changed, [note.split()[0] for note in changes.unknown]) == (set(), [file])
+    assert before.changes_to(first) == CodeChanges()
+    assert before.changes_to(edited) == CodeChanges(guesses={file})
     as_output = replace(before, inputs=replace(before.inputs, written=first.found_files.written_since()))
-    assert not as_output.changes_to(edited).unknown
+    assert as_output.changes_to(edited) == CodeChanges()
 
 
 def test_nothing_of_a_credential_is_recorded(start, monkeypatch):
@@ -248,12 +253,12 @@ def test_a_large_file_is_hashed_again_only_if_its_size_or_time_changes(tmp_path)
         assert digest.call_count == 2
 
 
-@pytest.mark.parametrize(("modified", "unknown"), [(1, set()), (3, {"an earlier version did not record pre.pt"})])
-def test_an_earlier_record_gets_a_note_only_for_newer_files(start, modified, unknown):
+@pytest.mark.parametrize(("modified", "guesses"), [(1, set()), (3, {"pre.pt"})])
+def test_an_earlier_record_gets_a_note_only_for_newer_files(start, modified, guesses):
     experiment = start(f"{RULE}reader('pre.pt')", {"pre.pt": "1"})
     os.utime("pre.pt", (modified, modified))
     changes = replace(stored(identity(experiment)), inputs=None, began=2).changes_to(identity(experiment))
-    assert (changes.changed, changes.unknown) == (set(), unknown)
+    assert changes == CodeChanges(guesses=guesses)
 
 
 @pytest.mark.parametrize(
@@ -264,21 +269,21 @@ def test_a_killed_run_may_have_written_a_file_without_recording_that(start, last
     killed = replace(stored(identity(start(source, {"progress.txt": "1"}))), interrupted=last_round)
     experiment = start(source, {"progress.txt": "2"})
     os.utime("progress.txt", (2, 2))
-    changes = killed.changes_to(identity(experiment))
-    assert (bool(changes.changed), bool(changes.unknown)) == (is_refused, is_noted)
+    changes = having_read(killed, "progress.txt").changes_to(having_read(identity(experiment), "progress.txt"))
+    assert (bool(changes.changed), bool(changes.guesses)) == (is_refused, is_noted)
 
 
 @pytest.mark.parametrize(
-    ("path", "is_input"),
+    ("path", "is_guess"),
     [("f'saved/{name}.pt'", False), ("Path('saved', f'{name}.pt')", False), ("f'saved/final{name}.pt'", True)],
 )
-def test_the_script_may_save_further_checkpoints_beside_those_of_a_run(start, path, is_input):
+def test_the_script_may_save_further_checkpoints_beside_those_of_a_run(start, path, is_guess):
     source = f"def save(name):\n    return {path}\n{RULE}save('last'), 'saved/last.pt'"
     code = identity(start(source))
     start(source, {"saved/last.pt": "1"})
     before = replace(stored(code), inputs=replace(code.inputs, written=code.found_files.written_since()))
     changes = before.changes_to(identity(start(source, {"saved/final.pt": "1", "saved/final2.pt": "1"})))
-    assert (bool(changes.changed), changes.unknown) == (is_input, set())
+    assert (bool(changes.guesses), changes.changed, changes.unknown) == (is_guess, set(), set())
 
 
 WRITING = """
@@ -334,3 +339,98 @@ def test_a_study_warns_once_of_other_versions_and_command_lines(start, monkeypat
     assert "scipy 1 instead of 2 and torch 1 instead of 2" in of_versions
     assert "command line" in of_command
     assert all(each.folder.name in of_versions for each in later.runs)
+
+
+def of_guesses(warnings):
+    return [warning for warning in warnings if "named by your code" in warning]
+
+
+SCALED = f"{RULE}updates.mean(0) * float(Path('scale.txt').read_text()) * os.path.getsize('size.txt')"
+
+
+@pytest.mark.extra
+def test_only_a_file_that_the_run_was_seen_to_read_refuses_it(start):
+    script = f"open('size.txt').close()\n{SCALED}"  # which reads it before the run
+    run(start(script, {"scale.txt": "1", "size.txt": "1"}), "runs/a")
+    result = run(start(script, {"size.txt": "22"}, rounds=2), "runs/a", resume=True)
+    [warning] = of_guesses(result.warnings)
+    assert warning.startswith("size.txt:")
+    with pytest.raises(SettingError, match=r"^scale\.txt: "):
+        run(start(script, {"scale.txt": "2"}, rounds=3), "runs/a", resume=True)
+
+
+@pytest.mark.extra
+def test_a_record_of_version_0_7_has_only_guesses(start, monkeypatch):
+    source = f"{SCALED} * bool(os.environ['WANDB_RUN_ID'])"
+    monkeypatch.setenv("WANDB_RUN_ID", "first")
+    run(start(source, {"scale.txt": "1", "size.txt": "1"}), "runs/a")
+    file = Path("runs/a/environment.json")
+    environment = json.loads(file.read_text())
+    del environment["used_code"]["inputs"]["read"], environment["used_code"]["object_values"]
+    environment["used_code"]["inputs"]["environment"]["os.environ['WANDB_RUN_ID']"] = "0123456789ab"
+    file.write_text(json.dumps(environment))
+    [warning] = of_guesses(run(start(source, {"scale.txt": "2"}, rounds=2), "runs/a", resume=True).warnings)
+    assert warning.startswith("scale.txt:")
+
+
+@pytest.fixture
+def study(start, monkeypatch):
+    """study(source, files) returns the ids of the runs of a script's study, and the study."""
+    play_here(monkeypatch)
+    monkeypatch.setattr("fedgen.Study.write", lambda self: None)
+
+    def study(source, files=(), seeds=1, **options):
+        done = sweep(start(source, files), out="study", seeds=seeds, **options)
+        return [json.loads((each.folder / "environment.json").read_text())["run_id"] for each in done.runs], done
+
+    return study
+
+
+@pytest.mark.extra
+def test_a_study_repeats_runs_for_an_input_and_warns_of_a_guess(study):
+    first, _ = study(SCALED, {"scale.txt": "1", "size.txt": "1"})
+    kept, done = study(SCALED, {"size.txt": "22"}, seeds=2, rerun_changed=True)
+    [warning] = done.index.warnings
+    assert kept[:1] == first
+    assert not missing(warning, "size.txt", "--out")
+    assert "size.txt" in str(done)  # as its table averages runs with both versions
+    study(SCALED, seeds=2, accept_code=True)
+    assert not study(SCALED, seeds=2)[1].index.warnings
+    repeated, done = study(SCALED, {"scale.txt": "2", "size.txt": "333"}, seeds=2, rerun_changed=True)
+    assert set(repeated).isdisjoint(kept)
+    assert not done.index.warnings
+
+
+WITH_FOLDER = {
+    "variable": f"out = FOLDER\n{RULE}updates.mean(0) * bool(out)",
+    "lambda": "out = FOLDER\nrule = lambda updates: updates.mean(0) * bool(out)",
+    "partial": "rule = functools.partial(lambda updates, out: updates.mean(0), out=Path(FOLDER))",
+    "option": "args = argparse.Namespace(out=FOLDER)\nrule = lambda updates: updates.mean(0) * bool(args.out)",
+    "attribute": (
+        "class Server:\n    def __init__(self):\n        self.out, self.scale = FOLDER, 1\n"
+        "    def rule(self, updates):\n        return updates.mean(0) * self.scale\nrule = Server().rule"
+    ),
+}
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("case", WITH_FOLDER)
+def test_a_timestamped_folder_is_named_and_can_be_accepted(start, study, case):
+    first, second = (WITH_FOLDER[case].replace("FOLDER", f"'exp_{time}'") for time in (1200, 1300))
+    whole = run(start(first, rounds=2), "runs/whole")
+    run(start(first), "runs/a")
+    with pytest.raises(SettingError, match=r"\bout: .*accept_code=True"):
+        run(start(second, rounds=2), "runs/a", resume=True)
+    assert resume("runs/a", experiment=start(second, rounds=2), accept_code=True).sha256 == whole.sha256
+    ids, _ = study(first)
+    with pytest.raises(SettingError, match=r"\bout: .*accept_code=True"):
+        study(second)
+    assert study(second, accept_code=True)[0] == ids
+    assert study(second, seeds=2)[0][:1] == ids
+
+
+def test_no_credential_is_among_the_values_of_an_object(start, monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "first-value")
+    source = "rule = functools.partial(lambda updates, **own: 1, copy=os.environ['HF_TOKEN'], api_key='a', scale=2)"
+    [values] = identity(start(source)).object_values.values()
+    assert values.keys() == {"scale"}

@@ -166,3 +166,18 @@ def test_a_further_file_of_a_client_is_reported_as_a_change_of_the_files(tmp_pat
     for start in (lambda: run(1), lambda: run(2), lambda: fedgen.resume(tmp_path / "run", rounds=2)):
         with pytest.raises(SettingError, match=r"files .* have changed"):
             start()
+
+
+def test_a_module_with_another_output_folder_is_accepted_only_with_its_frozen_weights(experiment, tmp_path):
+    def with_folder(out, seed=0):
+        module = network(seed)
+        module.out = out
+        module[1].requires_grad_(False)
+        return experiment(module)
+
+    stop(with_folder("exp_1200"), tmp_path)
+    with pytest.raises(SettingError, match=r"\bout: .*accept_code=True"):
+        fedgen.run(with_folder("exp_1300"), tmp_path, resume=True)
+    with pytest.raises(SettingError, match="frozen weights"):
+        fedgen.resume(tmp_path, experiment=with_folder("exp_1300", seed=1), accept_code=True)
+    assert fedgen.resume(tmp_path, experiment=with_folder("exp_1300"), accept_code=True).state == "completed"

@@ -1,0 +1,80 @@
+"""Names the values, such as a timestamped folder, by which a Python object differs from the one that a run began with.
+
+An object's reference is one hash of everything in it, so a run also records a hash of each text and number by its name.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import date
+from pathlib import PurePath
+
+from fedgen.custom import objects
+from fedgen.custom.analysis.object_graph import ValueGraph
+from fedgen.custom.analysis.reachable_code import find_reach
+from fedgen.server.pools.project import credentials
+from fedgen.server.run.resuming.named_outputs import held_values
+from fedgen.server.store.code_identity import CodeChanges
+from fedgen.server.store.used_code import short_hash
+
+MOST_VALUES = 1000
+"""An object with more names, as in a vocabulary, gets no record."""
+
+
+def hash_values_in(reference: str) -> dict[str, str]:
+    """Return {name: hash} of the texts and numbers that an object holds or reads, except credentials."""
+    held = objects.lookup(reference)
+    if held is None:
+        return {}
+    secrets = set(map(os.fsdecode, credentials.values_in_environment(send=())))
+    values = defaultdict[str, set[str]](set)
+    for key, value in held_values(find_reach([held.value], graph=ValueGraph())):
+        name = str(key).strip(".[]'")  # the fields that are read of options have keys such as ".lr"
+        is_named = name.isidentifier() and not name.startswith("__")
+        is_plain = is_named and isinstance(value, str | PurePath | int | float | date)
+        if is_plain and value not in secrets and not credentials.is_credential(name, value):
+            values[name].add(repr(value))
+    if len(values) > MOST_VALUES:
+        return {}
+    return {name: short_hash(repr(sorted(texts))) for name, texts in sorted(values.items())}
+
+
+@dataclass(frozen=True)
+class ChangedObject:
+    """The setting `key` had the object `stored`, and has `current`, in which the values with these `names` differ."""
+
+    key: str
+    stored: str
+    current: str
+    names: frozenset[str]
+
+    def describe(self, since: str) -> str:
+        return f"{self.key}: {CodeChanges(self.names).describe_changed(since)}"
+
+    def accept(self) -> None:
+        """Let the stored reference mean the current object."""
+        if held := objects.lookup(self.current):
+            held.add_alias(self.stored)
+
+
+def find_changed_objects(
+    settings: object, stored_settings: object, stored_values: Mapping[str, Mapping[str, str]]
+) -> Iterator[ChangedObject]:
+    """Yield the objects that take the place of a stored one of the same function or class, but have other values."""
+    current, stored = (
+        [(key.removesuffix(".name"), reference) for key, reference in objects.references_in(each)]
+        for each in (settings, stored_settings)
+    )
+    gone = [each for each in stored if each[1] not in {reference for _, reference in current}]
+    for key, reference in (each for each in current if each not in stored):
+        kind, _, _ = reference.rpartition("-")
+        earlier = next((old for old_key, old in gone if old_key == key and old.startswith(f"{kind}-")), None)
+        if earlier is None:
+            continue
+        gone.remove((key, earlier))
+        before, now = stored_values.get(earlier, {}), hash_values_in(reference)
+        if names := frozenset(name for name in before.keys() & now.keys() if before[name] != now[name]):
+            yield ChangedObject(key, earlier, reference, names)
