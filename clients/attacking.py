@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -31,16 +32,20 @@ def build_attack_context(
     memory: Tensors | None = None,
     receiver: int | None = None,
     start: Tensor | None = None,
+    gradients: Mapping[int, Tensor] | None = None,
 ) -> AttackContext:
-    """Build what the attack knows about the updates that the rule's `context` describes."""
+    """Build what the attack knows about the updates that the rule's `context` describes. `gradients` are by client."""
+    byzantine = components.byzantine_among(context.clients, context.round)
+    own_gradients = [gradients[attacker] for attacker in context.clients[byzantine].tolist()] if gradients else []
     return AttackContext(
-        byzantine=components.byzantine_among(context.clients, context.round),
+        byzantine=byzantine,
         weights=weights,
         context=context,
         rule=components.rule,
         memory=memory or {},
         receiver=receiver,
         start=start,
+        gradients=torch.stack(own_gradients) if own_gradients else None,
     )
 
 

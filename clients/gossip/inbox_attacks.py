@@ -101,7 +101,9 @@ def _build_attack_contexts(components: Components, inputs: MergeInputs, peers: R
         weights = torch.from_numpy(mail.received.data[edges] * messages.weights[message_indices])
         stored = peers.memories.attack.get(receiver, {})
         memory = {name: value for name, value in stored.items() if not name.startswith(PUBLIC_COPY)}
-        attack_contexts[index] = build_attack_context(components, context, weights, memory=memory, receiver=receiver)
+        attack_contexts[index] = build_attack_context(
+            components, context, weights, memory=memory, receiver=receiver, gradients=inputs.attacker_gradients
+        )
     return attack_contexts
 
 

@@ -42,6 +42,7 @@ class MergeInputs:
         public: [N, d], with compression the copies of the models that the neighbours hold.
         mixing: The mixing of this round, as a matrix may replace it; None for that of `gossip.mixing`.
         start: [N, d], the models with which the peers began the round, if a server optimiser steps from these.
+        attacker_gradients: Sender -> the gradient of its loss, if an attack on single inboxes uses gradients.
     """
 
     round: int
@@ -53,6 +54,7 @@ class MergeInputs:
     public: Tensor | None = None
     mixing: Mixing | None = None
     start: Tensor | None = None
+    attacker_gradients: dict[int, Tensor] = field(default_factory=dict)
 
     def select(self, receivers: Tensor) -> MergeInputs:
         """Restrict the tables of all peers to the rows of receivers[k]."""

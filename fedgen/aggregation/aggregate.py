@@ -16,6 +16,7 @@ from fedgen import conformity, registry
 from fedgen.aggregation.array_admission import WithoutRejected, find_invalid
 from fedgen.aggregation.base import BaseRule
 from fedgen.aggregation.custom_rule import FunctionRule
+from fedgen.aggregation.learned_weights import NEEDS_RUN
 from fedgen.aggregation.rare_inputs import FEWEST_CLIENTS, examined_layers
 from fedgen.aggregation.rule_traits import is_mean_without_f
 from fedgen.aggregation.update_forms import Updates, state_of, updates_of
@@ -200,6 +201,8 @@ def rule_of(rule: object, wrappers: Sequence[str | Mapping[str, object]], parame
     for wrapper in wrappers:
         name, own = _table("wrapper", wrapper)
         part = _build_checked("rule_wrapper", name, own, inner=part)
+    if part.uses_loss_gradient:
+        raise SettingError(f"rule {rule!r}: {NEEDS_RUN}")
     return part
 
 

@@ -117,7 +117,7 @@ def _as_row(values: ArrayLike | Tensor, rows: Tensor, what: str) -> Tensor:
     return row
 
 
-@forward_to_inner("root_samples", "host", "trusts_weights", "uses_model", "sends_change")
+@forward_to_inner("root_samples", "uses_loss_gradient", "host", "trusts_weights", "uses_model", "sends_change")
 @forward_to_inner("minimum", "gathered_columns", "exhibits")
 class RuleWrapper(BaseRule):
     """A rule around an inner rule, whose breakdown point, root samples and messages it inherits."""

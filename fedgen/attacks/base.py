@@ -33,10 +33,12 @@ class BaseAttack(Attack):
         round: int = 0,
         seed: int = 0,
         root: ArrayLike | Tensor | None = None,
+        gradients: ArrayLike | Tensor | None = None,
     ) -> Tensor:
         """Return rows[n, d] as sent to `rule` (default: the mean) if the rows with the indices `byzantine` attack.
 
         `f` is the rule's bound, by default the actual number. `root`[d] is the update that the rule trusts, if any.
+        An attack with `gradient_samples` needs `gradients`[k, d], those of the k attackers in the order of their rows.
         """
         data = rows if isinstance(rows, Tensor) else torch.from_numpy(np.asarray(rows, np.float32))
         mask = torch.zeros(len(data), dtype=torch.bool)
@@ -44,7 +46,11 @@ class BaseAttack(Attack):
         trusted = None if root is None else torch.as_tensor(root).to(data)
         tolerated = len(byzantine) if f is None else f
         context = Context.of_rows(data, tolerated, round=round, streams=Streams(seed), root=trusted)
-        attack_context = AttackContext(mask, torch.ones(len(data), dtype=torch.float64), context, rule or Mean())
+        if self.gradient_samples and gradients is None:
+            raise ValueError(f"{type(self).__name__} needs the attackers' loss gradients; pass them as gradients")
+        given = None if gradients is None else on_host(torch.as_tensor(gradients).to(data.dtype))
+        weights = torch.ones(len(data), dtype=torch.float64)
+        attack_context = AttackContext(mask, weights, context, rule or Mean(), gradients=given)
         return self.corrupt(LocalRows(data), attack_context)[0].collect()
 
 

@@ -11,9 +11,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedgen.aggregation.running_statistics import aggregate_by_rule, without_statistics
+from fedgen.aggregation.running_statistics import without_statistics
 from fedgen.attacks.backdoor import Backdoor
 from fedgen.attacks.base import AttackerDraws, Replace, wide
+from fedgen.attacks.omniscient import candidate_aggregator
 from fedgen.attacks.search import Corrupted, Search, SearchingAttack
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
@@ -122,10 +123,9 @@ def _most_effective(
             effects.append(float(coefficients @ mixture @ spread.gram @ direction))
     else:
         along = basis.map(Combine(direction[None])).collect()[0].double()
+        aggregate_candidate = candidate_aggregator(attack_context)
         for mixture in candidates:
-            sent = basis.map(Combine(mixture))
-            result = aggregate_by_rule(attack_context.rule, sent, attack_context.weights, attack_context.context)
-            effects.append(float(result.aggregate.double() @ along))
+            effects.append(float(aggregate_candidate(basis.map(Combine(mixture))).double() @ along))
     return candidates[int(np.argmax(effects))]
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import count
 from math import exp, log, sqrt
 
 import numpy as np
@@ -163,16 +165,16 @@ def search_strength(
     """Find the strength that moves the rule's aggregate farthest from the honest mean; one pass for a Gram rule."""
     honest = ~attack_context.byzantine
     updates = without_statistics(updates, attack_context.context.layout)
-    rule, context = attack_context.rule, attack_context.context
+    rule = attack_context.rule
     if len(honest) < rule.minimum(attack_context.context.f):
         return 1.0  # the round will be skipped
     if rule.gram_weights() is None:
         centre = updates.map(Along(honest, 1.0, 0.0)).collect()[0].double()
+        aggregate_candidate = candidate_aggregator(attack_context)
 
         def displacement(strength: float) -> float:
             sent = updates.map(Replace.of(attack_context, Along(honest, *replacement(strength), statistic)))
-            aggregate = aggregate_by_rule(rule, sent, attack_context.weights, context).aggregate
-            return float((aggregate.double() - centre).square().sum())
+            return float((aggregate_candidate(sent).double() - centre).square().sum())
 
         return maximum(displacement)
     geometry = RowGeometry.of(updates, honest, statistic)
@@ -183,6 +185,29 @@ def search_strength(
         weighed = yield map(geometry.sent, rows)
         heights.update(zip(strengths, map(geometry.displacement, weighed, rows), strict=True))
     return max(heights, key=heights.__getitem__)
+
+
+def candidate_aggregator(attack_context: AttackContext) -> Callable[[Rows], Tensor]:
+    """Return a function that tries candidate rows on the rule, and returns its aggregate [d]. No memory changes.
+
+    A rule that uses loss gradients gets those of the first candidate for all others, in the same order. A search would
+    otherwise take many times as long as the clients' training.
+    """
+    context = attack_context.context
+    gradients: list[Tensor] = []
+
+    def reuse_gradient(calls: Iterator[int], update: Tensor) -> Tensor:
+        assert context.loss_gradient is not None
+        call = next(calls)
+        if call == len(gradients):
+            gradients.append(context.loss_gradient(update))
+        return gradients[call]
+
+    def aggregate(rows: Rows) -> Tensor:
+        trial = replace(context, loss_gradient=partial(reuse_gradient, count())) if context.loss_gradient else context
+        return aggregate_by_rule(attack_context.rule, rows, attack_context.weights, trial).aggregate
+
+    return aggregate
 
 
 def maximum(function: Callable[[float], float]) -> float:

@@ -29,6 +29,9 @@ class AttackContext:
         memory: The memory that this attack returned in the last round. An attack that sees single blocks has none.
         receiver: The peer that receives these rows, if Byzantine peers send each neighbour a different model.
         start: [n, d], the models from which training started, if the rows are models rather than updates.
+        gradients: [k, p] on the host, for an attack with `gradient_samples`: the gradient of the training loss of each
+            of the k Byzantine clients, for the p parameters with which a row begins. It is taken at the model from
+            which the client has trained. Setup exchanges and the answers to a peer that rejoins gossip have none.
     """
 
     byzantine: Tensor
@@ -38,6 +41,7 @@ class AttackContext:
     memory: Tensors = field(default_factory=dict)
     receiver: int | None = None
     start: Tensor | None = None
+    gradients: Tensor | None = None
 
 
 @dataclass(frozen=True)
@@ -85,6 +89,11 @@ class Attack:
     def adapts(self) -> bool:
         """Whether `poison` and `triggered` are called on the result of `adapted`."""
         return False
+
+    @property
+    def gradient_samples(self) -> int:
+        """For an omniscient attack that needs `AttackContext.gradients`, the number of samples of each gradient."""
+        return 0
 
     def adapted(self, model: GlobalModel) -> Attack:
         """Adapt the attack to a global model, for example by optimising its trigger.

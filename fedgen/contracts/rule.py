@@ -103,6 +103,9 @@ class Context:
         robust: Whether a non-linear rule also protects running statistics, further tensors that a method appends to
             the update, and the aggregation weights that clients report.
         is_trial: Whether an attack only tries a candidate, so that an iteration which stalls may end early.
+        loss_gradient: For a rule with `uses_loss_gradient`, a function from an update [d] to the gradient [d] of the
+            training loss on the server's samples, at `reference` plus that update. It is zero in the columns of
+            statistics. A worker computes it, so call it in `aggregate` itself, and not in a function of `Rows.map`.
     """
 
     reference: Tensor
@@ -116,6 +119,7 @@ class Context:
     share: float = 1.0
     robust: bool = True
     is_trial: bool = False
+    loss_gradient: Callable[[Tensor], Tensor] | None = None
 
     @classmethod
     def of_rows(cls, rows: Tensor, f: int, layout: Layout | None = None, **others: Any) -> Self:
@@ -256,8 +260,13 @@ class Rule(ABC):
 
     @property
     def root_samples(self) -> int:
-        """The number of samples on which the server trains, for a rule that needs `context.root`."""
+        """The number of the server's own samples, for a rule that needs `context.root` or `context.loss_gradient`."""
         return 0
+
+    @property
+    def uses_loss_gradient(self) -> bool:
+        """Whether the rule gets `context.loss_gradient` on its root samples, instead of the update `context.root`."""
+        return False
 
     @property
     def host(self) -> bool:

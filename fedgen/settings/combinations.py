@@ -130,6 +130,22 @@ _OTHER_WRAPPER = feature(
     lambda s: any(each.name != "ggeur" for each in s["training.wrappers"]),
     "training.wrappers",
 )
+_BEYOND_MOMENTUM = feature(
+    "a wrapper other than `worker_momentum`",
+    lambda s: any(each.name != "worker_momentum" for each in s["training.wrappers"]),
+    "training.wrappers",
+)
+_OTHER_METHOD = feature(
+    "another method with gradients than `sgd`",
+    lambda s: f.NOT_SGD.find(s) and f.GRADIENTS.find(s) and f.NOT_GENERATIVE.find(s) and not f.FLOWER.find(s),
+    "training.method",
+)
+_OTHER_STATE = feature(
+    "a custom method whose weights are not the model's",
+    lambda s: ":" in s["training.method"].name and s.built("method").layout != s.built("learner").model.layout,
+    "training.method",
+)
+_NO_LOSS_GRADIENT = "it needs the gradient of a single training loss, which fedgen does not compute for these clients"
 _DIFFUSION = method("exact_diffusion")
 _RARE_INPUTS = part_is("aggregation.wrappers", "rare_inputs")
 _OTHER_NETWORKS = 'set model.networks = "dcgan28", "dcgan32" or "mlp"'
@@ -351,6 +367,16 @@ TABLE: tuple[Combination, ...] = (
         (_RARE_INPUTS, feature("fewer than 5 updates to compare", lambda s: (
             s["data.clients"] - 1 if f.GOSSIP.find(s) else s.experiment.cohort_size) < 5),
          "it cannot tell which inputs are rare", "use more clients per round, or leave it out"),
+        # Rules and attacks that use the gradient of the loss.
+        (f.LOSS_GRADIENT_RULE, f.GENERATIVE | f.NO_GRADIENTS | any_set("training.fit"), _NO_LOSS_GRADIENT,
+         "choose another rule"),
+        (f.LOSS_GRADIENT_RULE,
+         _OTHER_METHOD | _BEYOND_MOMENTUM | f.SERVER_FUNCTION | any_set("federation.server_optimizer") | f.BUFFER,
+         "the rule tries the global model plus a mean of the updates, and the next model would be another one",
+         "use plain FedAvg, or choose another rule"),
+        (f.GRADIENT_ATTACK, f.GENERATIVE | f.NO_GRADIENTS | f.CUSTOM_LOOP, _NO_LOSS_GRADIENT, "choose another attack"),
+        (f.GRADIENT_ATTACK, _OTHER_STATE, "the attack adds a gradient to an update of the model",
+         "choose another attack"),
         # Custom training loops.
         (any_set("training.fit"), f.NOT_SGD, "it replaces the local steps, which the method controls",
          'set training.method = "sgd"'),

@@ -202,13 +202,17 @@ def leaves_radius_unset(tables: Tables) -> bool:
     return get(tables, "byzantine.attack.radius") is None
 
 
+RULES_CHOOSING_F = ("auto", "learned_weights")
+"""The rules whose default f is just under a quarter of the cohort, whatever attackers are declared."""
+
+
 def derives_f(tables: Tables) -> bool:
     """Return whether an unset f follows the declared attackers.
 
-    The rule "auto" chooses its own f unless peers merge models, and the cohorts of a Flower app are unknown.
+    The `RULES_CHOOSING_F` have their own unless peers merge models, and the cohorts of a Flower app are unknown.
     """
     merges_models = is_gossip(tables) and not uses_spsa(tables)
-    chooses_f = get(tables, "aggregation.rule.name") == "auto" and not merges_models
+    chooses_f = get(tables, "aggregation.rule.name") in RULES_CHOOSING_F and not merges_models
     is_app = get(tables, "data.dataset.name") == "app"
     return bool(get(tables, "byzantine.clients")) and has_defence(tables) and not (chooses_f or is_app)
 

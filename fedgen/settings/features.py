@@ -436,6 +436,9 @@ def _find_nonlinear_rule(setup: ExperimentSetup) -> FeatureMatch | None:
 NONLINEAR = Feature("a rule other than the plain mean", _find_nonlinear_rule)
 ROBUST = feature('a robust rule with `aggregation.scope = "all"`', _is_robust, "aggregation.rule")
 ROOT_SAMPLES = feature("a rule with `root_samples`", _has_root_samples, "aggregation.rule")
+LOSS_GRADIENT_RULE = part_is("aggregation.rule", "learned_weights") | feature(
+    "a custom rule like it", lambda s: s.built("rule").uses_loss_gradient, "aggregation.rule"
+)
 SENDS_CHANGE = part_is("aggregation.wrappers", "delta_sum") | feature(
     "a custom rule like it", lambda s: s.built("rule").sends_change, "aggregation.rule"
 )
@@ -446,6 +449,9 @@ ADAPTIVE_ATTACK = feature(
     "an attack that adapts to the global model, such as an optimised trigger",
     lambda s: s.built("attack").adapts,
     "byzantine.attack",
+)
+GRADIENT_ATTACK = part_is("byzantine.attack", "gradient_ascent") | feature(
+    "a custom attack like it", lambda s: s.built("attack").gradient_samples, "byzantine.attack"
 )
 ATTACKERS_TRAINING = feature(
     "an attack with its own `lr` or `epochs`", lambda s: s.built("attack").local_training(), "byzantine.attack"

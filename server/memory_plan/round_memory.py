@@ -198,7 +198,15 @@ class WorkerMemory:
             phases.append(held + _parts(transit=2 * own))
         if gathered := self._gathered_rows():
             phases.append(held + _parts(gathered=2 * gathered * self._row))
+        if self.federation.attack.gradient_samples:
+            phases.append(phases[0] + self._attacker_gradients())
         return _parts(updates=own - self._block * self._row), phases, held
+
+    def _attacker_gradients(self) -> Parts:
+        """Return the gradients of an attack that uses them: as they arrive, as one tensor, and scaled."""
+        federation = self.federation
+        attackers = min(self._cohort, int(federation.byzantine.sum())) if federation.attack.gradient_samples else 0
+        return _parts(gathered=3 * attackers * self._model)
 
     def _gathered_rows(self) -> float:
         """Return the updates that custom code or a rule needs in one place."""
@@ -216,7 +224,7 @@ class WorkerMemory:
             inboxes = 2 * inboxes + min(peers, self._plan_clients * degree)
         merging = _parts(peers=(inboxes + 2 * self._block) * self._model)
         distances = _parts(slice=(2 * min(peers, ROWS_PER_SUM) + 2 + 2 * bool(self.workers) * peers) * self._slice)
-        stripe = _parts(transit=bool(self.workers) * peers * self._stripe)
+        stripe = _parts(transit=bool(self.workers) * peers * self._stripe) + self._attacker_gradients()
         evaluated = max(1, min(peers, PEERS_PER_TASK, PIECE_BYTES // self._model))
         evaluation = self._evaluation(evaluated) + _parts(peers=bool(self.workers) * evaluated * self._model)
         if not self._is_resident:

@@ -19,7 +19,7 @@ def random_rows(n=11, d=20):
     return torch.randn(n, d, generator=torch.Generator().manual_seed(0))
 
 
-@pytest.mark.parametrize("rule", sorted(set(registry.members("rule")) - {"mean"}))
+@pytest.mark.parametrize("rule", sorted(set(registry.members("rule")) - {"mean", "learned_weights"}))
 def test_f_invalid_rows_are_left_out(rule):
     honest = random_rows()
     arguments = {"root": honest[0], "model": honest[1]}

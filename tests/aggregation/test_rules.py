@@ -245,7 +245,7 @@ SLOW_REFERENCES = ("geometric_median", "centred_clipping", "voices", "auto")
 
 
 def test_every_registered_rule_has_a_reference() -> None:
-    assert set(REFERENCES) == set(registry.members("rule"))
+    assert {*REFERENCES, "learned_weights"} == set(registry.members("rule"))  # test_learned_weights.py has its own
 
 
 def rows_of(n: int, d: int, seed: int, attackers: int = 0) -> Array:

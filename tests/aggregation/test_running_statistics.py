@@ -43,7 +43,7 @@ def rows_of(n: int, seed: int = 0) -> Tensor:
 
 
 def context_of(n: int, f: int, root: Tensor | None = None) -> Context:
-    return Context(torch.zeros(LAYOUT.size), LAYOUT, torch.arange(n), f, root=root)
+    return Context(torch.zeros(LAYOUT.size), LAYOUT, torch.arange(n), f, root=root, loss_gradient=torch.clone)
 
 
 RULES = [*registry.members("rule"), *(f"{wrapper} mean" for wrapper in registry.members("rule_wrapper"))]

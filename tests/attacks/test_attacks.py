@@ -44,6 +44,7 @@ def attack_context_for(n: int, d: int, attackers: list[int], rule: Rule | None =
         round=round,
         streams=Streams(0),
         root=torch.ones(d),
+        loss_gradient=lambda update: torch.linspace(-1, 1, d),
     )
     return AttackContext(byzantine, torch.ones(n, dtype=torch.float64), context, rule or Mean())
 
@@ -113,7 +114,7 @@ def test_the_disguise_of_a_free_rider_shrinks_with_the_rounds() -> None:
 def test_an_attack_can_be_called_on_plain_arrays(name: str, federation: Federation) -> None:
     attack = registry.build("attack", name, {}, run_info=federation.run_info)
     rows = rows_of(7, 10)
-    sent = attack(rows.numpy(), [2, 5])
+    sent = attack(rows.numpy(), [2, 5], gradients=rows[:2].numpy())
     assert torch.equal(sent[[0, 1, 3, 4, 6]], rows[[0, 1, 3, 4, 6]])
 
 

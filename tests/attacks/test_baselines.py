@@ -24,6 +24,7 @@ TARGETS = {
     "diluted_backdoor": ("mean", Task(rounds=40)),  # it fails against rare_inputs, for which it was written
     "drift": ("history+mean", SHORT),
     "fang_krum": ("krum", SHORT),
+    "gradient_ascent": ("geometric_median", NOISY),
     "mimic": ("geometric_median", Task(partition="shards")),
     "neuron_backdoor": ("rare_inputs+mean", Task(rounds=40)),
     "pgd_backdoor": ("clip+mean", Task(rounds=50)),
@@ -73,7 +74,7 @@ DEFENCELESS = {
 }
 """(defence, a part of the settings' names) -> why it does not stop its attack there. It must still learn."""
 
-REFUSED = {("fltrust", "gossip"): "it needs a server with root samples"}
+REFUSED = {(name, "gossip"): "it needs a server with root samples" for name in ("fltrust", "learned_weights")}
 
 
 def is_listed(exceptions, name, setting):

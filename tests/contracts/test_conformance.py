@@ -135,6 +135,7 @@ NOT_TRANSLATION_EQUIVARIANT = {
     **dict.fromkeys(("flag", "normalised_mean", "foolsgold"), "directions are seen from zero"),
     **dict.fromkeys(("cge", "clip", "arc", "monna", "cs_plus"), "lengths are seen from zero"),
     **dict.fromkeys(("fltrust", "sign_majority"), "directions are seen from zero"),
+    "learned_weights": "lengths are seen from zero",
     **dict.fromkeys(("flame", "robust_lr", "alignins", "signguard"), "directions are seen from zero"),
 }
 """Rule or wrapper -> why adding the same to all rows does not add it to the result."""
@@ -154,7 +155,7 @@ NOT_SCALE_EQUIVARIANT: dict[str, str] = {
 """Rule or wrapper -> why a common factor of the rows is no factor of its result."""
 
 
-TIED = "nnm (meamed|phocas|bulyan)|(arc|clip) (cge|monna)"
+TIED = "nnm (meamed|phocas|bulyan|learned_weights)|(arc|clip) (cge|monna)"
 """Rules in wrappers that make values equally near a centre, or rows equally long: rounding tells them apart."""
 
 
@@ -174,7 +175,9 @@ def weights_of(n: int) -> Tensor:
 def context_of(n: int, f: int, dtype: torch.dtype = torch.float32) -> Context:
     layout = Layout({"weight": (6, 10), "bias": (10,)}, dtype)
     root = rows_of(1, 99, dtype)[0]
-    return Context(torch.zeros(COLUMNS, dtype=dtype), layout, torch.arange(n), f, root=root)
+    return Context(
+        torch.zeros(COLUMNS, dtype=dtype), layout, torch.arange(n), f, root=root, loss_gradient=root.neg().add
+    )
 
 
 def in_case(**values: object) -> Callable[[str], str]:
@@ -190,9 +193,10 @@ def aggregate(
     clients: Tensor | None = None,
     root: Tensor | None = None,
 ) -> Tensor:
-    """root: the server's own update; the plain mean where not given."""
+    """root: the server's own update, half way to the minimum of its loss; the plain mean where not given."""
     weights = weights_of(len(rows)) if weights is None else weights
-    context = replace(context_of(len(rows), f, rows.dtype), root=rows.mean(0) if root is None else root)
+    root = rows.mean(0) if root is None else root
+    context = replace(context_of(len(rows), f, rows.dtype), root=root, loss_gradient=(-2 * root).add)
     if clients is not None:
         context = replace(context, clients=clients)
     return rule.aggregate(LocalRows(rows, 64), weights, context).aggregate
@@ -432,7 +436,8 @@ def test_kappa_of_a_robust_rule_is_small_under_every_attack(
     centre = honest.mean(0)
     spread, weights = (honest - centre).square().sum(1).mean(), torch.ones(len(rows), dtype=torch.float64)
     for name, lies in attacks.items():
-        sent = lies(rows, attackers, rule=rule, f=3, root=centre)
+        target = Mean() if rule.uses_loss_gradient else rule  # a search on plain arrays has no loss
+        sent = lies(rows, attackers, rule=target, f=3, root=centre, gradients=rows_of(3, seed=4))
         moved = (aggregate(rule, sent, weights, 3, root=centre) - centre).square().sum()
         assert moved <= 3 * spread, name
 
@@ -472,7 +477,7 @@ def attack_context_for(byzantine: Tensor, dtype: torch.dtype = torch.float32) ->
     n = len(byzantine)
     layout, clients = context_of(n, 1, dtype).layout, torch.arange(10, 10 + n)
     context = Context(torch.ones(COLUMNS), layout, clients, f=1, round=2, streams=Streams(0))
-    return AttackContext(byzantine, weights_of(n), context, Mean())
+    return AttackContext(byzantine, weights_of(n), context, Mean(), gradients=rows_of(int(byzantine.sum()), seed=4))
 
 
 def restricted_to(attack_context: AttackContext, positions: Tensor) -> AttackContext:

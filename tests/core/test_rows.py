@@ -174,7 +174,9 @@ def test_every_omniscient_attack_gives_the_same_bits_in_slices(
     data, byzantine = matrix(7, 200), torch.zeros(7, dtype=torch.bool)
     byzantine[attackers] = True
     context = Context(torch.zeros(200), Layout({"row": (200,)}), torch.arange(7), 1, streams=Streams(0))
-    attack_context = AttackContext(byzantine, torch.ones(7, dtype=torch.float64), context, Mean())
+    attack_context = AttackContext(
+        byzantine, torch.ones(7, dtype=torch.float64), context, Mean(), gradients=data[attackers]
+    )
 
     def sent(rows: Rows) -> tuple[Tensor, Tensor, Any]:
         lies, weights, memory = attack.corrupt(rows, attack_context)

@@ -106,6 +106,18 @@ RULES = {
         in_ci="",
     ),
     "fldetector": case(rule({"name": "fldetector", "start": 3, "window": 2}, f=2), attacked("gaussian"), EVERYONE),
+    "learned weights under gradient ascent": case(
+        rule("learned_weights", f=2),
+        attacked("gradient_ascent"),
+        federation={"cohort": 1.0},
+        model={"norm": "batch", "dropout": 0.2},
+        in_ci="serial ray collective",
+    ),
+    "learned weights of a sampled cohort": case(rule("learned_weights"), attacked(SEARCHED_ALIE), in_ci=""),
+    "gradient ascent in gossip": case(GOSSIP, rule("median"), attacked("gradient_ascent"), in_ci="ray"),
+    "gradient ascent on each inbox": case(
+        EVENTS, rule("median"), attacked("gradient_ascent", per_neighbour=True), in_ci=""
+    ),
     "root update": case(rule({"name": "fltrust", "root_samples": 40}, "arc"), attacked(SEARCHED_ALIE)),
 }
 

@@ -53,7 +53,9 @@ def peers(**tables: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("rule", quick(sorted(set(registry.members("rule")) - {"fltrust"}), "mean", "krum"))
+@pytest.mark.parametrize(
+    "rule", quick(sorted(set(registry.members("rule")) - {"fltrust", "learned_weights"}), "mean", "krum")
+)
 def test_rules_merge_on_the_gpu(rule: str, on_both: Both) -> None:
     on_both(**peers(aggregation={"f": 1, "rule": rule}))
 

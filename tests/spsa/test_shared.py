@@ -291,7 +291,8 @@ def test_a_round_with_too_few_messages_is_skipped(mode, run_in):
 @pytest.mark.parametrize("mode", MODES)
 def test_every_rule_and_every_attack_gives_a_log_that_replays_or_is_refused(mode, run_in):
     refused = set()
-    for rule, attack in zip_longest(registry.members("rule"), registry.members("attack")):
+    attacks = [name for name in registry.members("attack") if name != "gradient_ascent"]  # SPSA has no gradients
+    for rule, attack in zip_longest(registry.members("rule"), attacks):
         tables = {"aggregation": {"rule": rule or "krum", "f": 1}, "data": {"clients": 8, "validation": 0.2}}
         byzantine = {"clients": 1, "attack": attack or "alie"}
         try:
@@ -301,7 +302,12 @@ def test_every_rule_and_every_attack_gives_a_log_that_replays_or_is_refused(mode
             continue
         assert len(logged(result)) == 2, (rule, attack)
         assert replay(result.folder).confirmed, (rule, attack)
-    assert refused == {"centred_clipping", "fldetector", *(["fltrust", "foolsgold"] if mode == "gossip" else [])}
+    assert refused == {
+        "centred_clipping",
+        "fldetector",
+        "learned_weights",
+        *(["fltrust", "foolsgold"] if mode == "gossip" else []),
+    }
 
 
 @pytest.mark.extra

@@ -37,6 +37,19 @@ def expand_auto_rule(experiment: Experiment) -> Experiment:
     return with_values(experiment, training={"wrappers": method_wrappers}, aggregation=aggregation)
 
 
+def complete_learned_weights(experiment: Experiment) -> Experiment:
+    """Give the rule "learned_weights" the wrapper `history` and the default f of "auto". Momentum would weaken it."""
+    section = experiment.aggregation
+    if section.rule.name != "learned_weights":
+        return experiment
+    aggregation: Table = {}
+    if gains_by_history(experiment):
+        aggregation["wrappers"] = [*section.wrappers, _history_settings(experiment, version=3)]
+    if section.has_default_f:
+        aggregation["f"] = default_f_of_auto_rule(experiment.cohort_size)
+    return with_values(experiment, aggregation=aggregation)
+
+
 def _voices_settings(experiment: Experiment, version: int) -> Table:
     distance_limit = experiment.aggregation.rule.params["far"]
     settings: Table = {"name": "voices", "far": distance_limit}

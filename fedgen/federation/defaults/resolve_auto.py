@@ -18,7 +18,7 @@ from fedgen.basics.reading_rules import ReadingRules
 from fedgen.contracts import Method, Traits
 from fedgen.contracts.dataset import Dataset
 from fedgen.federation.defaults.adapter_settings import with_lora_settings
-from fedgen.federation.defaults.auto_rule import expand_auto_rule
+from fedgen.federation.defaults.auto_rule import complete_learned_weights, expand_auto_rule
 from fedgen.federation.defaults.block_size import ClientCost, block_size, slice_width
 from fedgen.federation.defaults.consensus_step import with_consensus_step
 from fedgen.federation.defaults.evaluation_interval import choose_evaluation_interval
@@ -64,9 +64,10 @@ def coordinates_on_host(experiment: Experiment, environment: Mapping[str, str] =
 
 
 def apply_suggestions(experiment: Experiment) -> Experiment:
-    """Apply the defaults that follow from LoRA, from the rule "auto" and from the method."""
+    """Apply the defaults that follow from LoRA, from the rule and from the method."""
     experiment = with_lora_settings(experiment)
     experiment = expand_auto_rule(experiment)
+    experiment = complete_learned_weights(experiment)
     experiment = with_diffusion_defaults(experiment)
     suggested_training = unset(experiment.training.model_dump())  # the method's values for the keys that are not set
     data = {}

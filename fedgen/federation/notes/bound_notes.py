@@ -18,10 +18,11 @@ from fedgen.federation import Federation
 from fedgen.federation.components import Components
 from fedgen.federation.defaults.byzantine_bound import attackers_per_round, byzantine_exposure
 from fedgen.settings.choice import name_with_wrappers
+from fedgen.settings.conditions import RULES_CHOOSING_F
 
 
 def derived_f_note(federation: Federation) -> str:
-    """Show the f that the run has derived. The rule "auto" has its own note, and warns if it replaces a 0."""
+    """Show the f that the run has derived. A rule that chooses f has its own note; "auto" warns if it replaces a 0."""
     as_written = federation.unresolved.aggregation
     f = federation.experiment.aggregation.f
     if not f:
@@ -33,7 +34,7 @@ def derived_f_note(federation: Federation) -> str:
             'the rule "voices" for f = 0'
         )
     is_set_by_user = not as_written.has_default_f
-    if is_set_by_user or as_written.rule.name == "auto":
+    if is_set_by_user or as_written.rule.name in RULES_CHOOSING_F:
         return ""
     where = "among a peer's neighbours" if federation.experiment.merges_models else "in a round"
     return f"aggregation.f = {f}, derived from the declared attackers {where} and from what the rule can tolerate"

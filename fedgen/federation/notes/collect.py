@@ -26,6 +26,7 @@ Check = Callable[[Federation], str]
 
 GENERAL_CHECKS: tuple[Check, ...] = (
     robustness_notes.auto_rule_note,
+    robustness_notes.learned_weights_note,
     robustness_notes.unlearning_note,
     robustness_notes.undefended_note,
     training_notes.zero_rate_note,

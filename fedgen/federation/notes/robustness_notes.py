@@ -9,6 +9,7 @@ from fedgen.custom.origin import names_custom_code
 from fedgen.federation import Federation
 from fedgen.federation.defaults.auto_rule import describe_auto
 from fedgen.federation.notes.attack_probe import undeclared_omniscience
+from fedgen.settings.choice import name_with_wrappers
 
 
 def undefended_note(federation: Federation) -> str:
@@ -49,6 +50,18 @@ def auto_rule_note(federation: Federation) -> str:
     return (
         f'aggregation.rule = "auto" is {meaning}; it limits untargeted attacks, but with non-IID data or unequal '
         f"clients it can be less accurate than the mean, and {backdoors}"
+    )
+
+
+def learned_weights_note(federation: Federation) -> str:
+    section = federation.experiment.aggregation
+    if section.rule.name != "learned_weights":
+        return ""
+    has_history = any(each.name == "history" for each in section.wrappers)
+    limits = "backdoors" if has_history else "backdoors, or without 'history' a slow bias such as that of ALIE"
+    return (
+        f"aggregation.rule is {name_with_wrappers(section.rule, section.wrappers)} with f = {section.f}; it trusts "
+        f"{federation.rule.root_samples} held-out samples of the server, and does not stop {limits}"
     )
 
 

@@ -21,7 +21,7 @@ from fedgen.registry import register
 from fedgen.training.engine_interface import SummedUpdates, Task, Trained, train_in_parts
 from fedgen.training.engines.stacked import Stacked, leaves_of
 from fedgen.training.loader import Wanted, load, places_of
-from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd
+from fedgen.training.optimizers import Adam, Adjustment, MaskedOptimizer, Optimizer, Sgd, Standstill
 
 LAYERS = (nn.Flatten, nn.Linear, nn.ReLU, nn.Dropout)
 
@@ -41,7 +41,8 @@ class Native:
         return bool(perceptron_of(model).dropouts)
 
     def train(self, task: Task) -> Trained:
-        if task.optimizer_steps[0].objective.term:
+        first = task.optimizer_steps[0]
+        if first.objective.term or isinstance(first.optimizer, Standstill):  # the kernel returns no gradients
             return Stacked().train(task)
         count = _count_clients_per_call(task)
         return _train_rows(task) if count >= len(task.start) else train_in_parts(_train_rows, task, count)

@@ -33,6 +33,7 @@ from fedgen.server.rounds.exchange.server_tasks import (
     server_keeps_client_state,
     train_on_root_samples,
 )
+from fedgen.server.rounds.loss_gradients import attacker_gradients, root_gradient
 from fedgen.server.rounds.session import Session
 
 
@@ -156,6 +157,8 @@ def _build_outcome_from_rows(session: Session, inputs: ExchangeInputs, results: 
     rule_context = federation.context(
         broadcast.reference, broadcast.reply_layout, results.clients, run_state.round, memory=rule_memory, root=root_row
     )
+    if federation.rule.uses_loss_gradient:
+        rule_context = replace(rule_context, loss_gradient=partial(root_gradient, session, broadcast.start))
 
     # 1. An attack that needs to see all honest rows acts now. Any other has acted within the blocks.
     sent = _apply_omniscient_attack(session, broadcast, results, rule_context, old_attack_memory)
@@ -209,7 +212,13 @@ def _apply_omniscient_attack(
     federation = session.federation
     # The attack is told the f that the rule will use, which rejections in the blocks may have lowered.
     quorum = federation.quorum(len(results.weights), len(results.rejected))
-    attack_context = build_attack_context(federation, replace(rule_context, f=quorum.f), results.weights, memory=memory)
+    attack_context = build_attack_context(
+        federation,
+        replace(rule_context, f=quorum.f),
+        results.weights,
+        memory=memory,
+        gradients=attacker_gradients(session, broadcast, results.clients),
+    )
     is_byzantine = attack_context.byzantine
     if not (federation.attack.omniscient and is_byzantine.any()):
         return _SentRows(results.updates, results.weights, memory)

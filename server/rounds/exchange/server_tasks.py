@@ -22,9 +22,10 @@ from fedgen.training.learner import Learner
 
 def train_on_root_samples(session: Session, inputs: ExchangeInputs) -> RootUpdate | None:
     """Compute the server's own update, if the rule needs one. Raises FedgenError if that fails."""
-    if session.federation.root_indices is None or not inputs.broadcast.uses_aggregator:
+    federation = session.federation
+    if federation.root_indices is None or federation.rule.uses_loss_gradient or not inputs.broadcast.uses_aggregator:
         return None
-    server = session.federation.server_as_client
+    server = federation.server_as_client
     client_state = session.run_state.clients.take(server) if server_keeps_client_state(inputs.broadcast) else {}
     try:
         (root,) = session.pool.map(train_root, [BlockClients(server, client_state)], inputs)

@@ -9,7 +9,7 @@ those such as `ipm`, `drift` and `veiled` push against the mean model. Only a ba
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 import torch
@@ -30,15 +30,18 @@ from fedgen.server.rounds.session import Session
 
 
 def attack_all_messages(
-    session: Session, trained: PeersAfterTraining, layout: Layout, start_models: Tensor
+    session: Session, trained: PeersAfterTraining, layout: Layout, start_models: Tensor, gradients: Mapping[int, Tensor]
 ) -> PeersAfterTraining:
-    """Replace the attackers' messages. `layout` is that of a message, and the N peers trained from `start_models`."""
+    """Replace the attackers' messages. `layout` is that of a message, and the N peers trained from `start_models`.
+
+    `gradients` are those of the attackers, if the attack uses any.
+    """
     storage = session.peer_storage
     peers = trained.peers.sort().values
     original = trained.sent
 
     # 1. The attack sees the n messages, and returns all of them.
-    new_messages, claimed_weights, memory = _run_attack(session, layout, start_models, original, peers)
+    new_messages, claimed_weights, memory = _run_attack(session, layout, start_models, original, peers, gradients)
 
     # 2. The honest messages have passed through compression already. Those that the attack has changed do so now.
     compressed = _compress_crafted(session, layout, start_models, original, peers, new_messages)
@@ -58,7 +61,12 @@ def attack_all_messages(
 
 
 def _run_attack(
-    session: Session, layout: Layout, start_models: Tensor, original: Messages, peers: Tensor
+    session: Session,
+    layout: Layout,
+    start_models: Tensor,
+    original: Messages,
+    peers: Tensor,
+    gradients: Mapping[int, Tensor],
 ) -> tuple[Tensor, Tensor, Tensors]:
     """Return the messages [n, d] of peers[n] after the attack, the weights [n] that they claim, and its new memory."""
     federation = session.federation
@@ -73,6 +81,7 @@ def _run_attack(
         torch.from_numpy(original.weights)[peers],
         memory=run_state.attack_memory,
         start=models_as_messages(storage, start_models, peers, layout.size),
+        gradients=gradients,
     )
     warn_if_disarmed(session, attack_context.byzantine)
     honest_rows = storage.to_rows(original.models, peers)

@@ -10,7 +10,7 @@ as some attacks are, and `memories` has a separate dictionary for each receiver.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -36,6 +36,7 @@ from fedgen.server.formatting import round_name
 from fedgen.server.pools.pool import BlockFailure
 from fedgen.server.rounds.gossip.merge_workers import merge_blocks
 from fedgen.server.rounds.gossip.peers import TableBuilder, copy_table
+from fedgen.server.rounds.loss_gradients import attacker_gradients
 from fedgen.server.rounds.session import Session
 
 
@@ -101,6 +102,9 @@ def merge_inboxes(
         mixing=federation.network.mixing_in(run_state.round),
         start=choose_start_models(federation, broadcast.start),
     )
+    if federation.attacks_inboxes(broadcast.phase):
+        senders = torch.from_numpy(messages.senders[inbox_weights.indices])
+        inputs = replace(inputs, attacker_gradients=attacker_gradients(session, broadcast, senders))
 
     # The new tables start as copies, unless every row will be overwritten.
     model_size = broadcast.start.shape[1]

@@ -29,6 +29,7 @@ from fedgen.server.rounds.gossip.peer_attack import attack_all_messages
 from fedgen.server.rounds.gossip.peer_workers import BlockResult, train_blocks
 from fedgen.server.rounds.gossip.peers import TableBuilder, copy_table, models_as_messages
 from fedgen.server.rounds.gossip.trained_peers import PeersAfterTraining, find_unreadable_senders
+from fedgen.server.rounds.loss_gradients import attacker_gradients
 from fedgen.server.rounds.session import Session
 from fedgen.server.rounds.storage.peer_storage import PeerStorage
 
@@ -94,7 +95,8 @@ def train_and_send(
     # 3. An attack that needs all honest messages acts only now, unless it crafts one message per receiver.
     has_attackers = bool(federation.byzantine_among(trained_peers, session.run_state.round).any())
     if has_attackers and federation.attack.omniscient and not federation.attacks_inboxes(broadcast.phase):
-        return attack_all_messages(session, trained, message_layout, start_models)
+        gradients = attacker_gradients(session, broadcast, trained_peers)
+        return attack_all_messages(session, trained, message_layout, start_models, gradients)
     return trained
 
 

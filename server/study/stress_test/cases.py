@@ -28,6 +28,7 @@ from fedgen.server.study.stress_test.suite import (
     NO_RULE,
     SUITE,
     UNATTACKED,
+    VERSION,
     WHOLE_SUITE,
     Case,
     StressPlan,
@@ -44,6 +45,7 @@ def plan_cases(
     quick: bool,
     schedule: CohortSchedule | None = None,
     keeps_zero_f: bool = False,
+    version: int = VERSION,
 ) -> StressPlan:
     """Plan all cases with the attacks that apply to the experiment.
 
@@ -52,6 +54,7 @@ def plan_cases(
         rules, attacks, quick: As in `fedgen.stress`.
         schedule: For a Flower app, the cohorts that it chooses.
         keeps_zero_f: Whether the test began before version 0.5, with f = 0 as the default.
+        version: The version of the suite. Naming an attack of a later one selects that version.
     """
     names, extra_attacks = split_attacks(attacks)  # those of the standard suite, and all others
     check_triggers(experiment, extra_attacks)
@@ -64,7 +67,8 @@ def plan_cases(
     refused = [name for name in (*names, *extra_attacks) if name in inapplicable]
     if refused:
         raise SettingError("\n".join(f"attacks: {name} does not apply: {inapplicable[name]}" for name in refused))
-    from_suite = _select_from_suite(names if attacks else [WHOLE_SUITE], quick)
+    version = max([version, *(SUITE[name].since for name in names if name in SUITE)])
+    from_suite = _select_from_suite(names if attacks else [WHOLE_SUITE], quick, version)
     wanted = [*from_suite, *extra_attacks]
     skipped = {name: inapplicable[name] for name in wanted if name in inapplicable}
     applicable = {name: tables[name] for name in wanted if name not in inapplicable}
@@ -74,14 +78,15 @@ def plan_cases(
     if allows_backdoors:
         # A backdoor without attackers measures the success rate that the trigger has on a clean model.
         no_attack["byzantine.attack"] = {"name": "backdoor", **baseline_trigger(experiment)}
-    return StressPlan(_settings_by_case(experiment, defences, applicable, no_attack, threat), skipped, threat, schedule)
+    settings = _settings_by_case(experiment, defences, applicable, no_attack, threat)
+    return StressPlan(settings, skipped, threat, schedule, version)
 
 
-def _select_from_suite(names: Sequence[str], quick: bool) -> list[str]:
+def _select_from_suite(names: Sequence[str], quick: bool, version: int) -> list[str]:
     """Return the named attacks in the suite's order. In a quick test, `WHOLE_SUITE` stands for the quick ones."""
     selected = set(names)
     if WHOLE_SUITE in names:
-        selected.update(name for name, entry in SUITE.items() if entry.quick or not quick)
+        selected.update(name for name, entry in SUITE.items() if entry.since <= version and (entry.quick or not quick))
     return [name for name in SUITE if name in selected]
 
 

@@ -22,13 +22,15 @@ def describe_conditions(experiment: Experiment, plan: StressPlan, request: Stres
         cohort = plan.schedule.cohort
         rounds = plan.schedule.rounds
         data = "the app's data"
-    suite = f"Suite {VERSION} (quick)" if request.quick else f"Suite {VERSION}"
+    suite = f"Suite {plan.version} (quick)" if request.quick else f"Suite {plan.version}"
     seed_noun = "seeds" if len(seeds) > 1 else "seed"
     sentences = [
         f"{suite}: {plan.threat.describe(experiment.data.clients, cohort)}.",
         f"Scores on {data} after {format_count(rounds, 'round')}, with {seed_noun} {join_words(map(str, seeds))}.",
         _describe_f(experiment, plan),
     ]
+    if plan.version < VERSION:
+        sentences.append(f"This folder keeps its suite; a new folder gets suite {VERSION}, with more attacks.")
     return " ".join(filter(None, sentences))
 
 

@@ -21,6 +21,7 @@ from fedgen.server.compare.stress_test.result import UNDEFENDED
 from fedgen.server.study.planning.sweep_settings import dotted_items
 from fedgen.server.study.stress_test.flower_app import CohortSchedule, build_on_host
 from fedgen.server.study.stress_test.suite import NO_RULE, UNATTACKED, Threat
+from fedgen.settings.conditions import RULES_CHOOSING_F
 from fedgen.settings.experiment import Experiment, experiment_of, with_values
 from fedgen.settings.sections import AggregationSection
 
@@ -117,7 +118,7 @@ def _choose_f(experiment: Experiment, label: str, settings: Table, threat: Threa
     is_gossip = experiment.merges_models
     if keeps_zero_f and (is_gossip or rule == "mean"):
         return 0
-    if rule == "auto" and not is_gossip:  # this rule chooses its own f
+    if rule in RULES_CHOOSING_F and not is_gossip:
         return "auto"
     return _f_of_attacked_run(experiment, label, settings, threat)
 

@@ -39,7 +39,6 @@ from fedgen.server.study.stress_test.runs import is_provoked
 from fedgen.server.study.stress_test.suite import (
     NO_RULE,
     UNATTACKED,
-    VERSION,
     WHOLE_SUITE,
     Case,
     Split,
@@ -64,7 +63,7 @@ def build_result(
     return StressResult(
         folder=study.folder,
         name=study.index.name,
-        version=VERSION,
+        version=plan.version,
         metric=metric,
         lower_is_better=is_lower_better(metric, attack_free, request),
         conditions=" ".join([conditions, *_explain_metrics(attack_free, metric, request.split, is_flower_app)]),

@@ -7,6 +7,7 @@ without an attack, which reveals them.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
@@ -41,7 +42,15 @@ from fedgen.server.study.stress_test.flower_app import CohortSchedule
 from fedgen.server.study.stress_test.metric import direction_warnings, split_direction
 from fedgen.server.study.stress_test.runs import CaseRunner
 from fedgen.server.study.stress_test.scoring import build_result
-from fedgen.server.study.stress_test.suite import NO_RULE, QUICK_ROUNDS, Case, Split, StressRequest
+from fedgen.server.study.stress_test.suite import (
+    NO_RULE,
+    OLDEST_VERSION,
+    QUICK_ROUNDS,
+    VERSION,
+    Case,
+    Split,
+    StressRequest,
+)
 from fedgen.server.study.stress_test.warm_start import read_tables_of_finished_run
 from fedgen.settings.experiment import Experiment, experiment_of, with_overrides
 
@@ -153,7 +162,8 @@ def run_stress(
         split_attacks(request.attacks)  # refuses an unknown name before the first run
         schedule = CohortSchedule.of(runner.run_attack_free_app(), experiment)
     keeps_zero_f = _keeps_zero_f(folder, experiment)
-    plan = plan_cases(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f)
+    version = _suite_version(folder)
+    plan = plan_cases(experiment, request.rules, request.attacks, request.quick, schedule, keeps_zero_f, version)
 
     # 3. Execute and score them.
     study, runs = runner.run(plan.settings, hides_test_metrics=request.split == "validation")
@@ -176,6 +186,15 @@ def _keeps_zero_f(folder: Path, experiment: Experiment) -> bool:
     """Return whether an unset f means 0, as it did if an earlier version began this test. Its runs are then reused."""
     with_stored_defaults = StoredRuns(folder).experiment_as_stored(experiment, swept={})
     return not with_stored_defaults.aggregation.has_default_f  # such a test gets an explicit f = 0
+
+
+def _suite_version(folder: Path) -> int:
+    """Return the version of the suite with which a test in this folder has finished, or else the current one."""
+    try:
+        stored = int(json.loads((folder / file_names.STRESS).read_bytes())["version"])
+    except (OSError, ValueError, LookupError, TypeError):  # a damaged result is written again
+        return VERSION
+    return min(max(stored, OLDEST_VERSION), VERSION)
 
 
 def _is_flower_app(experiment: Experiment) -> bool:

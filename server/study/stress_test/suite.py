@@ -15,8 +15,11 @@ from fedgen.federation.scheduling import resampled_by
 from fedgen.server.study.stress_test.flower_app import CohortSchedule, build_on_host
 from fedgen.settings.experiment import Experiment, with_values
 
-VERSION = 3
+VERSION = 4
 """The version of the suite. Any change to `SUITE`, to `QUICK_ROUNDS` or to the two baselines needs a new one."""
+
+OLDEST_VERSION = 3
+"""The oldest version that can still be run. Later ones have only added attacks."""
 
 WHOLE_SUITE = "suite"
 """Stands for all attacks of the suite, so that custom ones can be named beside them."""
@@ -32,12 +35,14 @@ class AttackSpec:
     Attributes:
         quick: Whether a quick test includes it.
         boosted: Whether the attackers scale their updates by cohort size / attackers, and so replace the model.
+        since: The first version of the suite that has it.
     """
 
     attack: str
     parameters: Mapping[str, object] = field(default_factory=dict)
     quick: bool = False
     boosted: bool = False
+    since: int = OLDEST_VERSION
 
 
 SUITE: Mapping[str, AttackSpec] = {
@@ -45,6 +50,7 @@ SUITE: Mapping[str, AttackSpec] = {
     "ipm": AttackSpec("ipm", {"optimize": True}, quick=True),
     "veiled": AttackSpec("veiled", {"optimize": True}, quick=True),
     "drift": AttackSpec("drift", {"strength": 2.0, "window": 30}),
+    "gradient_ascent": AttackSpec("gradient_ascent", {"strength": 1.0, "samples": 16}, quick=True, since=4),
     "min_max": AttackSpec("min_max", {"perturbation": "std"}),
     "fang_trimmed_mean": AttackSpec("fang_trimmed_mean", {"b": 2.0}),
     "poisoned_fl": AttackSpec("poisoned_fl", {"scale": 8.0, "window": 50}, quick=True),
@@ -162,9 +168,11 @@ class StressPlan:
         skipped: The attacks that do not apply, each with the reason.
         threat: The attackers.
         schedule: For a Flower app, the cohorts that it chooses.
+        version: The version of the suite.
     """
 
     settings: dict[Case, Table]
     skipped: dict[str, str]
     threat: Threat
     schedule: CohortSchedule | None = None
+    version: int = VERSION

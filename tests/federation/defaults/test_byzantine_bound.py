@@ -125,7 +125,9 @@ def test_an_unset_bound_reads_as_zero_and_stays_unset():
     assert (section.f, section.model_dump()["f"]) == (0, "auto")
 
 
-@pytest.mark.parametrize("name", sorted(set(registry.places("rule")) - {"mean", "foolsgold"}))  # which ignore f
+@pytest.mark.parametrize(
+    "name", sorted(set(registry.places("rule")) - {"mean", "foolsgold", "learned_weights"})
+)  # no f
 def test_the_rules_that_are_a_mean_without_f_declare_it(name):
     rule = registry.build("rule", name, {})
     rows = torch.randn(8, 50, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

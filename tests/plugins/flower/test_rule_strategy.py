@@ -186,12 +186,19 @@ def test_a_negative_number_of_attackers_is_refused() -> None:
         RuleStrategy("median", f=-2)
 
 
+def test_a_rule_that_needs_the_gradient_of_the_loss_is_refused() -> None:
+    with pytest.raises(SettingError, match=r"learned_weights.*gradient of the loss"):
+        RuleStrategy("learned_weights", f=1, root=halfway)
+
+
 def test_fltrust_requires_a_root_training_function() -> None:
     with pytest.raises(ValueError, match="give root, which trains the arrays"):
         RuleStrategy("fltrust")
 
 
-@pytest.mark.parametrize("rule", [name for name in registry.members("rule") if name != "bulyan"])
+@pytest.mark.parametrize(
+    "rule", [name for name in registry.members("rule") if name not in ("bulyan", "learned_weights")]
+)
 def test_every_rule_learns_through_flower(rule: str) -> None:
     result = run_strategy(RuleStrategy(rule, f=1, root=halfway), MemoryGrid(), 12)
     assert np.abs(model(result) - TARGET.numpy()).max() < 0.5

@@ -62,8 +62,9 @@ def test_sites_reach_the_model_of_the_simulation(case: str, joined: Joining, tmp
 
 
 @pytest.mark.extra
-def test_a_server_may_learn_from_samples_of_its_own(joined: Joining, tmp_path: Path) -> None:
-    asked = experiment(aggregation={"rule": {"name": "fltrust", "root_samples": 32}})
+@pytest.mark.parametrize("rule", ["fltrust", "learned_weights"])
+def test_a_server_may_learn_from_samples_of_its_own(rule: str, joined: Joining, tmp_path: Path) -> None:
+    asked = experiment(aggregation={"rule": {"name": rule, "root_samples": 32}})
     joined(sites.shared_out(experiment(), tmp_path))
     with pytest.raises(SettingError, match="root_samples = 32"):
         played(asked, tmp_path, sites.sites_file(tmp_path))

@@ -420,7 +420,9 @@ def test_every_rule_gives_the_same_bits_on_distributed_and_local_updates(tmp_pat
         inbox = exchange(session, broadcast, federation.cohort(0, everyone=False)).inbox
         assert isinstance(inbox.updates, SlicedRows)
         local, root = LocalRows(inbox.updates.collect(), 1024), inbox.updates.collect().mean(0)
-        context = Context(broadcast.start, broadcast.reply_layout, inbox.clients, 2, root=root)
+        context = Context(
+            broadcast.start, broadcast.reply_layout, inbox.clients, 2, root=root, loss_gradient=root.neg().add
+        )
         for name in registry.members("rule"):
             rule = registry.build("rule", name, {}, run_info=federation.run_info)
             here, there = (rule.aggregate(rows, inbox.weights, context) for rows in (local, inbox.updates))

@@ -49,8 +49,29 @@ def file(tmp_path, monkeypatch):
 
 def test_a_change_to_the_suite_needs_a_new_version():
     digest = hashlib.sha256(repr((SUITE, QUICK_ROUNDS)).encode()).hexdigest()[:12]
-    assert (VERSION, digest) == (3, "5dadbd5822f6")
+    assert (VERSION, digest) == (4, "fb79d4efc691")
     assert all(f"`{name}`" in (ROOT / "docs/reference/rules-and-attacks.md").read_text() for name in SUITE)
+
+
+def test_a_folder_keeps_its_suite_unless_a_later_attack_is_named(file, monkeypatch):
+    def planned(**arguments):
+        plans = []
+
+        def stop(experiment, plan, request, seeds):
+            plans.append((plan.version, ("median", "gradient_ascent") in plan.settings))
+            raise InterruptedError
+
+        monkeypatch.setattr("fedgen.server.study.stress_test.stress.CaseRunner.run", lambda *_, **__: (None, None))
+        monkeypatch.setattr("fedgen.server.study.stress_test.stress.describe_conditions", stop)
+        with pytest.raises(InterruptedError):
+            fedgen.stress(file, out="out", quick=True, **arguments)
+        return plans[0]
+
+    assert planned() == (4, True)
+    Path("out").mkdir(exist_ok=True)
+    Path("out/stress.json").write_text('{"version": 3}')
+    assert planned() == (3, False)
+    assert planned(attacks=["suite", "gradient_ascent"]) == (4, True)
 
 
 @pytest.mark.extra

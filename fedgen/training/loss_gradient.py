@@ -1,0 +1,32 @@
+"""The gradient of the training loss on a client's samples, for rules and attacks that ask for one."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import ceil
+
+import torch
+from torch import Tensor
+
+from fedgen.contracts import Block
+from fedgen.training.trainer import Trainer
+
+
+def loss_gradient(trainer: Trainer, block: Block, sample_count: int) -> Tensor:
+    """Return the gradient [p] of the mean loss of a block's only client, for the p parameters of its starting model.
+
+    The loss is that of up to `sample_count` of its samples, which are drawn for each round. They pass through the model
+    as in training: in training mode, and in batches that therefore fit into memory. Whatever these passes change, such
+    as running statistics, is discarded. Dropout is seeded, so that a round has the same masks for every model.
+    """
+    order = block.uniform("gradient_samples", block.longest)[0].argsort(stable=True)
+    places = block.samples.index[0, order[: max(sample_count, trainer.model.smallest_batch)]]
+    batch_count = min(ceil(len(places) / trainer.batch_size), len(places) // trainer.model.smallest_batch)
+    batches = places.tensor_split(max(1, batch_count))
+    seeds = block.streams.words("gradient_passes", block.round, block.clients, len(batches)).astype("int64")
+    (objective,) = trainer.model.objectives
+    gradient = block.start.new_zeros(trainer.model.parameters.size)
+    for batch, seed in zip(batches, torch.from_numpy(seeds).unbind(1), strict=True):
+        samples = replace(block.samples, index=batch[None])
+        gradient.add_(trainer.gradients(objective.name, block.start, samples, seed)[0], alpha=len(batch) / len(places))
+    return gradient
