@@ -13,7 +13,7 @@ from torch import Tensor
 from fedgen.attacks.base import BaseAttack, OnUpdates, Replace, Scaled, drawn_samples
 from fedgen.attacks.label_flip import check_class
 from fedgen.attacks.optimized_trigger import optimized_patch
-from fedgen.attacks.triggers import Patch, Trigger, Words
+from fedgen.attacks.triggers import Patch, Trigger, Words, WordsInPair
 from fedgen.basics.cached_property import lazy_property
 from fedgen.basics.classification import Classification
 from fedgen.basics.idle import NoEffect
@@ -233,10 +233,11 @@ class Backdoor(BaseAttack):
             tokens = [int(self.value)] * self.size
             if self.value % 1 or not 0 <= self.value < (form.vocabulary_size or inf) or self.value == form.padding:
                 self._refuse(f"value = {self.value} is not the id of a token other than padding; give one")
-        room = self.run_info.input_shape[0] - form.opening - max(form.closing, form.always_padded)
+        room = self.run_info.input_shape[-1] - form.opening - max(form.closing, form.always_padded)
         if len(tokens) >= room:
             self._refuse(f"a trigger of {len(tokens)} tokens leaves no text in sequences of {room}; use a shorter one")
-        return Words(tuple(tokens), form, self.corner.endswith("left"))
+        trigger_class = WordsInPair if form.is_pair else Words
+        return trigger_class(tuple(tokens), form, self.corner.endswith("left"))
 
     def _check_size(self, room: int, what: str) -> None:
         if self.size > room:

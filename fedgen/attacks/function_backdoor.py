@@ -76,6 +76,10 @@ class FunctionBackdoor(BaseAttack):
         is_relabelled = new_y != y
         return new_x[is_relabelled], new_y[is_relabelled]
 
+    def changes_inputs(self, x: Tensor, y: Tensor) -> bool:
+        new_x, _ = self._apply(x, y, self.run_info.streams.seed_for("attack.backdoor.test"))
+        return not torch.equal(new_x, x)
+
     def _apply(self, x: Tensor, y: Tensor, seed: int) -> tuple[Tensor, Tensor]:
         """Call the function on x[s, ...] and y[s], which may be standardised, and return tensors of the same form."""
         scaling = self.run_info.scaling
@@ -86,7 +90,8 @@ class FunctionBackdoor(BaseAttack):
                 seed_global_generators(seed)
                 result = self._call(raw_x.clone(), on_host(y).clone())
         except Exception as error:
-            raise FedgenError(f"{self.name} failed ({format_exception(error)})") from error
+            hint = f"; it gets the encoder's embeddings, of shape {list(x.shape[1:])}" if self.run_info.embedded else ""
+            raise FedgenError(f"{self.name} failed ({format_exception(error)}){hint}") from error
         new_x, new_y = self._check_result(result, x, y)
         if scaling is not None:  # values outside the trigger must not be rounded
             new_x = torch.where(new_x == raw_x, host_x, scaling.scaled(new_x))
@@ -145,7 +150,7 @@ def is_backdoor_function(member: Any) -> bool:
 def build_backdoor_class(
     function: Callable[..., Any], base: type[FunctionBackdoor] = FunctionBackdoor
 ) -> type[FunctionBackdoor]:
-    """Return a component whose parameters are `share` and the function's further ones.
+    """Return a component whose parameters are `share`, `raw` and the function's further ones.
 
     A function that has a parameter `share` itself gets all samples.
     """
@@ -158,10 +163,15 @@ def build_backdoor_class(
     }
     has_own_share = "share" in parameters
     parameters.setdefault("share", inspect.Parameter("share", keyword_only, default=DEFAULT_SHARE))
+    has_own_raw = "raw" in parameters
+    parameters.setdefault("raw", inspect.Parameter("raw", keyword_only, default=False, annotation=bool))
     parameters["run_info"] = inspect.Parameter("run_info", keyword_only)
 
     def initialise(self: FunctionBackdoor, run_info: RunInfo, **settings: object) -> None:
         share = 1.0 if has_own_share else settings.pop("share", DEFAULT_SHARE)
+        self.raw = (
+            settings.get("raw", parameters["raw"].default) if has_own_raw else settings.pop("raw", False)
+        ) is True
         base.__init__(self, function, settings, share, run_info)
 
     members = {"__init__": initialise, "__signature__": inspect.Signature([*parameters.values()])}

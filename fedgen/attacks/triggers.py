@@ -141,3 +141,43 @@ class Words:
             moved = moved.masked_fill(source >= width, form.padding)
         inserted = torch.tensor(self.tokens).to(x)[(place - at).clamp(0, count - 1)]
         return torch.where((place >= at) & (place < at + count), inserted, moved)
+
+
+@dataclass(frozen=True)
+class WordsInPair(Words):
+    """Words at the start of the first or at the end of the second text of x[s, 2, t], which are tokens and their types.
+
+    If a pair becomes too long, its longer text loses its last tokens, and the separators between the texts stay.
+
+    >>> pair = torch.tensor([[[1, 3, 4, 5, 2, 6, 2], [0, 0, 0, 0, 0, 1, 1]]])
+    >>> WordsInPair((7, 8), TokenFormat(0, 1, 1, False), False).stamp(pair)[0]
+    tensor([[1, 3, 2, 6, 7, 8, 2],
+            [0, 0, 0, 1, 1, 1, 1]])
+    """
+
+    def stamp(self, x: Tensor) -> Tensor:
+        tokens, types = self._make_room(x).unbind(1)
+        stamped = super().stamp(tokens)
+        # The words have the type of the text's token beside them, and the later types move with their tokens.
+        last_of_text = (lengths_of(tokens, self.form.padding) - self.form.closing - 1).clamp_min(0)[:, None]
+        beside = torch.full_like(last_of_text, self.form.opening) if self.at_start else last_of_text
+        place = torch.arange(x.shape[-1], device=x.device)
+        source = torch.where(place < beside, place, torch.maximum(place - len(self.tokens), beside))
+        return torch.stack([stamped, types.gather(1, source)], dim=1)
+
+    def _make_room(self, x: Tensor) -> Tensor:
+        """Remove as many tokens from each pair as the words need, and pad it instead."""
+        form, tokens, width = self.form, x[:, 0], x.shape[-1]
+        assert form.padding is not None
+        place = torch.arange(width, device=x.device)
+        text_end = (lengths_of(tokens, form.padding) - form.closing)[:, None]
+        excess = text_end + len(self.tokens) + max(form.closing, form.always_padded) - width
+        closing_token = tokens.gather(1, text_end.clamp(0, width - 1))
+        is_separator = (tokens == closing_token) & (place >= form.opening) & bool(form.closing)
+        is_text = (place >= form.opening) & (place < text_end) & ~is_separator
+        in_second = is_text & (is_separator.cumsum(1) > 0)
+        in_first = is_text & ~in_second
+        in_longer = torch.where(in_first.sum(1, keepdim=True) > in_second.sum(1, keepdim=True), in_first, in_second)
+        is_removed = in_longer & (in_longer.flip(1).cumsum(1).flip(1) <= excess)
+        padded = torch.where(is_removed[:, None], x.new_tensor([[form.padding], [0]]), x)
+        return padded.gather(2, is_removed.long().argsort(dim=1, stable=True)[:, None].expand_as(x))

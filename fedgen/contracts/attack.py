@@ -78,12 +78,15 @@ class Attack:
         min_honest: The number of honest rows that an omniscient attack needs; 2 if it measures their spread.
         target_types: The kinds of targets that the attack supports.
         success_metric: The name of the metric for the accuracy on the samples of `triggered`.
+        raw: Whether the attack is meant for the model's input arrays, even if these are embeddings that no real input
+            has. Otherwise it must not change embeddings.
     """
 
     omniscient: ClassVar[bool] = False
     min_honest: ClassVar[int] = 1
     target_types: ClassVar[tuple[TargetKind, ...]] = ORDINARY
     success_metric: ClassVar[str] = "backdoor_rate"
+    raw: bool = False
 
     @property
     def adapts(self) -> bool:
@@ -194,6 +197,22 @@ class Attack:
             The triggered inputs and the attacker's target labels, or None if the attack has no backdoor.
         """
         return None
+
+    def changes_inputs(self, x: Tensor, y: Tensor) -> bool:
+        """Try whether the attack changes inputs, and not only labels.
+
+        Args:
+            x: [s, ...], some inputs on the host.
+            y: [s], their labels.
+
+        Returns:
+            By default, whether `triggered` returns an input that is not among them.
+        """
+        triggered = self.triggered(x, y)
+        if triggered is None:
+            return False
+        known = {sample.tobytes() for sample in x.numpy()}
+        return any(sample.tobytes() not in known for sample in triggered[0].to(x).numpy(force=True))
 
     def exhibits(self, memory: Tensors, context: ReportContext) -> Sequence[ReportItem]:
         """Return the tables and plots that this attack adds to the report.

@@ -18,6 +18,7 @@ class TokenFormat:
         always_padded: Whether all sequences end in `padding`.
         intake: The tokenizer's settings, if there is one.
         folder: The data directory, in which the tokenizer's files are looked up.
+        is_pair: Whether the samples are sentence pairs int64[s, 2, t], with the token types below the tokens.
     """
 
     padding: int | None
@@ -26,6 +27,7 @@ class TokenFormat:
     always_padded: bool
     intake: Any = None
     folder: Path = Path()
+    is_pair: bool = False
 
     def tokens_of(self, words: str) -> list[int]:
         """Return the tokens that the words add to a text, without special tokens. It needs a tokenizer."""

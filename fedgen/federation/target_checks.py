@@ -45,6 +45,8 @@ def check_target_types(
             if targets.kind in target_types(component_kind, other_name, other):
                 fitting.append(other_name)
     remedy = f"choose from {', '.join(fitting)}, or your own" if fitting else "choose another, or leave it out"
+    if component_kind == "attack":
+        remedy = f"write a data attack as a function of one `sample`, which suits all targets, {remedy}"
     if isinstance(component, type) and issubclass(component, LabelPartition):
         remedy = f"name a column of categories as data.partition.by, or {remedy}"
     raise SettingError(

@@ -426,6 +426,14 @@ def _poisons_data(setup: ExperimentSetup) -> bool:
     return setup.declared("byzantine.attack").poison is not registry.declared_class("attack", "none").poison
 
 
+def _changes_embeddings(setup: ExperimentSetup) -> bool:
+    attack = setup.built("attack")
+    if not setup.built("run_info").embedded or attack.raw is True:
+        return False
+    dataset = setup.built("dataset")
+    return bool(attack.changes_inputs(dataset.test_x[:], dataset.test_y))
+
+
 def _find_nonlinear_rule(setup: ExperimentSetup) -> FeatureMatch | None:
     key = "aggregation.rule"
     if setup.attribute(key, "replaces_sum"):
@@ -450,6 +458,9 @@ ADAPTIVE_ATTACK = feature(
     lambda s: s.built("attack").adapts,
     "byzantine.attack",
 )
+CHANGES_EMBEDDINGS = feature("a custom attack that changes the inputs", _changes_embeddings, "byzantine.attack")
+EMBEDDINGS = feature("the embeddings of a frozen encoder", lambda s: s.built("run_info").embedded)
+TOKENS = feature("tokens, such as those of sentence pairs", lambda s: s.built("run_info").token_format)
 GRADIENT_ATTACK = part_is("byzantine.attack", "gradient_ascent") | feature(
     "a custom attack like it", lambda s: s.built("attack").gradient_samples, "byzantine.attack"
 )

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.token_format import TokenFormat
+from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.data.language.texts import Tokens, padding_mask
 
 INSPECTED = 1000
@@ -16,14 +17,14 @@ INSPECTED = 1000
 
 def infer_token_format(dataset: Dataset, padding: int | None, folder: Path) -> TokenFormat:
     """Infer the form from the test samples. `padding` is the token that the experiment declares, if any."""
-    x = dataset.test_x[:INSPECTED]
+    is_pair = isinstance(dataset.intake, TokenPairs)
+    x = dataset.test_x[:INSPECTED, 0] if is_pair else dataset.test_x[:INSPECTED]
     intake = dataset.intake if isinstance(dataset.intake, Tokens) else None
     padding = intake.padding if intake else _likely_padding(x) if padding is None else padding
     last = x.gather(1, (lengths_of(x, padding) - 1).clamp_min(0)[:, None])
     opening, closing = (int(len(x) > 1 and len(tokens.unique()) == 1) for tokens in (x[:, 0], last))
-    return TokenFormat(
-        padding, opening, closing, padding is not None and bool((x[:, -1] == padding).all()), intake, folder
-    )
+    always_padded = padding is not None and bool((x[:, -1] == padding).all())
+    return TokenFormat(padding, opening, closing, always_padded, intake, folder, is_pair)
 
 
 def lengths_of(x: Tensor, padding: int | None) -> Tensor:

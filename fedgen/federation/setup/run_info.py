@@ -15,6 +15,7 @@ from fedgen.contracts.dataset import Dataset
 from fedgen.contracts.table import TableInfo, TableSchema
 from fedgen.contracts.token_format import TokenFormat
 from fedgen.data.embedded.embeddings import EncodedInputReader
+from fedgen.data.language.text_pairs import TokenPairs
 from fedgen.data.language.texts import Embedded
 from fedgen.data.language.token_format import infer_token_format
 from fedgen.files.folders import data_folder
@@ -76,7 +77,8 @@ def _build_table_info(experiment: Experiment, dataset: Dataset) -> TableInfo | N
 
 def _defer_token_format(experiment: Experiment, dataset: Dataset) -> Callable[[], TokenFormat] | None:
     """Return a function that infers the format of token sequences, or None if the samples are no such sequences."""
-    if dataset.x.is_floating_point() or len(dataset.input_shape) != 1:
+    is_sequence = len(dataset.input_shape) == 1 or isinstance(dataset.intake, TokenPairs)
+    if dataset.x.is_floating_point() or not is_sequence:
         return None
     padding = experiment.data.dataset.params.get("padding")
     return partial(infer_token_format, dataset, padding, data_folder(experiment.runtime.data_dir))
