@@ -37,6 +37,7 @@ from paths import ROOT
         pytest.param("efficiency", ("6 | FedBuff", "one-byte SPSA"), marks=pytest.mark.slow),
         pytest.param("lazy_images", ("peak memory, GB", "200 |"), marks=pytest.mark.slow),
         pytest.param("judging", ("CPU seconds", "custom encoder |"), marks=pytest.mark.slow),
+        pytest.param("learned_weights", ("the server alone on its samples |", "defaults |"), marks=pytest.mark.slow),
         pytest.param("auto_rule", ("digits | unequal sites", "difference |"), marks=pytest.mark.slow),
         pytest.param(
             "backdoors", ("`neuron_backdoor` |", "transformer |", "in the worst seed"), marks=pytest.mark.slow
@@ -121,6 +122,7 @@ def test_tiny_preset_of_language_models_prints_its_tables() -> None:
         (
             "peak memory, GB",
             "before training",
+            "weighted Flag with `worker_momentum`",
             "FedAvg",
             "one-byte SPSA",
             "adapters with `freeze_a`",

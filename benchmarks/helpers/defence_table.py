@@ -1,0 +1,76 @@
+"""Tables of defences under attacks, with a learning rate for each row, and two baselines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from benchmarks.helpers.harness import spread, table
+from benchmarks.helpers.kept_runs import kept_run
+from fedgen import Experiment
+from fedgen.contracts import Aggregation, Context, Rows, Rule
+
+Tables = Mapping[str, Mapping[str, Any]]
+
+TUNING_SEED = 100
+NO_ATTACK = "no attack"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServerAlone(Rule):
+    """Ignores the clients, and takes the server's own update on the samples that `learned_weights` would have."""
+
+    root_samples: int = 30
+
+    def minimum(self, f: int) -> int:
+        return 1
+
+    def aggregate(self, updates: Rows, weights: Tensor, context: Context) -> Aggregation:
+        assert context.root is not None
+        return Aggregation(context.root)
+
+
+def baselines(attackers: int) -> dict[str, Tables]:
+    """Return the rows that attacks do not affect. Admission rejects NaN, which leaves the honest clients."""
+    return {
+        "mean of the honest clients alone": {"byzantine": {"clients": attackers, "attack": "garbage"}},
+        "the server alone on its samples": {
+            "aggregation": {"rule": f"{__name__}:ServerAlone"},
+            "federation": {"cohort": 1},
+        },
+    }
+
+
+@dataclass(frozen=True)
+class Setting:
+    """A task that clients train with Adam. `experiment` maps a seed to it, and finished runs are reused from `home`."""
+
+    experiment: Callable[[int], Experiment]
+    rates: Sequence[float]
+    attackers: int
+    home: Path
+
+    def accuracy(self, row: Tables, attack: object, rate: float, seed: int, metric: str = "accuracy") -> float:
+        """Return the final accuracy in %. `attack` is a value of `byzantine.attack`, or None."""
+        experiment = self.experiment(seed).replace(**row).replace(training={"optimizer": {"name": "adam", "lr": rate}})
+        if attack is not None:
+            experiment = experiment.replace(byzantine={"clients": self.attackers, "attack": attack})
+        return 100 * (kept_run(experiment, self.home).metrics[metric] or 0)
+
+    def best_rate(self, row: Tables) -> float:
+        """Choose a row's rate on validation data without an attack, with a seed that is not reported."""
+        return max(self.rates, key=lambda rate: self.accuracy(row, None, rate, TUNING_SEED, "validation_accuracy"))
+
+    def compare(self, rules: Mapping[str, Tables], attacks: Mapping[str, object], seeds: Sequence[int]) -> str:
+        """Return the test accuracies of the rules without an attack and under each, followed by the baselines."""
+        rows = []
+        for name, row in {**rules, **baselines(self.attackers)}.items():
+            rate = self.best_rate(row)
+            met = [None, *attacks.values()] if name in rules else [None]
+            cells = [spread([self.accuracy(row, attack, rate, seed) for seed in seeds]) for attack in met]
+            rows.append((name, rate, *cells, *[""] * (1 + len(attacks) - len(cells))))
+        return table(("rule", "rate", NO_ATTACK, *attacks), rows)
