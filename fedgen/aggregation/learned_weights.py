@@ -152,7 +152,8 @@ def _relative_harm(harm: Array) -> Array:
         return np.zeros_like(harm)
     offsets = harm - np.median(harm)
     scale = max(float(np.median(np.abs(offsets))), 1e-30)
-    return np.clip(offsets / scale, -MAX_GAIN, MAX_LOSS)
+    clipped: Array = np.clip(offsets / scale, -MAX_GAIN, MAX_LOSS)
+    return clipped
 
 
 def _read_records(memory: Tensors) -> defaultdict[int, ClientRecord]:
