@@ -32,6 +32,9 @@ available_node_types:
     max_workers: 8
 head_node_type: head
 file_mounts: { ~/.ray/auth_token: ~/.ray/auth_token } # the token of this machine, to all others
+# The image has everything. Without these two keys, Ray would install its nightly build and other packages.
+setup_commands: []
+head_setup_commands: []
 # Ray runs commands in a login shell, which forgets the PATH of the image.
 head_start_ray_commands:
   - /opt/fedgen/bin/ray stop

@@ -47,12 +47,17 @@ choose_part() {
     fi
 }
 
+number= # of this job's part of a study
 # Start a study if the file has a [sweep] table, and otherwise a run. Repeating the command resumes it.
 if grep -Eq '^[[:space:]]*(\[+[[:space:]]*sweep[[:space:]]*[].]|sweep[[:space:]]*[.=])' "$experiment"; then
     launch=(fedgen sweep "$experiment" --out "$folder" "${@:3}")
     if [ -n "${SLURM_ARRAY_TASK_ID:-}" ]; then # each job of an array executes its share of the runs
         choose_part
         launch=(fedgen sweep "$experiment" --out "$folder/part-$number" --part "$number/$parts" "${@:3}")
+    fi
+    index=$folder${number:+/part-$number}/study.json # which every start of a study writes
+    if ((${SLURM_RESTART_COUNT:-0} > 0)) && [ -f "$index" ] && [ "$experiment" -nt "$index" ]; then
+        echo "warning: $experiment was edited before this job was requeued, and the job continues with the edited study" >&2
     fi
 elif [ -f "$folder/resolved.toml" ]; then # it has a checkpoint, from which a stopped or requeued job resumes
     launch=(fedgen resume "$folder" "${@:3}")

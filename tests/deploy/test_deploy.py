@@ -147,6 +147,17 @@ def test_the_ray_launcher_accepts_the_cluster_files(name: str) -> None:
         validate_config(prepare_config(configuration))
 
 
+@pytest.mark.parametrize("name", ["aws.yaml", "aws-gpu.yaml", "cluster.yaml"])
+def test_the_ray_launcher_adds_no_commands_from_its_defaults(name: str) -> None:
+    """Those for AWS would install a nightly build of Ray, for another Python."""
+    from ray.autoscaler._private.util import prepare_config
+
+    text = (DEPLOY / "ray" / name).read_text()
+    written, merged = yaml.safe_load(text), prepare_config(yaml.safe_load(text))
+    commands = {key: value for key, value in merged.items() if key.endswith("_commands") and value}
+    assert commands == {key: value for key, value in written.items() if key.endswith("_commands") and value}
+
+
 @pytest.mark.parametrize("name", ["aws.yaml", "aws-gpu.yaml"])
 def test_runs_on_aws_are_written_to_a_network_file_system(name: str) -> None:
     configuration = yaml.safe_load((DEPLOY / "ray" / name).read_text())
@@ -271,6 +282,16 @@ def test_a_job_that_is_submitted_again_passes_its_arguments_on(restarts: str, fi
     given = {"OPTIONS": "--set a=b", "SLURM_RESTART_COUNT": restarts}
     job = slurm_job(tmp_path, given, "own.toml", fedgen='echo "$@" >&2')
     assert job.communicate(timeout=60)[1] == f"resume run --set a=b{file} --address local\n"
+
+
+@pytest.mark.parametrize(("restarts", "edited", "warns"), [("1", 3, True), ("1", 1, False), ("0", 3, False)])
+def test_a_requeued_job_warns_of_an_edited_study(restarts: str, edited: int, warns: bool, tmp_path: Path) -> None:
+    (tmp_path / "run").mkdir()
+    for name, modified in (("study.toml", edited), ("run/study.json", 2)):
+        (tmp_path / name).write_text("[sweep]\nseeds = 2\n")
+        os.utime(tmp_path / name, (modified, modified))
+    job = slurm_job(tmp_path, {"SLURM_RESTART_COUNT": restarts}, "study.toml", fedgen="exit 0")
+    assert ("study.toml was edited" in job.communicate(timeout=60)[1], job.returncode) == (warns, 0)
 
 
 def test_a_job_on_one_node_uses_only_its_own_cores(monkeypatch: pytest.MonkeyPatch) -> None:
