@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -96,6 +97,52 @@ def test_all_resources_are_in_the_namespace_and_containers_are_unprivileged(over
     assert containers
     for container in containers:
         assert container["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+
+
+OVERLAYS = ("cpu", "gpu", "multi-gpu", "interactive", "files")
+
+
+def of_kind(kind: str, overlay: str) -> list[dict[str, Any]]:
+    return [each for each in yaml.safe_load_all(rendered(overlay)) if each["kind"] == kind]
+
+
+@pytest.mark.extra
+def test_all_overlays_ask_for_the_same_volumes() -> None:
+    """Kubernetes refuses to shrink a claim, and often to grow it."""
+    first, *others = (of_kind("PersistentVolumeClaim", overlay) for overlay in OVERLAYS)
+    assert len(first) == 2
+    assert all(claims == first for claims in others)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("overlay", ["cpu", "gpu", "multi-gpu"])
+def test_a_job_has_an_immutable_experiment_and_an_optional_token(overlay: str) -> None:
+    """Otherwise `kubectl apply` would replace the experiment that the next retry of a running job reads."""
+    [experiment], [ray_job] = of_kind("ConfigMap", overlay), of_kind("RayJob", overlay)
+    assert experiment["immutable"]
+    assert [each["name"] for each in within(ray_job, "configMap")] == [experiment["metadata"]["name"]]
+    for container in within(ray_job, "containers"):
+        [variable] = container["env"]
+        assert (variable["name"], variable["valueFrom"]["secretKeyRef"]["optional"]) == ("HF_TOKEN", True)
+
+
+@pytest.mark.extra
+def test_the_readme_waits_for_what_it_applies_and_names_resources_that_exist() -> None:
+    commands = re.findall(r"kubectl (\w+) ([^`\n]*)", (DEPLOY / "kubernetes/README.md").read_text())
+    existing, awaited = set[str](), set[str]()
+    for verb, arguments in commands:
+        named = set(re.findall(r"(?<= )[a-z]+/[\w-]+(?= |$)", arguments))
+        if verb == "apply" and arguments.startswith("-k deploy"):
+            resources = yaml.safe_load_all(rendered(Path(arguments).name))
+            existing |= {f"{each['kind'].lower()}/{each['metadata']['name']}" for each in resources}
+            awaited = set()
+        elif verb in ("wait", "delete"):
+            assert named <= existing, arguments
+            existing -= named if verb == "delete" else set()
+            awaited = named if verb == "wait" else set()
+        elif verb in ("cp", "exec"):
+            assert awaited, arguments
+    assert {"apply", "wait", "cp", "exec", "delete"} <= {verb for verb, _ in commands}
 
 
 def job() -> dict[str, Any]:

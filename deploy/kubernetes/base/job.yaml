@@ -37,6 +37,8 @@ spec:
           containers:
             - name: ray-head # without ports: KubeRay then names those that it needs
               image: fedgen
+              env: &variables # for gated models of Hugging Face
+                - { name: HF_TOKEN, valueFrom: { secretKeyRef: { name: huggingface, key: token, optional: true } } }
               resources: { requests: { cpu: "2", memory: 8Gi }, limits: { memory: 8Gi } }
               securityContext: *container
               volumeMounts:
@@ -63,6 +65,7 @@ spec:
             containers:
               - name: ray-worker
                 image: fedgen
+                env: *variables
                 resources: { requests: { cpu: "4", memory: 8Gi }, limits: { cpu: "4", memory: 8Gi } }
                 securityContext: *container
                 volumeMounts:

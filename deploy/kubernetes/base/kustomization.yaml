@@ -8,6 +8,7 @@ resources:
   - monitor.yaml
 configMapGenerator:
   - name: fedgen-experiment
-    files: [experiment.toml, run.sh]
+    files: [experiment.toml, run.sh] # and your own modules and small tables
 generatorOptions:
   disableNameSuffixHash: true
+  immutable: true # a job reads these files again at each retry

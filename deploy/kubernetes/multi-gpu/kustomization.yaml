@@ -5,9 +5,6 @@ resources: [../base]
 images:
   - { name: fedgen, newName: registry.example.org/fedgen, newTag: 0.7.0-cuda }
 patches:
-  - target: { kind: PersistentVolumeClaim, name: fedgen-runs }
-    patch: |-
-      - { op: replace, path: /spec/resources/requests/storage, value: 200Gi }
   - target: { kind: RayJob, name: fedgen }
     patch: |-
       - op: replace
