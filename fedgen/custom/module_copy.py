@@ -11,8 +11,11 @@ from __future__ import annotations
 
 import warnings
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from copy import deepcopy
+from dataclasses import dataclass
 from types import CellType, FunctionType
 from typing import Any, TypeVar
 
@@ -28,6 +31,7 @@ from fedgen.custom.weight_copies import (
     converted_weights,
     is_hugging_face,
     remember_gpu_weights,
+    runs_only_library_code,
 )
 from fedgen.errors import SettingError
 from fedgen.machine.random_generator import own_global_generators
@@ -36,6 +40,27 @@ ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
 DROPPED_HOOKS = "_fedgen_hook_warning"
 """The attribute in which a copy keeps the warning about the hooks of its original."""
+
+
+@dataclass
+class WeightLoan:
+    """Lets `unshared` return a module with the memory of the original's weights. `is_used` says whether it has."""
+
+    is_used: bool = False
+
+
+_LOAN: ContextVar[WeightLoan | None] = ContextVar("loan", default=None)
+
+
+@contextmanager
+def borrowing_weights(only_reads: bool) -> Iterator[WeightLoan]:
+    """If the caller `only_reads` the weights of a model of transformers or peft, do not copy them."""
+    loan = WeightLoan()
+    token = _LOAN.set(loan if only_reads else None)
+    try:
+        yield loan
+    finally:
+        _LOAN.reset(token)
 
 
 def deep_copy(module: ModuleT, prepared_copies: Mapping[int, object] | None = None) -> ModuleT:
@@ -145,7 +170,12 @@ def unshared(make: Callable[[], object]) -> object:
     with own_global_generators():
         second = make()
     is_shared = isinstance(second, nn.Module) and _parameter_ids(second) & _parameter_ids(module)
-    return record_dropped_hooks(module, _copy_to_host(module)) if is_shared else module
+    if not is_shared:
+        return module
+    loan = _LOAN.get() if runs_only_library_code(module) else None
+    if loan is not None:
+        loan.is_used = True
+    return record_dropped_hooks(module, _copy_to_host(module, copies_weights=loan is None))
 
 
 def _parameter_ids(module: nn.Module) -> set[int]:
@@ -167,11 +197,11 @@ def snapshot(module: nn.Module) -> nn.Module:
     return copy if copy.training else copy.train()
 
 
-def _copy_to_host(module: nn.Module) -> nn.Module:
+def _copy_to_host(module: nn.Module, copies_weights: bool = True) -> nn.Module:
     try:
         # `deepcopy` would duplicate the weights on their GPU, which may lack the room for those of a large model.
         large_weights = [*module.parameters()] if contains_hugging_face(module) else []
-        on_host = converted_weights(module, large_weights, convert=lambda weight: weight.to("cpu", copy=True))
+        on_host = converted_weights(module, large_weights, lambda weight: weight.to("cpu", copy=copies_weights))
         with torch.no_grad():  # TorchScript would attach the copies of its weights to the originals
             return deep_copy(module, prepared_copies=on_host).cpu()
     except Exception as error:

@@ -40,6 +40,20 @@ def contains_hugging_face(module: object) -> bool:
     return isinstance(module, nn.Module) and any(map(is_hugging_face, module.modules()))
 
 
+def runs_only_library_code(module: nn.Module) -> bool:
+    """Return whether a model of transformers or peft has no layer or hook that may write to frozen weights."""
+    for layer in module.modules():
+        hooks = (*layer._forward_pre_hooks.values(), *layer._forward_hooks.values(), *layer._backward_hooks.values())
+        packages = {
+            str(getattr(code, "__module__", "")).partition(".")[0] for code in (type(layer), layer.forward, *hooks)
+        }
+        # An embedding with a maximum norm rescales its weights in a forward pass, and so does RWKV.
+        rescales_weights = vars(layer).get("max_norm") is not None or "layers_are_rescaled" in vars(layer)
+        if rescales_weights or not packages <= {"torch", "transformers", "peft", "bitsandbytes", "timm"}:
+            return False
+    return is_hugging_face(module)
+
+
 def has_custom_forward(model: Any) -> bool:
     """Return whether the user's code decides what a pretrained model returns, as by a subclass or a hook."""
     model = model.get_base_model() if hasattr(model, "get_base_model") else model  # within peft

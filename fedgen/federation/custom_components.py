@@ -34,6 +34,21 @@ def _is_registered_by_user(kind: str, name: str) -> bool:
     return registry.is_registered(kind, name) and is_custom(registry.find(kind, name))
 
 
+def may_write_frozen_weights(experiment: Experiment) -> bool:
+    """Return whether weights are loaded or drawn into the model's module, or the user's code gets it."""
+    section, training = experiment.model, experiment.training
+    is_overwritten = section.weights is not None or section.init == "xavier" or names_custom_code(section.trained.name)
+    functions = training.compute_loss, training.evaluate, training.server, training.personalise
+    without_module = {
+        "model.loss",
+        "model.metrics",
+        "data.augment",
+        "federation.server_optimizer",
+        "federation.selection",
+    }
+    return is_overwritten or any(functions) or bool(custom_parts(experiment).keys() - without_module)
+
+
 def name_code_that_may_write(experiment: Experiment, module_changes_itself: bool) -> str:
     """Name the custom method, wrapper or model that could write to frozen parameters; "" if there is none."""
     components = [("method", experiment.training.method.name)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from dataclasses import fields as dataclass_fields
 from functools import partial
@@ -37,7 +38,7 @@ from fedgen.models.generation import at_scored_tokens, generate, scored_lengths
 from fedgen.models.hub.task_modules import LanguageModel
 from fedgen.models.inspection.features import trace_head_call
 from fedgen.models.inspection.last_layer import FindLastLayer, made_last
-from fedgen.models.lora import merge_adapters
+from fedgen.models.lora import detach_adapters, merge_adapters
 from fedgen.models.objectives import AlternatingModel, Call, TrainingObjective, objectives_of, weight_losses
 from fedgen.models.placing import compute_in_half, keep_weights_in_place, place
 from fedgen.models.shared_weights import SharedWeights
@@ -446,18 +447,28 @@ class Model:
 
     def state_dict(self, row: Tensor) -> Tensors:
         """Return the module's `state_dict()` with the tensors of row[d], for `load_state_dict`."""
-        if self.shared_weights is not None:  # merging on a GPU would hold the weights twice
-            module = self._new_module(HOST, torch.float32)
-        elif self.frozen_dtype == torch.float32:
-            module = self.fresh()
-        else:
-            module = self._build(self.seed).to(self.device)
+        if self.shared_weights is not None:
+            state = {name: tensor.compute() for name, tensor in self.deferred_state(row).items()}
+            return deepcopy(state) if self.shared_weights.is_borrowed else state
+        module = self.fresh() if self.frozen_dtype == torch.float32 else self._build(self.seed).to(self.device)
         merged = merge_adapters(self.load_row(module, row))
         return {name: value for name, value in merged.state_dict().items() if isinstance(value, Tensor)}
 
     def deferred_state(self, row: Tensor) -> dict[str, DeferredTensor]:
-        """`state_dict`, one tensor at a time."""
-        return defer_tensors(self.state_dict(row))
+        """`state_dict`, one tensor at a time, which is only to be read."""
+        if self.shared_weights is None:
+            return defer_tensors(self.state_dict(row))
+        module = self.load_row(self._new_module(HOST, torch.float32), row)  # a GPU may lack the room for merging
+        adapters = detach_adapters(module)
+
+        @torch.no_grad()
+        def merge(tensor: Tensor) -> Tensor:
+            return nn.Sequential(*adapters.get(id(tensor), ()))(tensor).detach()  # type: ignore[no-any-return]
+
+        state = {name: each for name, each in module.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
+        return {
+            name: DeferredTensor(each.dtype, tuple(each.shape), partial(merge, each)) for name, each in state.items()
+        }
 
     def masked_loss(self, tensors: Tensors, x: Tensor, y: Tensor, taken: Tensor) -> Tensor:
         """Deprecated: return the mean loss over the samples of x[b, ...] with taken[b]; 0 if there are none."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Collection
 from functools import partial
 
@@ -11,7 +12,7 @@ from torch import Tensor, nn
 from fedgen.basics.cached_property import lazy_property
 from fedgen.custom.module_copy import record_dropped_hooks
 from fedgen.custom.weight_copies import converted_weights, has_layer_from_package, is_from_package, to_device_once
-from fedgen.machine.device import HOST
+from fedgen.machine.device import HOST, release_gpu_memory
 from fedgen.machine.random_generator import generator_state, isolated_rng, seed_rng
 from fedgen.models.changing_buffers import matching_names
 from fedgen.models.frozen_guard import FrozenChecksums
@@ -19,9 +20,13 @@ from fedgen.models.weightless_copies import copy_module
 
 
 class SharedWeights:
-    """The module that `make` returns for a seed. It never runs, and its frozen weights are on each device once."""
+    """The module that `make` returns for a seed. It never runs, and its frozen weights are on each device once.
 
-    def __init__(self, make: Callable[[], nn.Module], seed: int) -> None:
+    If it `is_borrowed`, its weights have the memory of the experiment's object, and must not reach the user's code.
+    """
+
+    def __init__(self, make: Callable[[], nn.Module], seed: int, is_borrowed: bool = False) -> None:
+        self.is_borrowed = is_borrowed
         self._make = make
         self._seed = seed
         self._placed: dict[tuple[torch.device, torch.dtype], tuple[nn.Module, FrozenChecksums]] = {}
@@ -59,23 +64,36 @@ class SharedWeights:
             self._placed.clear()
             del vars(self)["original"]
         if (device, frozen_dtype) not in self._placed:
-            frozen = [weight for weight in self.original.parameters() if not weight.requires_grad]
-            placed = self._place(frozen, device, frozen_dtype)
+            frozen = (weight for weight in self.original.parameters() if not weight.requires_grad)
+            if device == HOST or any(_is_rounded(weight, frozen_dtype) for weight in frozen):
+                self._leave_gpu()
+            placed = self._place(device, frozen_dtype)
             self._placed[device, frozen_dtype] = placed, FrozenChecksums(placed)
         placed, _ = self._placed[device, frozen_dtype]
         weights = dict(placed.named_parameters())
         written = [weights[name] for name in matching_names(weights, {*changing, *self._overwritten})]
         return copy_module(placed, converted_weights(placed, written, Tensor.clone))
 
-    def _place(self, frozen: list[nn.Parameter], device: torch.device, frozen_dtype: torch.dtype) -> nn.Module:
-        def convert(weight: Tensor) -> Tensor:
-            is_rounded = frozen_dtype != torch.float32 and weight.is_floating_point() and weight.dim() > 1
-            return to_device_once(weight.to(frozen_dtype) if is_rounded else weight, device)
+    def _leave_gpu(self) -> None:
+        """Move the frozen weights of `original` to the host, as they would stay on a GPU beside those in use."""
+        if any(not weight.is_cpu for weight in self.original.parameters()):
+            vars(self)["original"] = self._place(HOST, torch.float32)
+            gc.collect()  # a module may be in reference cycles
+            release_gpu_memory()
 
+    def _place(self, device: torch.device, frozen_dtype: torch.dtype) -> nn.Module:
+        def convert(weight: Tensor) -> Tensor:
+            return to_device_once(weight.to(frozen_dtype) if _is_rounded(weight, frozen_dtype) else weight, device)
+
+        frozen = [weight for weight in self.original.parameters() if not weight.requires_grad]
         quantised = [weight for weight in frozen if is_from_package("bitsandbytes", weight)]
         plain = [weight for weight in frozen if not is_from_package("bitsandbytes", weight)]
         weights = converted_weights(self.original, quantised, partial(to_device_once, device=device))
         return copy_module(self.original, weights | converted_weights(self.original, plain, convert))
+
+
+def _is_rounded(weight: Tensor, frozen_dtype: torch.dtype) -> bool:
+    return frozen_dtype not in (torch.float32, weight.dtype) and weight.is_floating_point() and weight.dim() > 1
 
 
 class MadeAhead:

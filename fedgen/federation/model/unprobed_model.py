@@ -12,8 +12,10 @@ import torch
 
 from fedgen import registry
 from fedgen.contracts.dataset import Dataset
+from fedgen.custom.module_copy import borrowing_weights
 from fedgen.data.language.prompts import Prompts
 from fedgen.evaluation.measure import declared_traits
+from fedgen.federation.custom_components import may_write_frozen_weights
 from fedgen.federation.model.hugging_face_objects import frozen_dtype_of
 from fedgen.federation.model.model_loss import build_checked_measure, build_loss
 from fedgen.federation.model.module_factory import build_module_factory, with_start_weights
@@ -69,11 +71,12 @@ def model_without_measures(
     find_last_layer = _build_last_layer_finder(experiment, example_data, probe, has_gradients)
     seed = streams.seed_for("initial_model", 0)
     # `mapped` maps the files of pretrained weights into memory instead of reading them.
-    plain_factory = build_module_factory(experiment, example_data, mapped=is_pretrained_model)
+    with borrowing_weights(only_reads=not may_write_frozen_weights(experiment)) as loan:
+        plain_factory = build_module_factory(experiment, example_data, mapped=is_pretrained_model)
     factory = with_start_weights(plain_factory, section, find_last_layer)
     # Only a user's model of transformers has a `MadeAhead`, a factory that has already built its first module.
     is_loaded_by_user = isinstance(plain_factory, MadeAhead)
-    shared_weights = SharedWeights(factory, seed) if is_loaded_by_user else None
+    shared_weights = SharedWeights(factory, seed, is_borrowed=loan.is_used) if is_loaded_by_user else None
     model_class = SavedModel if is_pretrained_model else Model
     return model_class(
         factory,

@@ -81,7 +81,7 @@ def scores_rows(federation: Federation) -> bool:
     if federation.method.layout != model.layout:
         return False
     if model.shared_weights is not None:
-        return experiment.training.on_gpu or experiment.model.save_trained_only
+        return True
     if not isinstance(model, SavedModel) or not experiment.training.on_gpu:
         return False
     return model.frozen_dtype != torch.float32 or model.is_quantised
